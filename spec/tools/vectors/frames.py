@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from spec.tools.vectors.msgpack_encoder import (
-    FALSE,
-    NIL,
-    TRUE,
-    array,
+    Plain,
     as_bytes,
     deep_tuple,
     extension,
-    f64,
     fields,
     mapping,
     raw,
@@ -20,35 +18,23 @@ from spec.tools.vectors.msgpack_encoder import (
 )
 from spec.tools.vectors.vector import Group, valid
 
-PING = fields(id=uint(7), pong=FALSE)
+PING = fields(id=7, pong=False)
 
 FRAMES = Group(
     "valid/frames.json",
     "The frame: type, name, payload and their lengths, however TCP cuts them",
     (
-        valid("FRAME-PLAIN", 2, "counter", fields(id=uint(1)), "The layout, byte by byte", "FRAME-1"),
+        valid("FRAME-PLAIN", 2, "counter", fields(id=1), "The layout, byte by byte", "FRAME-1"),
         valid("FRAME-EMPTY-NAME", 17, "", PING, "A name of no bytes", "FRAME-1", "PEER-8"),
         valid(
-            "FRAME-UTF8-NAME",
-            2,
-            "größe-☃-𝄞",
-            fields(id=uint(1)),
-            "Lengths count bytes, not characters",
-            "FRAME-1",
+            "FRAME-UTF8-NAME", 2, "größe-☃-𝄞", fields(id=1), "Lengths count bytes, not characters", "FRAME-1"
         ),
-        valid(
-            "FRAME-LONG-NAME",
-            2,
-            "n" * 300,
-            fields(id=uint(1)),
-            "Both bytes of the name length count",
-            "FRAME-1",
-        ),
+        valid("FRAME-LONG-NAME", 2, "n" * 300, fields(id=1), "Both bytes of the name length count", "FRAME-1"),
         valid(
             "FRAME-LONG-PAYLOAD",
             1,
             "counter",
-            text("p" * 70_000),
+            "p" * 70_000,
             "Three bytes of the payload length count",
             "FRAME-1",
             "VALUE-1",
@@ -58,24 +44,12 @@ FRAMES = Group(
         valid("FRAME-CUT-LENGTH", 17, "", PING, "Cut within the payload length", "FRAME-2", chunks=(5,)),
         valid("FRAME-CUT-PAYLOAD", 17, "", PING, "Cut within the payload", "FRAME-2", chunks=(12,)),
         valid(
-            "FRAME-CUT-NAME",
-            2,
-            "☃",
-            fields(id=uint(1)),
-            "Cut within a character of the name",
-            "FRAME-2",
-            chunks=(4,),
+            "FRAME-CUT-NAME", 2, "☃", fields(id=1), "Cut within a character of the name", "FRAME-2", chunks=(4,)
         ),
         valid("FRAME-CUT-BYTES", 17, "", PING, "A byte at a time", "FRAME-2", chunks=(1,) * 17),
-        valid("HEARTBEAT-NIL", 9, "", NIL, "The legacy type is read and ignored", "FRAME-7"),
+        valid("HEARTBEAT-NIL", 9, "", None, "The legacy type is read and ignored", "FRAME-7"),
         valid(
-            "HEARTBEAT-NAMED",
-            9,
-            "n1",
-            fields(term=uint(3)),
-            "With any name and payload",
-            "FRAME-7",
-            canonical=False,
+            "HEARTBEAT-NAMED", 9, "n1", fields(term=3), "With any name and payload", "FRAME-7", canonical=False
         ),
         valid(
             "HEARTBEAT-NO-MSGPACK",
@@ -93,16 +67,14 @@ CONTROL = Group(
     "valid/control.json",
     "PING and ERROR",
     (
-        valid("PING-QUESTION", 17, "", fields(id=uint(0), pong=FALSE), "Is the peer alive?", "PEER-8"),
-        valid("PING-ANSWER", 17, "", fields(id=uint(0), pong=TRUE), "The answer, with pong true", "PEER-8"),
-        valid(
-            "PING-LARGEST-ID", 17, "", fields(id=uint(2**64 - 1), pong=FALSE), "u64 ends at 2^64-1", "PAYLOAD-3"
-        ),
+        valid("PING-QUESTION", 17, "", fields(id=0, pong=False), "Is the peer alive?", "PEER-8"),
+        valid("PING-ANSWER", 17, "", fields(id=0, pong=True), "The answer, with pong true", "PEER-8"),
+        valid("PING-LARGEST-ID", 17, "", fields(id=2**64 - 1, pong=False), "u64 ends at 2^64-1", "PAYLOAD-3"),
         valid(
             "ERROR-PLAIN",
             16,
             "",
-            fields(code=text("BAD_PAYLOAD"), rule=text("PAYLOAD-2"), text=text("PING.id is missing")),
+            fields(code="BAD_PAYLOAD", rule="PAYLOAD-2", text="PING.id is missing"),
             "An ERROR describes what was wrong",
             "ERROR-1",
         ),
@@ -110,7 +82,7 @@ CONTROL = Group(
             "ERROR-NOT-PERMITTED",
             16,
             "",
-            fields(code=text("FRAME_NOT_PERMITTED"), rule=text("HELLO-15"), text=text("web is no member")),
+            fields(code="FRAME_NOT_PERMITTED", rule="HELLO-15", text="web is no member"),
             "The role of the receiver does not allow a frame that it has sent",
             "HELLO-15",
         ),
@@ -118,14 +90,13 @@ CONTROL = Group(
             "ERROR-UNKNOWN-CODE",
             16,
             "",
-            fields(code=text("SOMETHING_NEW"), rule=text("NEW-1"), text=text("a\nb\x1b[31m \U0001f600")),
+            fields(code="SOMETHING_NEW", rule="NEW-1", text="a\nb\x1b[31m \U0001f600"),
             "A code of a later version, and a text that must be escaped before it is logged",
             "ERROR-1",
         ),
     ),
 )
 
-ONE = uint(1)
 LONGER_ONES = (
     ("UINT8", uint(1, 1)),
     ("UINT16", uint(1, 2)),
@@ -137,30 +108,36 @@ LONGER_ONES = (
     ("INT64", sint(1, 8)),
 )
 LONGER_MAPS = (
-    ("STR8-KEY", mapping((text("id", 1), ONE)), "The key as str 8"),
-    ("STR16-KEY", mapping((text("id", 2), ONE)), "The key as str 16"),
-    ("STR32-KEY", mapping((text("id", 4), ONE)), "The key as str 32"),
-    ("MAP16", mapping((text("id"), ONE), width=2), "The map as map 16"),
-    ("MAP32", mapping((text("id"), ONE), width=4), "The map as map 32"),
+    ("STR8-KEY", mapping((text("id", 1), 1)), "The key as str 8"),
+    ("STR16-KEY", mapping((text("id", 2), 1)), "The key as str 16"),
+    ("STR32-KEY", mapping((text("id", 4), 1)), "The key as str 32"),
+    ("MAP16", mapping(("id", 1), width=2), "The map as map 16"),
+    ("MAP32", mapping(("id", 1), width=4), "The map as map 32"),
 )
+
+
+def with_unknown(id: str, value: Plain, comment: str) -> Any:
+    """A LOOKUP_REQ with this value in a field that no receiver knows."""
+    return valid(
+        f"LOOKUP-UNKNOWN-{id}", 2, "a", fields(id=1, since=value), comment, "PAYLOAD-1", canonical=False
+    )
+
 
 LOOKUPS = Group(
     "valid/lookups.json",
     "LOOKUP_REQ and LOOKUP_RES, and with them: formats of every width, order of fields, unknown fields",
     (
-        valid("LOOKUP-ASKED", 2, "counter", fields(id=ONE), "A lookup of an actor", "MSG-7"),
+        valid("LOOKUP-ASKED", 2, "counter", fields(id=1), "A lookup of an actor", "MSG-7"),
         valid(
             "LOOKUP-FOUND",
             3,
             "counter",
-            fields(id=ONE, found=TRUE, actor_class=text("shop.orders:Counter")),
+            fields(id=1, found=True, actor_class="shop.orders:Counter"),
             "Found, with its class",
             "MSG-7",
         ),
-        valid(
-            "LOOKUP-FOUND-BARE", 3, "counter", fields(id=ONE, found=TRUE), "Found, without its class", "MSG-7"
-        ),
-        valid("LOOKUP-NOT-FOUND", 3, "counter", fields(id=ONE, found=FALSE), "No", "MSG-7"),
+        valid("LOOKUP-FOUND-BARE", 3, "counter", fields(id=1, found=True), "Found, without its class", "MSG-7"),
+        valid("LOOKUP-NOT-FOUND", 3, "counter", fields(id=1, found=False), "No", "MSG-7"),
         *(
             valid(
                 f"LOOKUP-{name}", 2, "a", fields(id=one), f"1 as {name.lower()}", "PAYLOAD-3", canonical=False
@@ -175,52 +152,38 @@ LOOKUPS = Group(
             "LOOKUP-ORDER",
             3,
             "a",
-            fields(found=TRUE, id=ONE),
+            fields(found=True, id=1),
             "Fields in another order than the table's",
             "PAYLOAD-7",
             canonical=False,
         ),
-        valid(
-            "LOOKUP-UNKNOWN-FIELD",
-            2,
-            "a",
-            fields(id=ONE, since=fields(version=uint(2), tags=array(NIL, TRUE))),
+        with_unknown(
+            "FIELD",
+            fields(version=2, tags=[None, True]),
             "A field of a later version is ignored, whatever it holds",
-            "PAYLOAD-1",
-            canonical=False,
         ),
-        valid(
-            "LOOKUP-UNKNOWN-EXTENSION",
-            2,
-            "a",
-            fields(id=ONE, since=extension(99, b"?")),
-            "A receiver ignores an extension value in an unknown field",
-            "PAYLOAD-1",
-            canonical=False,
+        with_unknown(
+            "EXTENSION", extension(99, b"?"), "A receiver ignores an extension value in an unknown field"
         ),
         valid(
             "LOOKUP-UNKNOWN-DEEP",
             2,
             "a",
-            as_bytes(fields(id=ONE, since=array(deep_tuple(254)))),
+            as_bytes(fields(id=1, since=[deep_tuple(254)])),
             "256 levels in all, the bodies of extension values included",
             "PAYLOAD-6",
             canonical=False,
         ),
-        valid(
-            "LOOKUP-UNKNOWN-KEYS",
-            2,
-            "a",
-            fields(id=ONE, since=mapping((uint(1), NIL), (f64(1.0), NIL), (TRUE, NIL))),
+        with_unknown(
+            "KEYS",
+            mapping((1, None), (1.0, None), (True, None)),
             "Keys of any kind except arrays and maps; a receiver does not check whether some are equal",
-            "PAYLOAD-1",
-            canonical=False,
         ),
         valid(
             "LOOKUP-REPEATED-KEY",
             2,
             "a",
-            mapping((text("id"), ONE), (text("id"), ONE)),
+            mapping(("id", 1), ("id", 1)),
             "A repeated key, which is not allowed. A receiver may take either value",
             "PAYLOAD-5",
             canonical=False,

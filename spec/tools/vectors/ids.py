@@ -6,49 +6,39 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from spec.tools.vectors.msgpack_encoder import (
-    NIL,
-    TRUE,
-    Value,
-    array,
-    binary,
-    extension,
-    f32,
-    f64,
-    fields,
-    sint,
-    text,
-    uint,
-)
+from spec.tools.vectors.msgpack_encoder import Plain, encode, extension, f32, fields, packed, sint, text
 
 DATACLASS, TUPLE, SET, ENUM, UUID_CODE, MEMBER = 1, 3, 4, 6, 12, 18
 
 
-def record(name: str, /, **values: Value) -> Value:
-    return extension(DATACLASS, array(text(name), fields(**values)))
+def record(name: str, /, **values: Plain) -> Plain:
+    return extension(DATACLASS, [name, fields(**values)])
 
 
-def hashed(*parts: Value) -> bytes:
+def hashed(*parts: Plain) -> bytes:
     """H."""
-    return blake2b(array(*parts).wire, digest_size=16).digest()
+    return blake2b(packed(parts), digest_size=16).digest()
 
 
 def of_array(*fingerprints: bytes) -> bytes:
-    return hashed(text("array"), array(*map(binary, fingerprints)))
+    return hashed("array", fingerprints)
 
 
 def of_map(**fingerprints: bytes) -> bytes:
-    pairs = sorted(hashed(text(key)) + value for key, value in fingerprints.items())
-    return hashed(text("map"), array(*map(binary, pairs)))
+    pairs = sorted(hashed(key) + value for key, value in fingerprints.items())
+    return hashed("map", pairs)
 
 
 def of_extension(code: int, body: bytes) -> bytes:
     """`body` is the fingerprint of the body, unless that is raw."""
-    return hashed(binary(hashed(uint(code), binary(body))))
+    return hashed(hashed(code, body))
 
 
-def same(fingerprint: bytes, *values: Value) -> list[dict[str, Any]]:
-    return [{"value": each.json, "data": each.wire.hex(), "fingerprint": fingerprint.hex()} for each in values]
+def same(fingerprint: bytes, *values: Plain) -> list[dict[str, Any]]:
+    return [
+        {"value": encode(each).json, "data": packed(each).hex(), "fingerprint": fingerprint.hex()}
+        for each in values
+    ]
 
 
 def as_text(id: bytes) -> str:
@@ -60,7 +50,7 @@ class Id(NamedTuple):
     """An id, and the arguments of H that give it."""
 
     about: str
-    parts: tuple[Value, ...]
+    parts: tuple[Plain, ...]
 
     @property
     def value(self) -> bytes:
@@ -68,52 +58,47 @@ class Id(NamedTuple):
 
     def makes(self, about: str, address: str, *kind: str, number: int = 0) -> Id:
         """An id that a transaction with this cause makes."""
-        return Id(about, (binary(self.value), text(address), array(*map(text, kind)), uint(number)))
+        return Id(about, (self.value, address, kind, number))
 
     def row(self) -> dict[str, Any]:
-        parts = array(*self.parts)
         ids = {"id": self.value.hex(), "text": as_text(self.value)}
-        return {"about": self.about, "parts": parts.json, "data": parts.wire.hex(), **ids}
+        return {"about": self.about, "parts": encode(self.parts).json, "data": packed(self.parts).hex(), **ids}
 
 
-ONE, TWO = hashed(uint(1)), hashed(uint(2))
-PAY = of_extension(DATACLASS, of_array(hashed(text("Pay")), of_map(cents=ONE)))
+ONE, TWO = hashed(1), hashed(2)
+PAY = of_extension(DATACLASS, of_array(hashed("Pay"), of_map(cents=ONE)))
 FINGERPRINTS = (
-    *same(hashed(NIL), NIL),
-    *same(hashed(TRUE), TRUE),
-    *same(ONE, uint(1), sint(1, 8)),
-    *same(hashed(f64(1.0)), f64(1.0), f32(1.0)),
-    *same(hashed(text("a")), text("a"), text("a", 2)),
-    *same(hashed(binary(b"a")), binary(b"a")),
-    *same(of_array(ONE, TWO), array(uint(1), uint(2))),
-    *same(of_map(a=ONE, b=TWO), fields(a=uint(1), b=uint(2)), fields(b=uint(2), a=uint(1))),
-    *same(of_extension(TUPLE, of_array(ONE, TWO)), extension(TUPLE, array(uint(1), uint(2)))),
-    *same(
-        of_extension(SET, of_array(*sorted((ONE, TWO)))),
-        extension(SET, array(uint(1), uint(2))),
-        extension(SET, array(uint(2), uint(1))),
-    ),
+    *same(hashed(None), None),
+    *same(hashed(True), True),
+    *same(ONE, 1, sint(1, 8)),
+    *same(hashed(1.0), 1.0, f32(1.0)),
+    *same(hashed("a"), "a", text("a", 2)),
+    *same(hashed(b"a"), b"a"),
+    *same(of_array(ONE, TWO), [1, 2]),
+    *same(of_map(a=ONE, b=TWO), fields(a=1, b=2), fields(b=2, a=1)),
+    *same(of_extension(TUPLE, of_array(ONE, TWO)), extension(TUPLE, [1, 2])),
+    *same(of_extension(SET, of_array(*sorted((ONE, TWO)))), extension(SET, [1, 2]), extension(SET, [2, 1])),
     *same(of_extension(UUID_CODE, bytes(16)), extension(UUID_CODE, bytes(16))),
     *same(
-        of_extension(ENUM, of_array(hashed(text("Color")), ONE)),
-        extension(ENUM, array(text("shop:Color"), uint(1))),
-        extension(ENUM, array(text("paint:Color"), uint(1))),
+        of_extension(ENUM, of_array(hashed("Color"), ONE)),
+        extension(ENUM, ["shop:Color", 1]),
+        extension(ENUM, ["paint:Color", 1]),
     ),
     *same(
-        of_extension(MEMBER, of_array(hashed(text("Color")), hashed(text("RED")))),
-        extension(MEMBER, array(text("shop:Color"), text("RED"))),
-        extension(MEMBER, array(text("paint:Color"), text("RED"))),
+        of_extension(MEMBER, of_array(hashed("Color"), hashed("RED"))),
+        extension(MEMBER, ["shop:Color", "RED"]),
+        extension(MEMBER, ["paint:Color", "RED"]),
     ),
     *same(
         PAY,
-        record("shop:Pay", cents=uint(1)),
-        record("shop.payments:Pay", cents=uint(1), **{"note?": binary(text("").wire)}),
-        record("shop:Pay", cents=uint(1), **{"note?": binary(text("").wire), "$unset": array(text("note"))}),
+        record("shop:Pay", cents=1),
+        record("shop.payments:Pay", cents=1, **{"note?": packed("")}),
+        record("shop:Pay", cents=1, **dict[str, Plain]({"note?": packed(""), "$unset": ["note"]})),
     ),
 )
 
 ORDER = "order/7"
-CHECKOUT = Id("the cause", (text("key"), text(ORDER), text("k1"), binary(hashed(text("checkout")))))
+CHECKOUT = Id("the cause", ("key", ORDER, "k1", hashed("checkout")))
 FIRST = CHECKOUT.makes("a job", ORDER, "job", "Charge")
 SENT = CHECKOUT.makes("a message for order/8", ORDER, "send", "str", "order/8")
 TIMER = CHECKOUT.makes("a timer", ORDER, "timer", "str")
@@ -129,7 +114,7 @@ CHAIN = (
     TIMER.makes("a job that this timer makes", ORDER, "job", "Charge"),
     MOMENT,
     MOMENT.makes("a job that this timer makes", ORDER, "job", "Charge"),
-    Id("the cause of the first timer at the time 9000, if it repeated", (binary(TIMER.value), uint(9000))),
+    Id("the cause of the first timer at the time 9000, if it repeated", (TIMER.value, 9000)),
 )
 JOB_ID = FIRST.value
 JOB_TEXT = as_text(JOB_ID)

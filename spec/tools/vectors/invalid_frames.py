@@ -4,31 +4,24 @@ from __future__ import annotations
 
 from typing import Any
 
+from spec.tools.vectors.frames import PING
 from spec.tools.vectors.hello import BOOT, hello_fields
 from spec.tools.vectors.msgpack_encoder import (
-    FALSE,
-    NIL,
-    TRUE,
-    Value,
+    Plain,
     array,
-    binary,
     deep_tuple,
     fields,
     frame,
     mapping,
     nested,
+    packed,
     raw,
-    sint,
-    text,
-    uint,
 )
 from spec.tools.vectors.vector import Group, invalid
 
-PING = fields(id=uint(7), pong=FALSE)
-
 
 def bad_name(id: str, name: bytes, comment: str) -> Any:
-    wire = frame(2, name, fields(id=uint(1)))
+    wire = frame(2, name, fields(id=1))
     return invalid(id, wire, comment, "FRAME-3", stage="frame", error="BAD_NAME", connection="close")
 
 
@@ -45,7 +38,7 @@ def cut_off(id: str, length: int, comment: str) -> Any:
 
 
 def unknown(type: int, comment: str) -> Any:
-    wire = frame(type, "x", uint(1))
+    wire = frame(type, "x", 1)
     code = "UNKNOWN_FRAME_TYPE"
     return invalid(f"BAD-TYPE-{type}", wire, comment, "FRAME-6", stage="frame", error=code)
 
@@ -109,9 +102,9 @@ def no_msgpack(
     return invalid(f"BAD-MSGPACK-{id}", wire, comment, *rules, stage="msgpack", error=error)
 
 
-def pinging(**more: Value) -> bytes:
+def pinging(**more: Plain) -> bytes:
     """A valid PING with additional, unknown fields."""
-    return fields(id=uint(7), pong=FALSE, **more).wire
+    return packed(fields(id=7, pong=False, **more))
 
 
 MSGPACK = Group(
@@ -119,11 +112,11 @@ MSGPACK = Group(
     "Payloads that are not one msgpack value, or for which a receiver must not allocate memory",
     (
         no_msgpack("EMPTY", b"", "No value at all", "FRAME-5"),
-        no_msgpack("TRAILING", PING.wire + b"\xc0", "A value followed by another one", "FRAME-5"),
+        no_msgpack("TRAILING", packed(PING) + b"\xc0", "A value followed by another one", "FRAME-5"),
         no_msgpack("TRAILING-VALUE", b"\x01\x02", "Two values for an actor", "FRAME-5", type=1),
         no_msgpack("C1", b"\xc1", "The one byte that msgpack never uses", "FRAME-5"),
         no_msgpack("C1-WITHIN", pinging(x=raw(b"\xc1")), "The same, in an unknown field", "FRAME-5"),
-        no_msgpack("CUT-MAP", PING.wire[:-1], "A map whose last value is missing", "PAYLOAD-6"),
+        no_msgpack("CUT-MAP", packed(PING)[:-1], "A map whose last value is missing", "PAYLOAD-6"),
         no_msgpack("CUT-STR", b"\xa5abc", "A str that is cut off", "PAYLOAD-6", type=1),
         no_msgpack("CUT-UINT", b"\xcf\x00\x00", "An integer that is cut off", "PAYLOAD-6", type=1),
         no_msgpack("ARRAY32", b"\xdd\xff\xff\xff\xff", "Four billion announced elements", "PAYLOAD-6", type=1),
@@ -147,10 +140,10 @@ MSGPACK = Group(
             )
             for name, type, payload in (
                 ("MESSAGE", 1, b"\xa2\xc3\x28"),
-                ("ASK", 5, fields(id=uint(1), message=raw(b"\xa2\xc3\x28")).wire),
+                ("ASK", 5, packed(fields(id=1, message=raw(b"\xa2\xc3\x28")))),
             )
         ),
-        no_msgpack("DEEP-257", nested(257).wire, "One level too deep", "PAYLOAD-6", type=1),
+        no_msgpack("DEEP-257", packed(nested(257)), "One level too deep", "PAYLOAD-6", type=1),
         no_msgpack("DEEP-10000", b"\x91" * 10_000 + b"\xc0", "Far too deep", "PAYLOAD-6", type=1),
         no_msgpack("DEEP-MAPS", b"\x81\x00" * 300 + b"\xc0", "Maps count as well", "PAYLOAD-6", type=1),
         no_msgpack(
@@ -165,7 +158,7 @@ MSGPACK = Group(
         *(
             no_msgpack(
                 f"DEEP-ASK{name}",
-                fields(id=uint(1), message=message).wire,
+                packed(fields(id=1, message=message)),
                 comment,
                 "PAYLOAD-6",
                 "MSG-3",
@@ -182,13 +175,13 @@ MSGPACK = Group(
         ),
         no_msgpack(
             "ARRAY-KEY-WITHIN",
-            pinging(x=array(mapping((array(), NIL)))),
+            pinging(x=[mapping(([], None))]),
             "The same deep in an unknown field",
             "PAYLOAD-1",
         ),
         no_msgpack(
             "ARRAY-KEY-ASK",
-            fields(id=uint(1), message=NIL, x=mapping((mapping(), NIL))).wire,
+            packed(fields(id=1, message=None, x=mapping((mapping(), None)))),
             "An array as a key in an unknown field of an ask whose message is valid",
             "PAYLOAD-1",
             type=5,
@@ -197,13 +190,13 @@ MSGPACK = Group(
 )
 
 
-def first(id: str, wire: bytes, comment: str, rule: str, stage: str, error: str) -> Any:
+def first(id: str, wire: bytes, comment: str, rule: str, stage: str, error: str = "BAD_PAYLOAD") -> Any:
     return invalid(
         f"BAD-FIRST-{id}", wire, comment, rule, stage=stage, error=error, connection="close", form="hello"
     )
 
 
-def changed_hello(**changes: Value | None) -> bytes:
+def changed_hello(**changes: Plain) -> bytes:
     return frame(4, "n1", fields(**hello_fields(**changes)))
 
 
@@ -212,11 +205,11 @@ FIRST = Group(
     "What a connection must not begin with; each of these closes it",
     (
         first("PING", frame(17, "", PING), "A PING instead of a hello", "HELLO-1", "schema", "HELLO_EXPECTED"),
-        first("UNKNOWN-TYPE", frame(99, "", NIL), "An unknown type", "HELLO-1", "schema", "HELLO_EXPECTED"),
-        first("HEARTBEAT", frame(9, "", NIL), "The legacy type", "HELLO-1", "schema", "HELLO_EXPECTED"),
+        first("UNKNOWN-TYPE", frame(99, "", None), "An unknown type", "HELLO-1", "schema", "HELLO_EXPECTED"),
+        first("HEARTBEAT", frame(9, "", None), "The legacy type", "HELLO-1", "schema", "HELLO_EXPECTED"),
         invalid(
             "BAD-FIRST-ERROR",
-            frame(16, "", fields(code=text("X"), rule=text("X-1"), text=text("x"))),
+            frame(16, "", fields(code="X", rule="X-1", text="x")),
             "An ERROR before the hello is logged, and not answered",
             "HELLO-1",
             "ERROR-1",
@@ -228,45 +221,28 @@ FIRST = Group(
         first("HTTP", b"GET / HTTP/1.1\r\n\r\n", "An HTTP request", "HELLO-3", "frame", "FRAME_TOO_LARGE")
         | {"limit": 4096},
         first(
-            "VERSION",
-            changed_hello(version=uint(1)),
-            "The version before",
-            "HELLO-4",
-            "semantic",
-            "VERSION_MISMATCH",
+            "VERSION", changed_hello(version=1), "The version before", "HELLO-4", "semantic", "VERSION_MISMATCH"
         ),
         first(
             "VERSION-ALONE",
-            frame(4, "n1", fields(version=uint(3))),
+            frame(4, "n1", fields(version=3)),
             "A later version, with other fields",
             "HELLO-4",
             "semantic",
             "VERSION_MISMATCH",
         ),
-        first(
-            "VERSION-BOOL", changed_hello(version=TRUE), "true is not 1", "PAYLOAD-3", "schema", "BAD_PAYLOAD"
-        ),
-        first(
-            "PEERS",
-            frame(4, "n1", fields(peers=array())),
-            "Peers before a hello",
-            "HELLO-5",
-            "schema",
-            "BAD_PAYLOAD",
-        ),
-        first("NO-MAP", frame(4, "n1", array()), "No map", "HELLO-5", "schema", "BAD_PAYLOAD"),
-        first("NO-MSGPACK", frame(4, "n1", raw(b"\xc1")), "No msgpack", "HELLO-5", "msgpack", "BAD_PAYLOAD"),
-        first(
-            "NO-STORE", changed_hello(store_id=None), "A field is missing", "HELLO-5", "schema", "BAD_PAYLOAD"
-        ),
+        first("VERSION-BOOL", changed_hello(version=True), "true is not 1", "PAYLOAD-3", "schema"),
+        first("PEERS", frame(4, "n1", fields(peers=[])), "Peers before a hello", "HELLO-5", "schema"),
+        first("NO-MAP", frame(4, "n1", []), "No map", "HELLO-5", "schema"),
+        first("NO-MSGPACK", frame(4, "n1", raw(b"\xc1")), "No msgpack", "HELLO-5", "msgpack"),
+        first("NO-STORE", changed_hello(store_id=None), "A field is missing", "HELLO-5", "schema"),
         *(
             first(
                 f"ADDRESS-{why}",
-                changed_hello(address=text(address)),
+                changed_hello(address=address),
                 f"An invalid address ({why.lower()})",
                 "HELLO-5",
                 "semantic",
-                "BAD_PAYLOAD",
             )
             for why, address in (
                 ("EMPTY", ""),
@@ -282,31 +258,23 @@ FIRST = Group(
                 ("UMLAUTS", "ö" * 127 + ":8001"),
             )
         ),
-        first(
-            "SIZE-ZERO",
-            changed_hello(expected_size=uint(0)),
-            "An expected_size of 0",
-            "HELLO-5",
-            "semantic",
-            "BAD_PAYLOAD",
-        ),
+        first("SIZE-ZERO", changed_hello(expected_size=0), "An expected_size of 0", "HELLO-5", "semantic"),
         *(
             first(
                 f"BOOTS-{why}",
-                changed_hello(revision=uint(7), boots=array(row)),
+                changed_hello(revision=7, boots=[row]),
                 f"An invalid boot ({why.lower().replace('-', ' ')})",
                 rule,
                 "schema",
-                "BAD_PAYLOAD",
             )
             for why, row, rule in (
                 ("PAIR", array(BOOT), "PAYLOAD-2"),
-                ("LONGER", array(BOOT, uint(7), uint(7)), "PAYLOAD-2"),
-                ("ID-SHORT", array(binary(b"b" * 15), uint(7)), "PAYLOAD-4"),
-                ("ID-STR", array(text("b" * 16), uint(7)), "PAYLOAD-4"),
-                ("REVISION-STR", array(BOOT, text("7")), "PAYLOAD-3"),
-                ("REVISION-NEGATIVE", array(BOOT, sint(-1)), "PAYLOAD-3"),
-                ("REVISION-NIL", array(BOOT, NIL), "PAYLOAD-2"),
+                ("LONGER", array(BOOT, 7, 7), "PAYLOAD-2"),
+                ("ID-SHORT", array(b"b" * 15, 7), "PAYLOAD-4"),
+                ("ID-STR", array("b" * 16, 7), "PAYLOAD-4"),
+                ("REVISION-STR", array(BOOT, "7"), "PAYLOAD-3"),
+                ("REVISION-NEGATIVE", array(BOOT, -1), "PAYLOAD-3"),
+                ("REVISION-NIL", array(BOOT, None), "PAYLOAD-2"),
             )
         ),
         *(
@@ -316,7 +284,6 @@ FIRST = Group(
                 f"An invalid node id ({why.lower()})",
                 "HELLO-5",
                 "semantic",
-                "BAD_PAYLOAD",
             )
             for why, name in (
                 ("EMPTY", ""),

@@ -1,11 +1,13 @@
 """A msgpack encoder: each function returns the bytes of one value and its JSON in the vector files.
 
-`width` selects a longer format than the shortest: the number of bytes of the integer or the length.
+A plain Python value stands for its shortest format, and a list or tuple for an array. `width` selects a longer
+format: the number of bytes of the integer or the length.
 """
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import reduce
 from typing import Any
@@ -19,13 +21,33 @@ class Value:
     json: Any
 
 
-NIL = Value(b"\xc0", None)
-FALSE = Value(b"\xc2", False)
-TRUE = Value(b"\xc3", True)
+type Plain = Value | bool | int | float | str | bytes | Sequence[Plain] | None
 
 
-def boolean(value: bool) -> Value:
-    return TRUE if value else FALSE
+def encode(value: Plain) -> Value:
+    """The value in its shortest format. A float has 64 bits."""
+    match value:
+        case Value():
+            return value
+        case None:
+            return Value(b"\xc0", None)
+        case bool():
+            return Value(b"\xc3" if value else b"\xc2", value)
+        case int():
+            return uint(value) if value >= 0 else sint(value)
+        case float():
+            return Value(b"\xcb" + struct.pack("!d", value), {"$f64": repr(value)})
+        case str():
+            return text(value)
+        case bytes():
+            return binary(value)
+        case _:
+            return array(*value)
+
+
+def packed(value: Plain) -> bytes:
+    """The bytes of the value."""
+    return encode(value).wire
 
 
 def uint(value: int, width: int = 0) -> Value:
@@ -52,16 +74,8 @@ def _json_of_int(value: int) -> Any:
     return value if abs(value) <= 2**53 else {"$int": str(value)}
 
 
-def f64(value: float) -> Value:
-    return Value(b"\xcb" + struct.pack("!d", value), {"$f64": _json_of_float(value)})
-
-
 def f32(value: float) -> Value:
-    return Value(b"\xca" + struct.pack("!f", value), {"$f64": _json_of_float(value)})
-
-
-def _json_of_float(value: float) -> str:
-    return {"inf": "inf", "-inf": "-inf", "nan": "nan", "-0.0": "-0.0"}.get(repr(value), repr(value))
+    return Value(b"\xca" + struct.pack("!f", value), {"$f64": repr(value)})
 
 
 def text(value: str, width: int = 0) -> Value:
@@ -74,13 +88,15 @@ def binary(value: bytes, width: int = 0) -> Value:
     return Value(head + value, {"$bin": value.hex()})
 
 
-def array(*items: Value, width: int = 0) -> Value:
+def array(*items: Plain, width: int = 0) -> Value:
     head = _head(len(items), width, {0: (0x90, 16), 2: 0xDC, 4: 0xDD})
-    return Value(head + b"".join(item.wire for item in items), [item.json for item in items])
+    encoded = [*map(encode, items)]
+    return Value(head + b"".join(item.wire for item in encoded), [item.json for item in encoded])
 
 
-def mapping(*pairs: tuple[Value, Value], width: int = 0) -> Value:
+def mapping(*items: tuple[Plain, Plain], width: int = 0) -> Value:
     """A map with keys of any kind."""
+    pairs = [(encode(key), encode(value)) for key, value in items]
     head = _head(len(pairs), width, {0: (0x80, 16), 2: 0xDE, 4: 0xDF})
     wire = head + b"".join(key.wire + value.wire for key, value in pairs)
     if all(isinstance(key.json, str) and not key.json.startswith("$") for key, _ in pairs):
@@ -88,26 +104,26 @@ def mapping(*pairs: tuple[Value, Value], width: int = 0) -> Value:
     return Value(wire, {"$map": [[key.json, value.json] for key, value in pairs]})
 
 
-def fields(**items: Value) -> Value:
+def fields(**items: Plain) -> Value:
     """A map with str keys, in the order given."""
-    return mapping(*((text(name), value) for name, value in items.items()))
+    return mapping(*items.items())
 
 
-def extension(code: int, body: Value | bytes, width: int = 0) -> Value:
+def extension(code: int, body: Plain, width: int = 0) -> Value:
     """An extension value; a body of bytes is raw, any other is msgpack."""
-    content = body if isinstance(body, bytes) else body.wire
+    content = body if isinstance(body, bytes) else packed(body)
     fixed = {1: 0xD4, 2: 0xD5, 4: 0xD6, 8: 0xD7, 16: 0xD8}
     if width == 0 and len(content) in fixed:
         head = bytes([fixed[len(content)]])
     else:
         head = _head(len(content), width, {1: 0xC7, 2: 0xC8, 4: 0xC9})
-    json_body = {"$bin": body.hex()} if isinstance(body, bytes) else body.json
-    return Value(head + code.to_bytes(1, signed=True) + content, {"$ext": {"code": code, "body": json_body}})
+    json = {"$ext": {"code": code, "body": encode(body).json}}
+    return Value(head + code.to_bytes(1, signed=True) + content, json)
 
 
-def as_bytes(value: Value) -> Value:
+def as_bytes(value: Plain) -> Value:
     """The same value with its bytes as JSON, because some JSON parsers cannot read deeply nested values."""
-    return Value(value.wire, {"$msgpack": value.wire.hex()})
+    return Value(packed(value), {"$msgpack": packed(value).hex()})
 
 
 def nested(levels: int) -> Value:
@@ -136,9 +152,8 @@ def _head(length: int, width: int, formats: dict[int, Any]) -> bytes:
     return bytes([formats[width]]) + length.to_bytes(width)
 
 
-def frame(type: int, name: str | bytes, payload: Value) -> bytes:
+def frame(type: int, name: str | bytes, payload: Plain) -> bytes:
     """A whole frame: type u8, name length u16, name, payload length u32, payload."""
     name_bytes = name if isinstance(name, bytes) else name.encode()
-    return (
-        bytes([type]) + len(name_bytes).to_bytes(2) + name_bytes + len(payload.wire).to_bytes(4) + payload.wire
-    )
+    content = packed(payload)
+    return bytes([type]) + len(name_bytes).to_bytes(2) + name_bytes + len(content).to_bytes(4) + content

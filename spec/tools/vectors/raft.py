@@ -5,133 +5,108 @@ from __future__ import annotations
 from typing import Any
 
 from spec.tools.vectors.hello import CLUSTER
-from spec.tools.vectors.msgpack_encoder import (
-    FALSE,
-    NIL,
-    TRUE,
-    Value,
-    array,
-    binary,
-    boolean,
-    fields,
-    text,
-    uint,
-)
+from spec.tools.vectors.msgpack_encoder import Plain, array, binary, fields, packed, text, uint
 from spec.tools.vectors.vector import Group, valid
 
-LARGEST = uint(2**63 - 1)
+LARGEST = 2**63 - 1
 
 
-def server(node_id: str, number: int) -> Value:
-    return array(text(node_id), binary(bytes([number]) * 16))
+def server(node_id: str, number: int) -> Plain:
+    return [node_id, bytes([number]) * 16]
 
 
-MEMBERS = array(server("n1", 1), server("n2", 2), server("n3", 3))
+MEMBERS: Plain = [server("n1", 1), server("n2", 2), server("n3", 3)]
 
 
 def vote_req(
-    term: int = 5, seq: int = 1, *, formation: bool = False, members: Value = MEMBERS, **changes: Value
-) -> Value:
+    term: int = 5, seq: int = 1, *, formation: bool = False, members: Plain = MEMBERS, **changes: Plain
+) -> Plain:
     """The payload of VOTE_REQUEST and PRE_VOTE_REQUEST."""
-    content = {
-        "term": uint(term),
-        "seq": uint(seq),
-        "last_log_index": uint(100),
-        "last_log_term": uint(4),
-        "formation": boolean(formation),
+    content: dict[str, Plain] = {
+        "term": term,
+        "seq": seq,
+        "last_log_index": 100,
+        "last_log_term": 4,
+        "formation": formation,
         "members": members,
     }
     return fields(**(content | changes))
 
 
-def vote(*, granted: bool, term: int = 5) -> Value:
+def vote(*, granted: bool, term: int = 5) -> Plain:
     """The payload of VOTE_RESPONSE and PRE_VOTE_RESPONSE."""
-    return fields(term=uint(term), request_term=uint(5), seq=uint(1), vote_granted=boolean(granted))
+    return fields(term=term, request_term=5, seq=1, vote_granted=granted)
 
 
-def entry(term: int, kind: str, data: bytes = b"", **more: Value) -> Value:
-    return fields(term=uint(term), kind=text(kind), data=binary(data), **more)
+def entry(term: int, kind: str, data: bytes = b"", **more: Plain) -> Plain:
+    return fields(term=term, kind=kind, data=data, **more)
 
 
-def append(*entries: Value, prev: tuple[int, int] = (100, 4), commit: int = 99, **changes: Value) -> Value:
+def append(*entries: Plain, prev: tuple[int, int] = (100, 4), commit: int = 99, **changes: Plain) -> Plain:
     """The payload of APPEND_ENTRIES_REQ, in term 5."""
-    content = {
-        "term": uint(5),
-        "seq": uint(2),
-        "prev_log_index": uint(prev[0]),
-        "prev_log_term": uint(prev[1]),
-        "entries": array(*entries),
-        "leader_commit": uint(commit),
+    content: dict[str, Plain] = {
+        "term": 5,
+        "seq": 2,
+        "prev_log_index": prev[0],
+        "prev_log_term": prev[1],
+        "entries": entries,
+        "leader_commit": commit,
     }
     return fields(**(content | changes))
 
 
-def appended(*, success: bool, match: int = 0, **more: Value) -> Value:
+def appended(*, success: bool, match: int = 0, **more: Plain) -> Plain:
     """The payload of APPEND_ENTRIES_RES."""
-    return fields(
-        term=uint(5),
-        request_term=uint(5),
-        seq=uint(2),
-        success=boolean(success),
-        match_index=uint(match),
-        **more,
-    )
+    return fields(term=5, request_term=5, seq=2, success=success, match_index=match, **more)
 
 
-def configuration(**changes: Value) -> Value:
+def configuration(**changes: Plain) -> bytes:
     """The data of a `members` entry: by default, that of entry 1."""
-    content = {
+    content: dict[str, Plain] = {
         "cluster_id": CLUSTER,
         "voters": MEMBERS,
-        "outgoing": array(),
-        "learners": array(),
-        "newcomers": array(),
+        "outgoing": [],
+        "learners": [],
+        "newcomers": [],
     }
-    return fields(**(content | changes))
+    return packed(fields(**(content | changes)))
 
 
 CONFIGURATION = configuration()
-FIRST = entry(1, "members", CONFIGURATION.wire)
+FIRST = entry(1, "members", CONFIGURATION)
 
-REPLACED = array(server("n1", 1), server("n2", 2), server("n3", 9))
+REPLACED: Plain = [server("n1", 1), server("n2", 2), server("n3", 9)]
 """The members after n3 got a new disk."""
 JOINT = configuration(voters=REPLACED, outgoing=MEMBERS)
 
 
-def chunk(data: bytes, offset: int, *, done: bool, **changes: Value) -> Value:
+def chunk(data: bytes, offset: int, *, done: bool, **changes: Plain) -> Plain:
     """The payload of INSTALL_SNAPSHOT_REQ, for a snapshot with the 11 bytes `hello world`."""
-    content = {
-        "term": uint(5),
-        "seq": uint(3),
-        "last_included_index": uint(90),
-        "last_included_term": uint(4),
+    content: dict[str, Plain] = {
+        "term": 5,
+        "seq": 3,
+        "last_included_index": 90,
+        "last_included_term": 4,
         "members": MEMBERS,
-        "configuration": binary(CONFIGURATION.wire),
-        "size": uint(11),
-        "checksum": uint(0x0D4A1185),
-        "offset": uint(offset),
-        "data": binary(data),
-        "done": boolean(done),
+        "configuration": CONFIGURATION,
+        "size": 11,
+        "checksum": 0x0D4A1185,
+        "offset": offset,
+        "data": data,
+        "done": done,
     }
     return fields(**(content | changes))
 
 
-def installed(offset: int, *, done: bool) -> Value:
+def installed(offset: int, *, done: bool) -> Plain:
     """The payload of INSTALL_SNAPSHOT_RES."""
-    return fields(
-        term=uint(5),
-        request_term=uint(5),
-        seq=uint(3),
-        last_included_index=uint(90),
-        offset=uint(offset),
-        installed=boolean(done),
-    )
+    return fields(term=5, request_term=5, seq=3, last_included_index=90, offset=offset, installed=done)
 
 
 COMMAND = entry(5, "command", b"\x81\xa1x\x01")
 
 
-def raft(id: str, type: int, payload: Value, comment: str, *rules: str, canonical: bool = True) -> Any:
+def raft(id: str, type: int, payload: Plain, comment: str, *rules: str, canonical: bool = True) -> Any:
     return valid(id, type, "n1", payload, comment, *rules, canonical=canonical)
 
 
@@ -141,14 +116,12 @@ VOTES = Group(
     (
         raft("VOTE-ASKED", 7, vote_req(), "A member asks for a vote", "ELECT-3"),
         raft("VOTE-FORMATION", 7, vote_req(formation=True), "Before it is a member", "FORM-3"),
-        raft("VOTE-ALONE", 7, vote_req(members=array(server("n1", 1))), "A cluster of one", "FORM-4"),
+        raft("VOTE-ALONE", 7, vote_req(members=[server("n1", 1)]), "A cluster of one", "FORM-4"),
         raft(
             "VOTE-BYTE-ORDER",
             7,
             vote_req(
-                members=array(
-                    server("N1", 1), server("n-1", 2), server("n1", 3), server("n10", 4), server("n2", 5)
-                )
+                members=[server("N1", 1), server("n-1", 2), server("n1", 3), server("n10", 4), server("n2", 5)]
             ),
             "Members are sorted by the bytes of their ids",
             "FORM-4",
@@ -163,17 +136,11 @@ VOTES = Group(
         raft(
             "VOTE-MANY",
             7,
-            vote_req(members=array(*(server(f"n{at:02}", at) for at in range(64)))),
+            vote_req(members=[server(f"n{at:02}", at) for at in range(64)]),
             "The longest member list",
             "PAYLOAD-3",
         ),
-        raft(
-            "VOTE-EMPTY-LOG",
-            7,
-            vote_req(1, last_log_index=uint(0), last_log_term=uint(0)),
-            "An empty log",
-            "ELECT-3",
-        ),
+        raft("VOTE-EMPTY-LOG", 7, vote_req(1, last_log_index=0, last_log_term=0), "An empty log", "ELECT-3"),
         raft("VOTE-GRANTED", 8, vote(granted=True), "A granted vote", "VOTE-2"),
         raft("VOTE-DENIED", 8, vote(granted=False, term=9), "A denied vote, from a later term", "TERM-2"),
         raft("PRE-VOTE-ASKED", 18, vote_req(), "A server asks for a pre-vote", "PREVOTE-1"),
@@ -194,7 +161,7 @@ VOTES = Group(
                 seq=uint(1, 4),
                 last_log_index=uint(100, 2),
                 last_log_term=uint(4, 1),
-                formation=FALSE,
+                formation=False,
                 members=array(array(text("n1", 2), binary(b"\x01" * 16, 4), width=2), width=4),
             ),
             "Everything in a longer format than it needs",
@@ -216,32 +183,28 @@ REPLICATION = Group(
         raft(
             "APPEND-NEWCOMERS",
             12,
-            append(entry(5, "members", configuration(newcomers=array(server("n3", 9))).wire)),
+            append(entry(5, "members", configuration(newcomers=[server("n3", 9)]))),
             "Another store of n3 gets the log, so that it can replace the old one",
             "MEMBERS-9",
         ),
         raft(
             "APPEND-JOINT",
             12,
-            append(entry(5, "members", JOINT.wire), COMMAND),
+            append(entry(5, "members", JOINT), COMMAND),
             "The old and the new voters decide together",
             "MEMBERS-8",
         ),
         raft(
             "APPEND-LEARNERS",
             12,
-            append(entry(5, "members", configuration(learners=array(server("n4", 4), server("n5", 5))).wire)),
+            append(entry(5, "members", configuration(learners=[server("n4", 4), server("n5", 5)]))),
             "Two learners",
             "MEMBERS-1",
         ),
         raft(
             "APPEND-TWO-CONFIGURATIONS",
             12,
-            append(
-                entry(4, "members", JOINT.wire),
-                COMMAND,
-                entry(5, "members", configuration(voters=REPLACED).wire),
-            ),
+            append(entry(4, "members", JOINT), COMMAND, entry(5, "members", configuration(voters=REPLACED))),
             "Both steps of a change, in one request",
             "MEMBERS-2",
             "MEMBERS-8",
@@ -249,7 +212,7 @@ REPLICATION = Group(
         raft(
             "APPEND-CONFIGURATION-FIELD",
             12,
-            append(entry(5, "members", configuration(since=uint(7)).wire)),
+            append(entry(5, "members", configuration(since=7))),
             "A configuration with an unknown field. Its bytes stay in the log as they are",
             "PAYLOAD-1",
         ),
@@ -274,7 +237,7 @@ REPLICATION = Group(
         raft(
             "APPEND-UNKNOWN-FIELD",
             12,
-            append(entry(5, "command", b"x", trace=NIL), lease=TRUE),
+            append(entry(5, "command", b"x", trace=None), lease=True),
             "Unknown fields, in an entry as well",
             "PAYLOAD-1",
             canonical=False,
@@ -293,16 +256,12 @@ REPLICATION = Group(
         raft(
             "APPEND-CONFLICT",
             13,
-            appended(success=False, conflict_index=uint(88), conflict_term=uint(3)),
+            appended(success=False, conflict_index=88, conflict_term=3),
             "Refused, with the term found there and its first index",
             "LEADER-5",
         ),
         raft(
-            "APPEND-SHORT",
-            13,
-            appended(success=False, conflict_index=uint(42)),
-            "The log is too short",
-            "LEADER-5",
+            "APPEND-SHORT", 13, appended(success=False, conflict_index=42), "The log is too short", "LEADER-5"
         ),
     ),
 )
@@ -316,14 +275,14 @@ SNAPSHOTS = Group(
         raft(
             "SNAPSHOT-EMPTY",
             14,
-            chunk(b"", 0, done=True, size=uint(0), checksum=uint(0)),
+            chunk(b"", 0, done=True, size=0, checksum=0),
             "A snapshot of no bytes",
             "SNAP-2",
         ),
         raft(
             "SNAPSHOT-LATER-MEMBERS",
             14,
-            chunk(b"hello ", 0, done=False, configuration=binary(JOINT.wire)),
+            chunk(b"hello ", 0, done=False, configuration=JOINT),
             "The first members, and the configuration at last_included_index",
             "FORM-6",
             "MEMBERS-2",
@@ -337,9 +296,7 @@ TRANSFER = Group(
     "valid/raft-transfer.json",
     "TIMEOUT_NOW, which has no answer",
     (
-        raft(
-            "TIMEOUT-NOW", 20, fields(term=uint(5)), "The leader of term 5 asks for an election", "TRANSFER-1"
-        ),
+        raft("TIMEOUT-NOW", 20, fields(term=5), "The leader of term 5 asks for an election", "TRANSFER-1"),
         raft("TIMEOUT-NOW-LARGEST", 20, fields(term=LARGEST), "In the last possible term", "PAYLOAD-3"),
     ),
 )

@@ -5,20 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from spec.tools.vectors.ids import IDS, JOB_ID, JOB_TEXT, record
-from spec.tools.vectors.msgpack_encoder import (
-    FALSE,
-    NIL,
-    TRUE,
-    Value,
-    array,
-    binary,
-    extension,
-    fields,
-    mapping,
-    sint,
-    text,
-    uint,
-)
+from spec.tools.vectors.msgpack_encoder import Plain, encode, extension, fields, mapping, packed
 from spec.tools.vectors.vector import Group
 
 type Step = dict[str, Any]
@@ -32,31 +19,26 @@ def stamp(number: int, first_index: int = 2) -> bytes:
     return first_index.to_bytes(8) + number.to_bytes(8)
 
 
-def bins(*parts: bytes) -> Value:
-    return array(*map(binary, parts))
-
-
 def batch_fields(
-    previous: bytes, own: bytes, keys: dict[bytes, bytes | None], *ranges: Value, time: int = 1000
-) -> list[Value]:
-    writes = ((binary(key), NIL if value is None else binary(value)) for key, value in keys.items())
-    return [binary(previous), binary(own), uint(time), array(*ranges), mapping(*writes)]
+    previous: bytes, own: bytes, keys: dict[bytes, bytes | None], *ranges: Plain, time: int = 1000
+) -> list[Plain]:
+    return [previous, own, time, ranges, mapping(*keys.items())]
 
 
 def batch(
-    previous: bytes, own: bytes, keys: dict[bytes, bytes | None], *ranges: Value, time: int = 1000
+    previous: bytes, own: bytes, keys: dict[bytes, bytes | None], *ranges: Plain, time: int = 1000
 ) -> Step:
-    content = array(*batch_fields(previous, own, keys, *ranges, time=time))
-    return {"data": (MARK + content.wire).hex(), "batch": content.json}
+    content = batch_fields(previous, own, keys, *ranges, time=time)
+    return {"data": (MARK + packed(content)).hex(), "batch": encode(content).json}
 
 
-def command(value: Value, before: bytes = b"") -> Step:
-    return {"data": (before + value.wire).hex(), "command": value.json}
+def command(value: Plain, before: bytes = b"") -> Step:
+    return {"data": (before + packed(value)).hex(), "command": encode(value).json}
 
 
 def state(last: bytes, time: int, *keys_and_values: bytes) -> bytes:
     """REPLICA-5."""
-    return b"".join(binary(part).wire for part in (last, time.to_bytes(8), *keys_and_values))
+    return b"".join(packed(part) for part in (last, time.to_bytes(8), *keys_and_values))
 
 
 def state_with(last: bytes, keys: dict[bytes, bytes]) -> bytes:
@@ -77,9 +59,10 @@ def log(id: str, comment: str, *steps: Step, after: bytes, rules: tuple[str, ...
     return vector(f"STORE-{id}", comment, rules, "valid", entries=list(steps), snapshot=after.hex())
 
 
-def keys(id: str, comment: str, *pairs: tuple[Value, str]) -> Any:
+def keys(id: str, comment: str, *pairs: tuple[Plain, str]) -> Any:
     rows = [
-        {"value": value.json, "data": value.wire.hex(), "key": key.replace(" ", "")} for value, key in pairs
+        {"value": encode(value).json, "data": packed(value).hex(), "key": key.replace(" ", "")}
+        for value, key in pairs
     ]
     return vector(f"KEYS-{id}", comment, ("REPLICA-7",), "valid", keys=rows)
 
@@ -90,107 +73,102 @@ def bad(id: str, comment: str, rule: str, **data: bytes) -> Any:
     return vector(f"BAD-{id}", comment, (rule,), "invalid", **{kind: content.hex()})
 
 
-def bad_batch(id: str, comment: str, place: int, *wrong: Value) -> Any:
+def bad_batch(id: str, comment: str, place: int, *wrong: Plain) -> Any:
     """A batch in which these values replace one field."""
     content = batch_fields(b"", stamp(1), {})
     content[place : place + 1] = wrong
-    return bad(f"BATCH-{id}", comment, "REPLICA-2", command=MARK + array(*content).wire)
+    return bad(f"BATCH-{id}", comment, "REPLICA-2", command=MARK + packed(content))
 
 
 def bad_state(id: str, comment: str, data: bytes) -> Any:
     return bad(f"STATE-{id}", comment, "REPLICA-5", snapshot=snapshot(data))
 
 
-def bad_requests(id: str, comment: str, kind: str, session: bytes, *item: Value) -> Any:
-    content = array(text(kind), binary(session), uint(1), array(array(*item)))
-    return bad(f"REQUESTS-{id}", comment, "SESSION-8", requests=content.wire)
+def bad_requests(id: str, comment: str, kind: str, session: bytes, *item: Plain) -> Any:
+    content: Plain = [kind, session, 1, [item]]
+    return bad(f"REQUESTS-{id}", comment, "SESSION-8", requests=packed(content))
 
 
-PUT = fields(op=text("put"), key=text("a"), value=uint(1))
-DICTIONARY = array(array(text("a"), uint(1))).wire
+PUT = fields(op="put", key="a", value=1)
+DICTIONARY = packed([["a", 1]])
 EMPTY = state(stamp(1), 1000)
-ADD = binary(array(text("add"), uint(5)).wire)
-CALL = (text("$counter/a"), ADD, NIL)
-KEYED = (*CALL, text("order-7"))
+ADD = packed(["add", 5])
+CALL = ("$counter/a", ADD, None)
+KEYED = (*CALL, "order-7")
 DUE = (9000).to_bytes(8)
 SENT = (1000).to_bytes(8)
-LEASE = {
-    "token": uint(7),
-    "owner": text("client:web"),
-    "holder": text("web"),
-    "store": binary(bytes(16)),
-    "boot": binary(bytes(16)),
-    "millis": uint(10_000),
-    "renewals": uint(0),
+LEASE: dict[str, Plain] = {
+    "token": 7,
+    "owner": "client:web",
+    "holder": "web",
+    "store": bytes(16),
+    "boot": bytes(16),
+    "millis": 10_000,
+    "renewals": 0,
 }
 EXPIRES = 86_401_000
-ID = binary(bytes(range(16)))
+ID = bytes(range(16))
 EACH_KIND: dict[bytes, bytes] = {
-    b"a$lease/job": stamp(1) + fields(**{name: binary(value.wire) for name, value in LEASE.items()}).wire,
-    b"aevent/x": stamp(6) + fields(free=binary(uint(9).wire), holds=uint(0)).wire,
+    b"a$lease/job": stamp(1) + packed(fields(**{name: packed(value) for name, value in LEASE.items()})),
+    b"aevent/x": stamp(6) + packed(fields(free=packed(9), holds=0)),
     b"cevent\0" + stamp(6): b"+x",
     b"cevent\0" + stamp(8): b"-y",
     b"d" + DUE + stamp(2) + b"event/x": b"",
     b"d" + DUE + stamp(3) + b"event/x": b"",
     b"e" + EXPIRES.to_bytes(8) + b"yevent/x\0order-7": b"",
     b"e" + (604_801_000).to_bytes(8) + b"cevent\0" + stamp(8): b"",
-    b"fevent": array(binary(stamp(7)), NIL, binary(b"")).wire,
+    b"fevent": packed([stamp(7), None, b""]),
     b"ievent/x\0e" + stamp(3): DUE,
     b"k": (7).to_bytes(8),
     b"levent": stamp(8),
-    b"opayments\0event/x\0" + stamp(4): SENT + array(ADD, NIL, ID, NIL).wire,
-    b"p" + SESSION + (1).to_bytes(8): array(array(uint(1), text("ok"), binary(uint(9).wire))).wire,
-    b"revent/x\0\0\0sann\0\0": bins(text("ann").wire, uint(2).wire).wire,
-    b"s" + SESSION: array(text("client:web"), uint(1), uint(1000)).wire,
-    b"tevent/x\0" + DUE + stamp(2): array(ADD, NIL, text("o"), uint(0), ID).wire,
-    b"tevent/x\0" + DUE + stamp(3): array(ADD, NIL, text("e"), uint(8000), ID).wire,
-    b"xpayments\0event/x\0" + stamp(5): SENT + array(ADD, NIL, ID, text("KeyError: 5")).wire,
-    b"yevent/x\0order-7": array(uint(EXPIRES), ADD, text("ok"), binary(uint(9).wire)).wire,
+    b"opayments\0event/x\0" + stamp(4): SENT + packed([ADD, None, ID, None]),
+    b"p" + SESSION + (1).to_bytes(8): packed([[1, "ok", packed(9)]]),
+    b"revent/x\0\0\0sann\0\0": packed([packed("ann"), packed(2)]),
+    b"s" + SESSION: packed(["client:web", 1, 1000]),
+    b"tevent/x\0" + DUE + stamp(2): packed([ADD, None, "o", 0, ID]),
+    b"tevent/x\0" + DUE + stamp(3): packed([ADD, None, "e", 8000, ID]),
+    b"xpayments\0event/x\0" + stamp(5): SENT + packed([ADD, None, ID, "KeyError: 5"]),
+    b"yevent/x\0order-7": packed([EXPIRES, ADD, "ok", packed(9)]),
 }
 
 QUEUE = "$jobs/shop:Charge"
-CHARGE = record("shop:Charge", cents=uint(250))
-SOLD_OUT = record(
-    "casty:Error", value=array(text("shop:SoldOut"), text("tea"), array(text("tea")), fields(left=uint(0)))
-)
-JOB = (binary(JOB_ID), text("order/7"), binary(CHARGE.wire), NIL)
+CHARGE = record("shop:Charge", cents=250)
+SOLD_OUT = record("casty:Error", value=["shop:SoldOut", "tea", ["tea"], fields(left=0)])
+JOB = (JOB_ID, "order/7", packed(CHARGE), None)
 """The id, the actor, the job and its context."""
-ENTRY = array(*JOB, TRUE, TRUE, uint(60_000), NIL, uint(1000), uint(300_000))
-WAITING = (uint(1000), uint(1000), text("waiting"), binary(b""), uint(0), uint(0))
-PROGRESS = array(*WAITING, FALSE, FALSE, text(""), NIL, NIL, binary(bytes(range(4))))
-COUNTS = fields(waiting=uint(1), running=uint(0), paused=uint(0), failed=uint(0))
-FAILED = record("casty:Failed", job=CHARGE, error=SOLD_OUT, may_have_acted=FALSE, id=text(JOB_TEXT))
-END = array(
-    binary(stamp(1)), binary(array(text("enqueue"), binary(stamp(1)), ENTRY).wire), text("SoldOut: tea")
-)
-TABLES = {"entries": uint(0), "progress": uint(1), "line": uint(2)}
-FIGURES = {"counts": COUNTS, "attempts": uint(1), "failures": uint(1), "served": uint(1000)}
+ENTRY: Plain = [*JOB, True, True, 60_000, None, 1000, 300_000]
+WAITING = (1000, 1000, "waiting", b"", 0, 0)
+PROGRESS: Plain = [*WAITING, False, False, "", None, None, bytes(range(4))]
+COUNTS = fields(waiting=1, running=0, paused=0, failed=0)
+FAILED = record("casty:Failed", job=CHARGE, error=SOLD_OUT, may_have_acted=False, id=JOB_TEXT)
+END: Plain = [stamp(1), packed(["enqueue", stamp(1), ENTRY]), "SoldOut: tea"]
+TABLES = {"entries": 0, "progress": 1, "line": 2}
+FIGURES: dict[str, Plain] = {"counts": COUNTS, "attempts": 1, "failures": 1, "served": 1000}
 
 
-def queue_row(table: int, key: bytes, value: Value) -> dict[bytes, bytes]:
+def queue_row(table: int, key: bytes, value: Plain) -> dict[bytes, bytes]:
     """REPLICA-6, REPLICA-7."""
     place = b"b" + key.replace(b"\0", b"\0\xff") + b"\0\0"
-    return {f"r{QUEUE}\0".encode() + table.to_bytes(2) + place: bins(binary(key).wire, value.wire).wire}
+    return {f"r{QUEUE}\0".encode() + table.to_bytes(2) + place: packed([packed(key), packed(value)])}
 
 
 JOBS: dict[bytes, bytes] = {
     f"a{QUEUE}".encode(): stamp(8)
-    + fields(**TABLES, **{name: binary(each.wire) for name, each in FIGURES.items()}).wire,
+    + packed(fields(**TABLES, **{name: packed(each) for name, each in FIGURES.items()})),
     b"jorder/7\0" + stamp(1): QUEUE.encode(),
     b"jorder/7\0" + stamp(2): QUEUE.encode(),
-    f"oorder/7\0{QUEUE}\0".encode() + stamp(7): SENT
-    + array(binary(FAILED.wire), NIL, binary(JOB_ID), END).wire,
+    f"oorder/7\0{QUEUE}\0".encode() + stamp(7): SENT + packed([packed(FAILED), None, JOB_ID, END]),
     **queue_row(0, stamp(2), ENTRY),
     **queue_row(1, stamp(2), PROGRESS),
-    **queue_row(2, SENT + stamp(2), NIL),
+    **queue_row(2, SENT + stamp(2), None),
 }
 
-SEAT = record("shop:Seat", **{"row": text("row"), "$loose": array(text("row"))})
+SEAT = record("shop:Seat", row="row", **{"$loose": ["row"]})
 """Its field is declared as an integer (VALUE-12)."""
-SAMPLE = array(binary(SEAT.wire), binary(b"tsrow\0\0\0"), uint(1))
+SAMPLE: Plain = [packed(SEAT), b"tsrow\0\0\0", 1]
 NOTES: dict[bytes, bytes] = {
-    b"ahall": stamp(1) + fields(**{"sold": uint(0), "": fields(sold=array(text(""), array(SAMPLE)))}).wire,
-    b"rhall\0\0\0ti\x81\3\0": bins(record("shop:Seat", row=uint(3)).wire, NIL.wire).wire,
+    b"ahall": stamp(1) + packed(fields(sold=0, **{"": fields(sold=["", [SAMPLE]])})),
+    b"rhall\0\0\0ti\x81\3\0": packed([packed(record("shop:Seat", row=3)), packed(None)]),
 }
 
 REPLICAS = Group(
@@ -250,7 +228,7 @@ REPLICAS = Group(
             "WRITES",
             "Ranges come first and exclude their stop. The state has the order of unsigned bytes",
             batch(b"", stamp(1), dict.fromkeys((b"z\xff", b"z\0", b"z", b"y", b"w", b"v", b"u"), b"")),
-            batch(stamp(1), stamp(2), {b"w": b"1", b"u": None, b"q": None}, bins(b"v", b"y")),
+            batch(stamp(1), stamp(2), {b"w": b"1", b"u": None, b"q": None}, [b"v", b"y"]),
             after=snapshot(state(stamp(2), 1000, b"w", b"1", b"y", b"", b"z", b"", b"z\0", b"", b"z\xff", b"")),
             rules=("REPLICA-3", "REPLICA-5"),
         ),
@@ -278,47 +256,44 @@ REPLICAS = Group(
         keys(
             "INTEGERS",
             "The first byte orders the signs and the sizes",
-            (sint(-256), "69 7e feff"),
-            (sint(-255), "69 7f 00"),
-            (sint(-1), "69 7f fe"),
-            (uint(0), "69 80"),
-            (TRUE, "69 81 01"),
-            (uint(256), "69 82 0100"),
+            (-256, "69 7e feff"),
+            (-255, "69 7f 00"),
+            (-1, "69 7f fe"),
+            (0, "69 80"),
+            (True, "69 81 01"),
+            (256, "69 82 0100"),
         ),
         keys(
             "KINDS",
             "One or more keys of each other kind",
-            (NIL, "61"),
-            (binary(b"\0\xff"), "62 00ff ff 0000"),
-            (extension(DATE, text("0001-01-02")), "64 81 02"),
-            (extension(DATETIME, array(text("0001-01-01T00:00:01.000000"), uint(0), NIL)), "6c 83 0f4240"),
-            (
-                extension(DATETIME, array(text("0001-01-01T02:00:01.000000+02:00"), uint(0), NIL)),
-                "6d 83 0f4240",
-            ),
-            (text(""), "73 0000"),
-            (text("a"), "73 61 0000"),
-            (text("a\0"), "73 61 00ff 0000"),
-            (text("é"), "73 c3a9 0000"),
-            (extension(TUPLE, array()), "74 00"),
-            (extension(TUPLE, array(text("a"), uint(1))), "74 73610000 698101 00"),
+            (None, "61"),
+            (b"\0\xff", "62 00ff ff 0000"),
+            (extension(DATE, "0001-01-02"), "64 81 02"),
+            (extension(DATETIME, ["0001-01-01T00:00:01.000000", 0, None]), "6c 83 0f4240"),
+            (extension(DATETIME, ["0001-01-01T02:00:01.000000+02:00", 0, None]), "6d 83 0f4240"),
+            ("", "73 0000"),
+            ("a", "73 61 0000"),
+            ("a\0", "73 61 00ff 0000"),
+            ("é", "73 c3a9 0000"),
+            (extension(TUPLE, []), "74 00"),
+            (extension(TUPLE, ["a", 1]), "74 73610000 698101 00"),
             (extension(UUID, bytes(range(16))), "75 000102030405060708090a0b0c0d0e0f"),
         ),
         *IDS,
         bad("COMMAND-MARK", "Nothing follows the mark", "REQUEST-1", command=MARK),
         bad("RECOVERED-INDEX", "The old index is incomplete", "RESTORE-2", command=MARK + MARK + bytes(7)),
-        bad("BATCH-NIL", "The batch is no array", "REPLICA-2", command=MARK + NIL.wire),
+        bad("BATCH-NIL", "The batch is no array", "REPLICA-2", command=MARK + packed(None)),
         bad_batch("FIELDS", "The keys are missing", 4),
-        bad_batch("MORE", "There is one field more", 5, NIL),
-        bad_batch("PREVIOUS", "The previous stamp is too short", 0, binary(stamp(1)[1:])),
-        bad_batch("STAMP", "The stamp is empty", 1, binary(b"")),
-        bad_batch("TIME", "The time is negative", 2, sint(-1)),
-        bad_batch("TIME-BOOL", "The time is true", 2, TRUE),
-        bad_batch("TIME-LARGE", "The time is 2^63", 2, uint(2**63)),
-        bad_batch("RANGE", "A range is empty", 3, array(bins(b"k", b"k"))),
-        bad_batch("KEY", "A key is empty", 4, mapping((binary(b""), binary(b"1")))),
-        bad_batch("KEY-STR", "A key is a str", 4, fields(k=binary(b"1"))),
-        bad_batch("VALUE-STR", "A value is a str", 4, mapping((binary(b"k"), text("1")))),
+        bad_batch("MORE", "There is one field more", 5, None),
+        bad_batch("PREVIOUS", "The previous stamp is too short", 0, stamp(1)[1:]),
+        bad_batch("STAMP", "The stamp is empty", 1, b""),
+        bad_batch("TIME", "The time is negative", 2, -1),
+        bad_batch("TIME-BOOL", "The time is true", 2, True),
+        bad_batch("TIME-LARGE", "The time is 2^63", 2, 2**63),
+        bad_batch("RANGE", "A range is empty", 3, [[b"k", b"k"]]),
+        bad_batch("KEY", "A key is empty", 4, mapping((b"", b"1"))),
+        bad_batch("KEY-STR", "A key is a str", 4, fields(k=b"1")),
+        bad_batch("VALUE-STR", "A value is a str", 4, mapping((b"k", "1"))),
         bad("SNAPSHOT-HEAD", "The byte after the size is missing", "REQUEST-5", snapshot=MARK + bytes(8)),
         bad("SNAPSHOT-FLAG", "The byte after the size is 2", "REQUEST-5", snapshot=MARK + bytes(8) + b"\2"),
         bad(
@@ -329,35 +304,25 @@ REPLICAS = Group(
         ),
         bad("SNAPSHOT-REST", "Bytes follow the only state", "REQUEST-5", snapshot=snapshot(EMPTY) + DICTIONARY),
         bad_state("STAMP", "The stamp is too short", state(stamp(1)[1:], 1000)),
-        bad_state("TIME", "The time is missing", binary(stamp(1)).wire),
+        bad_state("TIME", "The time is missing", packed(stamp(1))),
         bad_state("ORDER", "The keys are not in order", state(stamp(1), 1000, b"z", b"", b"y", b"")),
         bad_state("TWICE", "A key is there twice", state(stamp(1), 1000, b"z", b"", b"z", b"")),
         bad_state("KEY", "A key is empty", state(stamp(1), 1000, b"", b"1")),
-        bad_state("STR", "A key is a str", EMPTY + text("z").wire + binary(b"").wire),
+        bad_state("STR", "A key is a str", EMPTY + packed("z") + packed(b"")),
         bad_state("END", "The last key has no value", state(stamp(1), 1000, b"z")),
         bad_state("CUT", "The last key is incomplete", state(stamp(1), 1000, b"y", b"", b"zzz")[:-1]),
-        bad(
-            "REQUESTS-FIELDS",
-            "The items are missing",
-            "SESSION-8",
-            requests=array(text("open"), binary(b""), uint(0)).wire,
-        ),
-        bad_requests("KIND", "There is no such kind", "swap", b"", uint(1)),
-        bad_requests("SESSION", "A message has no session", "message", b"", uint(1), uint(1), uint(0), *KEYED),
-        bad_requests("ITEM", "A query has no context", "query", b"", uint(1), *CALL[:2]),
-        bad_requests("ID", "The id is negative", "open", b"", sint(-1)),
-        bad_requests("SERIAL", "The serial is 2^63", "message", SESSION, uint(1), uint(2**63), uint(0), *KEYED),
-        bad_requests("AFTER", "after is true", "message", SESSION, uint(1), uint(1), TRUE, *KEYED),
-        bad_requests("NO-KEY", "The key is missing", "message", SESSION, uint(1), uint(1), uint(0), *CALL),
-        bad_requests("KEY", "The key is a bin", "message", SESSION, uint(1), uint(1), uint(0), *CALL, ADD),
-        bad_requests("CURSOR", "The cursor is a str", "changes", b"", uint(1), *CALL, text("00"), FALSE),
-        bad_requests("UP-TO-DATE", "up_to_date is nil", "changes", b"", uint(1), *CALL, NIL, NIL),
-        bad_requests("ADDRESS", "The address is a bin", "query", b"", uint(1), binary(b"event"), ADD, NIL),
-        bad(
-            "RESPONSES-DATA",
-            "The data is missing",
-            "SESSION-8",
-            responses=array(array(uint(1), text("ok"))).wire,
-        ),
+        bad("REQUESTS-FIELDS", "The items are missing", "SESSION-8", requests=packed(["open", b"", 0])),
+        bad_requests("KIND", "There is no such kind", "swap", b"", 1),
+        bad_requests("SESSION", "A message has no session", "message", b"", 1, 1, 0, *KEYED),
+        bad_requests("ITEM", "A query has no context", "query", b"", 1, *CALL[:2]),
+        bad_requests("ID", "The id is negative", "open", b"", -1),
+        bad_requests("SERIAL", "The serial is 2^63", "message", SESSION, 1, 2**63, 0, *KEYED),
+        bad_requests("AFTER", "after is true", "message", SESSION, 1, 1, True, *KEYED),
+        bad_requests("NO-KEY", "The key is missing", "message", SESSION, 1, 1, 0, *CALL),
+        bad_requests("KEY", "The key is a bin", "message", SESSION, 1, 1, 0, *CALL, ADD),
+        bad_requests("CURSOR", "The cursor is a str", "changes", b"", 1, *CALL, "00", False),
+        bad_requests("UP-TO-DATE", "up_to_date is nil", "changes", b"", 1, *CALL, None, None),
+        bad_requests("ADDRESS", "The address is a bin", "query", b"", 1, b"event", ADD, None),
+        bad("RESPONSES-DATA", "The data is missing", "SESSION-8", responses=packed([[1, "ok"]])),
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from spec.tools.vectors.msgpack_encoder import Value, frame
+from spec.tools.vectors.msgpack_encoder import Plain, encode, frame
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,7 @@ def valid(
     id: str,
     type: int,
     name: str,
-    payload: Value,
+    payload: Plain,
     comment: str,
     *rules: str,
     canonical: bool = True,
@@ -42,7 +42,7 @@ def valid(
         **more,
         "wire": wire.hex(),
         **_cut(wire, chunks),
-        "frame": {"type": type, "name": name, "payload": payload.json},
+        "frame": {"type": type, "name": name, "payload": encode(payload).json},
     }
 
 
