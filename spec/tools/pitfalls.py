@@ -40,8 +40,6 @@ class Pitfall:
     tests: tuple[str, ...] = ()
     """Each ``tests/path.py::function``."""
     prevented: str = ""
-    pending: str = ""
-    """The proof that is still missing, and where it will be."""
 
 
 def load(path: Path) -> list[Pitfall]:
@@ -74,8 +72,8 @@ def _problems(pitfalls: Sequence[Pitfall], rules: Mapping[str, str]) -> Iterator
         yield f"expected rows 1 to {ROWS}, in this order"
     for pitfall in pitfalls:
         place = f"row {pitfall.number}"
-        if not (pitfall.tests or pitfall.prevented or pitfall.pending):
-            yield f"{place}: neither tests nor prevented or pending"
+        if not (pitfall.tests or pitfall.prevented):
+            yield f"{place}: neither tests nor prevented"
         if not (pitfall.rules or pitfall.prevented):
             yield f"{place}: no rule forbids it"
         yield from (f"{place}: no rule {rule}" for rule in pitfall.rules if rule not in rules)
@@ -109,7 +107,6 @@ def _row(pitfall: Pitfall, rules: Mapping[str, str]) -> str:
     links = ", ".join(f"[{rule}]({rules[rule]})" for rule in pitfall.rules)
     known = [f"`{name.removeprefix('tests/')}`: {function}" for name, _, function in map(_split, pitfall.tests)]
     known += [f"*prevented:* {pitfall.prevented}"] if pitfall.prevented else []
-    known += [f"*still to come:* {pitfall.pending}"] if pitfall.pending else []
     cells = (str(pitfall.number), pitfall.title, pitfall.invariant, links, "<br>".join(known))
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
 
@@ -122,9 +119,4 @@ def _split(test: str) -> tuple[str, str, str]:
 def _summary(pitfalls: Sequence[Pitfall]) -> str:
     tested = sum(bool(pitfall.tests) for pitfall in pitfalls)
     prevented = sum(bool(pitfall.prevented and not pitfall.tests) for pitfall in pitfalls)
-    lines = [f"Of {len(pitfalls)}: {tested} tested, {prevented} prevented by the code's structure."]
-    open_rows = [pitfall for pitfall in pitfalls if pitfall.pending]
-    if open_rows:
-        lines += ["", "## Still to come", ""]
-        lines += [f"- **{pitfall.number}** {pitfall.title}: {pitfall.pending}" for pitfall in open_rows]
-    return "\n".join(lines) + "\n"
+    return f"Of {len(pitfalls)}: {tested} tested, {prevented} prevented by the code's structure.\n"
