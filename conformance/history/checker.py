@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from conformance.history.model import IMPOSSIBLE
@@ -42,15 +42,12 @@ class Verdict:
     """The few operations that contradict each other. Those marked unknown may have had any effect"""
     undecided: tuple[str, ...] = ()
     """Keys that the budget did not suffice for"""
-    keys: int = 0
     states: int = 0
-    seconds: float = field(default=0.0, compare=False)
 
 
 def check(operations: Iterable[Operation], *, seconds: float, states: int = STATES_MAX) -> Verdict:
     """Checks a history within `seconds`, and within `states` search states for each key."""
-    began = time.monotonic()
-    deadline = began + seconds
+    deadline = time.monotonic() + seconds
     by_key = _by_key(operations)
     undecided: list[str] = []
     spent = 0
@@ -68,13 +65,12 @@ def check(operations: Iterable[Operation], *, seconds: float, states: int = STAT
             fine = True
         spent += budget.used
         if not fine:
-            return _failure(key, own, search.stuck, tuple(undecided), len(by_key), spent, began, deadline)
-    took = time.monotonic() - began
+            return replace(_failure(key, own, search.stuck, deadline), undecided=tuple(undecided), states=spent)
     if undecided:
         text = f"undecided for {', '.join(undecided)} within {seconds} s and {states:,} states"
-        return Verdict(Result.INCONCLUSIVE, text, None, None, (), tuple(undecided), len(by_key), spent, took)
+        return Verdict(Result.INCONCLUSIVE, text, undecided=tuple(undecided), states=spent)
     text = f"{sum(map(len, by_key.values()))} operations on {len(by_key)} keys fit together"
-    return Verdict(Result.LINEARIZABLE, text, None, None, (), (), len(by_key), spent, took)
+    return Verdict(Result.LINEARIZABLE, text, states=spent)
 
 
 def _explains_text(own: Sequence[Operation], budget: Budget) -> bool:
@@ -99,16 +95,7 @@ def _by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
     return found
 
 
-def _failure(
-    key: str,
-    own: Sequence[Operation],
-    guess: Operation | None,
-    undecided: tuple[str, ...],
-    keys: int,
-    spent: int,
-    began: float,
-    deadline: float,
-) -> Verdict:
+def _failure(key: str, own: Sequence[Operation], guess: Operation | None, deadline: float) -> Verdict:
     """Finds the operations that explain the failure. It takes the time that is left, and at least
     `EXPLAIN_SECONDS`."""
     timeout = max(deadline - time.monotonic(), EXPLAIN_SECONDS)
@@ -118,18 +105,7 @@ def _failure(
         text = f"key {key}: {impossible} is impossible{_instead(prefix, impossible)}"
     else:
         text = f"key {key}: no order explains all answers up to {impossible}; no time to find the first"
-    took = time.monotonic() - began
-    return Verdict(
-        Result.NOT_LINEARIZABLE,
-        text,
-        key,
-        impossible if is_first else None,
-        tuple(few),
-        undecided,
-        keys,
-        spent,
-        took,
-    )
+    return Verdict(Result.NOT_LINEARIZABLE, text, key, impossible if is_first else None, tuple(few))
 
 
 EXPLAIN_SECONDS = 2.0

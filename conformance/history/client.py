@@ -51,7 +51,6 @@ class Client:
         now: Callable[[], float],
         rng: Random,
         *,
-        cluster: str = "casty",
         size: int = 3,
         attempt_seconds: float = 0.5,
         timeout: float = 5.0,
@@ -66,7 +65,6 @@ class Client:
         self._timeout = timeout
         trace = Trace(keep=False)
         self._peer = Peer(self.name, size=size, trace=trace, rng=rng, timeout=attempt_seconds, member=False)
-        self._peer.cluster = cluster
         self._clients: dict[str, tuple[str, ActorClient]] = {}
         """By node, with the address that was dialled."""
         self._favourite: str | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from html import escape
 
@@ -150,7 +151,7 @@ def _bar(operation: Operation, scale: _Scale, middle: float, after: float, *, is
 def _ticks(scale: _Scale, height: float) -> list[str]:
     """The time at round numbers, about every hundred pixels."""
     rough = (scale.end - scale.begin) * 110 / scale.width
-    power = 10.0 ** _exponent(rough)
+    power = 10.0 ** math.floor(math.log10(rough))
     step = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= rough)
     number = int(scale.begin / step) + 1
     parts: list[str] = []
@@ -160,15 +161,6 @@ def _ticks(scale: _Scale, height: float) -> list[str]:
         parts.append(f'<text class="dim" x="{x + 3:.1f}" y="12">{number * step:g} s</text>')
         number += 1
     return parts
-
-
-def _exponent(value: float) -> int:
-    exponent = 0
-    while 10.0**exponent > value:
-        exponent -= 1
-    while 10.0 ** (exponent + 1) <= value:
-        exponent += 1
-    return exponent
 
 
 def _stacked(faults: Sequence[Band], scale: _Scale) -> list[int]:

@@ -39,10 +39,6 @@ class Budget:
         if self.used > self.states or (self.used % CLOCK_EVERY == 0 and time.monotonic() > self.deadline):
             raise OutOfBudgetError
 
-    def part(self, seconds: float, states: int) -> Budget:
-        """A smaller budget within this one, counted separately."""
-        return Budget(min(self.deadline, time.monotonic() + seconds), states)
-
 
 class Place(NamedTuple):
     """A place in the search: the first `first` definite operations are done, and those after them whose bit is

@@ -169,12 +169,8 @@ def _actor_message(message: Message) -> Iterable[str]:
 def _lookup(message: Message) -> Iterable[str]:
     yield f"{_actor(message)} id={message['id']}"
     if "found" in message.fields:
-        yield f"found={_bool(message['found'])}"
+        yield f"found={shown(message['found'])}"
         yield f"class={escaped(message['actor_class'])}" if "actor_class" in message.fields else ""
-
-
-def _bool(value: object) -> str:
-    return shown(value)
 
 
 def _ask(message: Message) -> Iterable[str]:
@@ -334,7 +330,7 @@ def _names(message: Message) -> str:
 
 
 def _vote_response(message: Message) -> Iterable[str]:
-    yield f"term={message['term']} vote_granted={_bool(message['vote_granted'])}"
+    yield f"term={message['term']} vote_granted={shown(message['vote_granted'])}"
     yield from _request(message)
 
 
@@ -395,7 +391,7 @@ def members_text(data: bytes) -> str:
 
 
 def _append_response(message: Message) -> Iterable[str]:
-    yield f"term={message['term']} success={_bool(message['success'])}"
+    yield f"term={message['term']} success={shown(message['success'])}"
     yield f"match={message['match_index']}" * bool(message["success"])
     if "conflict_index" in message.fields:
         term = f",{message['conflict_term']}" if "conflict_term" in message.fields else ""
@@ -413,7 +409,7 @@ def _snapshot(message: Message) -> Iterable[str]:
 
 def _snapshot_response(message: Message) -> Iterable[str]:
     yield f"term={message['term']} last={message['last_included_index']}"
-    yield f"installed={_bool(message['installed'])} offset={message['offset']}"
+    yield f"installed={shown(message['installed'])} offset={message['offset']}"
     yield from _request(message)
 
 

@@ -119,25 +119,9 @@ def _scalar(value: object) -> bytes | None:
 def _int(value: int) -> bytes:
     if -32 <= value < 128:
         return struct.pack("b" if value < 0 else "B", value)
-    formats = _UNSIGNED if value >= 0 else _SIGNED
-    for first, code, fits in formats:
-        if fits(value):
-            return struct.pack(code, first, value)
-    raise ValueError(f"integer {value} does not fit 64 bits")
-
-
-_UNSIGNED: list[tuple[int, str, Callable[[int], bool]]] = [
-    (0xCC, ">BB", lambda value: value < 1 << 8),
-    (0xCD, ">BH", lambda value: value < 1 << 16),
-    (0xCE, ">BI", lambda value: value < 1 << 32),
-    (0xCF, ">BQ", lambda value: value < 1 << 64),
-]
-_SIGNED: list[tuple[int, str, Callable[[int], bool]]] = [
-    (0xD0, ">Bb", lambda value: value >= -(1 << 7)),
-    (0xD1, ">Bh", lambda value: value >= -(1 << 15)),
-    (0xD2, ">Bi", lambda value: value >= -(1 << 31)),
-    (0xD3, ">Bq", lambda value: value >= -(1 << 63)),
-]
+    bits = value.bit_length() if value >= 0 else (~value).bit_length() + 1
+    power = next(power for power in range(4) if bits <= 8 << power)
+    return bytes([(0xCC if value >= 0 else 0xD0) + power]) + value.to_bytes(1 << power, signed=value < 0)
 
 
 def _head(length: int, fix: int | None, below: int, firsts: tuple[int | None, int, int]) -> bytes:
