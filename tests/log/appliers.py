@@ -62,6 +62,10 @@ def _settle(future: asyncio.Future[bool], error: CastyError | None) -> None:
         fail(future, error)
 
 
+def _ignore(value: object) -> None:
+    pass
+
+
 class Bench:
     """An applier whose values are pickles, and what it did."""
 
@@ -131,10 +135,13 @@ class Bench:
         """Waits until both states have come so far."""
         await until(lambda: self.applier.last_applied == index)
 
-    async def ready_for_snapshots(self) -> None:
-        """Has both kinds of callback, and one command behind it."""
-        self.applier.set_apply_callback(lambda command: None)
-        self.applier.set_snapshot_callbacks(bytes, lambda data: None)
+    def set_callbacks(self, apply: Any = _ignore, create: Any = bytes, restore: Any = _ignore) -> None:
+        self.applier.set_apply_callback(apply)
+        self.applier.set_snapshot_callbacks(create, restore)
+
+    async def ready_for_snapshots(self, apply: Any = _ignore, create: Any = bytes) -> None:
+        """Has both kinds of callback, and the command "a" behind it."""
+        self.set_callbacks(apply, create)
         self.commit(1, "a")
         await self.applied(1)
 

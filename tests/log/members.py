@@ -1,4 +1,4 @@
-"""An application with both kinds of state, for `casty.testing.Cluster`: a callback and a replicated actor."""
+"""An application with both kinds of state, a callback and a replicated actor, and helpers for its members."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from casty import DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext
+from casty.cluster.system import parts_of
+from casty.raft.node import Raft
 from casty.testing import Cluster
 from casty.types import LogPosition
 
@@ -80,3 +82,10 @@ async def commit(cluster: Cluster, command: object, timeout: float = 5.0) -> Non
     async with asyncio.timeout(60):
         while not await cluster.run_on(await cluster.leader(), append):
             await asyncio.sleep(0.1)
+
+
+def raft_of(system: DistributedActorSystem) -> Raft:
+    """The consensus core of a member that has started."""
+    raft = parts_of(system).raft_host.raft
+    assert raft is not None
+    return raft

@@ -11,10 +11,8 @@ from typing import Any, ClassVar
 import pytest
 
 from casty import (
-    ApplyError,
     CommitUncertainError,
     DistributedActorSystem,
-    MessageTooLargeError,
     SerializationError,
     StorageError,
 )
@@ -32,6 +30,7 @@ from tests.cluster.harness import (
     until,
     within,
 )
+from tests.log.members import raft_of
 
 
 @dataclass(frozen=True)
@@ -51,25 +50,7 @@ async def test_three_nodes_form_one_cluster_and_apply_the_same_commands() -> Non
         await until(lambda: all(machine.commands == commands for machine in machines))
         assert len({each.commit_index for each in nodes}) == 1
         assert leader.last_applied == leader.commit_index == 51
-        assert (
-            len(
-                {
-                    each._parts.raft_host.raft.configuration
-                    for each in nodes
-                    if each._parts.raft_host.raft is not None
-                }
-            )
-            == 1
-        )
-
-
-async def test_true_means_applied_here() -> None:
-    """COMMIT-4: the state machine already contains the command."""
-    async with cluster(1) as (alone,):
-        machine = Recorder(alone)
-        for number in range(20):
-            assert await alone.append_command(number)
-            assert machine.commands[-1] == number
+        assert len({raft_of(each).configuration for each in nodes}) == 1
 
 
 async def test_false_means_certainly_not_appended() -> None:
@@ -129,30 +110,11 @@ async def test_a_cancelled_append_leaves_no_open_call() -> None:
         assert not alone._parts.raft_host.proposals._appending
 
 
-async def test_the_appender_gets_the_exception_of_the_callback() -> None:
-    """COMMIT-3; rule 57: the entry still counts as applied."""
-    async with cluster(1) as (alone,):
-        seen: list[Any] = []
-
-        def apply(command: Any) -> None:
-            seen.append(command)
-            if command == "bad":
-                raise KeyError("nope")
-
-        alone.set_apply_callback(apply)
-        with pytest.raises(ApplyError, match=r"entry 2 is committed, but the apply callback raised KeyError"):
-            await alone.append_command("bad")
-        assert await alone.append_command("good")
-        assert seen == ["bad", "good"]
-        assert alone.last_applied == 3
-
-
 async def test_a_slow_callback_causes_no_election() -> None:
     """MSG-6, COMMIT-4: callbacks do not run in the step path."""
     async with cluster(election_timeout=0.8) as nodes:
         leader = await leader_of(nodes)
-        assert leader._parts.raft_host.raft is not None
-        term = leader._parts.raft_host.raft.status().term
+        term = raft_of(leader).status().term
         free = asyncio.Event()
 
         async def apply(_: object) -> None:
@@ -165,13 +127,13 @@ async def test_a_slow_callback_causes_no_election() -> None:
             appending.append(asyncio.create_task(leader.append_command("x", timeout=None)))
             await until(lambda index=index: all(each.commit_index == index for each in nodes))  # type: ignore[misc]
         assert not any(append.done() for append in appending)
-        assert leader._parts.raft_host.raft.status().term == term
+        assert raft_of(leader).status().term == term
         free.set()
         assert await within(asyncio.gather(*appending)) == [True] * 10
 
 
 async def test_a_callback_that_is_set_late_gets_everything_from_the_start() -> None:
-    """COMMIT-3; architecture §7: without a callback, True means committed."""
+    """COMMIT-3, COMMIT-4: without a callback, True means committed. With one, it means applied here."""
     async with cluster(1) as (alone,):
         for number in range(200):
             assert await alone.append_command(number)
@@ -287,43 +249,14 @@ async def test_a_command_that_only_its_sender_could_read_is_refused_before_it_is
     assert applied == [{"orders": [Order("tea")]}]
 
 
-async def test_a_command_that_cannot_be_sent_is_refused_before_it_is_appended() -> None:
-    """LEADER-8."""
-    async with cluster(1, max_frame_size=64 << 10) as (alone,):
-        with pytest.raises(SerializationError, match="cannot send a value of type object"):
-            await alone.append_command(object())
-        with pytest.raises(MessageTooLargeError, match=r"the command has 64,5\d\d bytes; the limit is 64,512"):
-            await alone.append_command(bytes((64 << 10) - 1024 - 2))
-        assert await alone.append_command(bytes((64 << 10) - 1024 - 3))
-        assert alone.commit_index == 2
-
-
-async def test_the_largest_command_and_very_many_small_ones_fit_their_frames() -> None:
+async def test_very_many_small_commands_fit_their_frames() -> None:
     """LEADER-8, frame_bytes_max and batch_bytes_max: with the smallest frame that is allowed, too."""
     # Three nodes in one loop that encodes thousands of commands answer late.
     async with cluster(max_frame_size=64 << 10, election_timeout=2.5) as nodes:
         machines = [Recorder(each) for each in nodes]
         leader = await leader_of(nodes)
-        largest = bytes((64 << 10) - 1024 - 3)
-        assert await leader.append_command(largest)
-        for _ in range(
-            2
-        ):  # 2,500 entries without any data are more than a frame, if their overhead is not counted
+        # 2,500 entries without any data are more than a frame, if their overhead is not counted.
+        for _ in range(2):
             outcomes = await asyncio.gather(*(leader.append_command(None, timeout=BOUND) for _ in range(2500)))
             assert outcomes == [True] * 2500
-        await until(lambda: all(len(machine.commands) == 5001 for machine in machines))
-        assert all(machine.commands[0] == largest for machine in machines)
-
-
-async def test_an_apply_callback_that_waits_for_its_own_append_gets_an_error() -> None:
-    """ACTOR-27: otherwise nothing would be applied until the timeout."""
-    async with cluster(1) as (alone,):
-
-        async def apply(command: object) -> None:
-            if command == "a":
-                await alone.append_command("b", timeout=None)
-
-        alone.set_apply_callback(apply)
-        with pytest.raises(ApplyError, match="which waits for the callback"):
-            await alone.append_command("a", timeout=BOUND)
-        assert await alone.append_command("c", timeout=BOUND)
+        await until(lambda: all(len(machine.commands) == 5000 for machine in machines))

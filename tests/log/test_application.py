@@ -12,6 +12,7 @@ import pytest
 from casty import ApplyError, DistributedActorSystem, MessageTooLargeError
 from casty.log.proposals import COMMAND_OVERHEAD
 from tests.cluster.harness import Recorder, append, cluster, durable, leader_of, until, within
+from tests.log.members import raft_of
 
 LIMIT = 64 << 10
 HEADER = 3
@@ -35,8 +36,7 @@ async def test_a_command_too_large_for_a_frame_is_not_appended() -> None:
 
 
 def _last(system: DistributedActorSystem) -> tuple[int, int]:
-    assert system._parts.raft_host.raft is not None
-    now = system._parts.raft_host.raft.status()
+    now = raft_of(system).status()
     return now.last_log_index, now.last_log_term
 
 
@@ -72,11 +72,12 @@ async def test_all_servers_continue_after_a_callback_has_raised(
         accounts = [Account(system) for system in nodes]
         leader = await append(nodes, 5)
         with pytest.raises(
-            ApplyError, match=r"entry \d+ is committed, but the apply callback raised"
+            ApplyError, match=r"entry \d+ is committed, but the apply callback raised ValueError"
         ) as raised:
             await leader.append_command(-7)
         assert isinstance(raised.value.__cause__, ValueError)
         assert await leader.append_command(-2)
+        assert leader.last_applied == leader.commit_index
         await until(lambda: all(account.seen == [5, -7, -2] for account in accounts))
         await until(lambda: len({system.last_applied for system in nodes}) == 1)
         assert [account.balance for account in accounts] == [3, 3, 3]

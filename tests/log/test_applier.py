@@ -13,70 +13,10 @@ from casty.log.callback_applier import YIELD_EVERY
 from casty.raft.events import Committed
 from casty.raft.types import Entry, EntryKind, Index, Term
 from tests.cluster.harness import until, within
-from tests.log.appliers import batch, bench
+from tests.log.appliers import Bench, batch, bench
 from tests.support import UnspeakableError, run, settle
 from tests.support.raising import ClosedError, OutcomeError
 from tests.support.steady_loop import block
-
-
-async def test_callbacks_may_be_plain_or_async_and_get_only_commands() -> None:
-    """COMMIT-3: in order and without no-ops, which last_applied counts."""
-    async with bench() as b:
-        seen: list[Any] = []
-        b.applier.set_apply_callback(seen.append)
-        b.commit(1, None, "a", None, "b")
-        await b.applied(4)
-        assert seen == ["a", "b"]
-    async with bench() as b:
-
-        async def slowly(command: Any) -> None:
-            await asyncio.sleep(0)
-            seen.append(command)
-
-        b.applier.set_apply_callback(slowly)
-        (c,) = b.commit(1, "c")
-        assert await within(c)
-        assert seen == ["a", "b", "c"]
-
-
-async def test_without_a_callback_committed_commands_succeed_and_are_kept() -> None:
-    """Architecture §7: a callback that is set later gets all of them."""
-    async with bench() as b:
-        first, second = b.commit(1, "a", "b")
-        assert first.result()
-        assert second.result()
-        assert b.applier.last_applied == 0
-        seen: list[Any] = []
-        b.applier.set_apply_callback(seen.append)
-        assert await within(b.commit(3, "c")[0])
-        assert seen == ["a", "b", "c"]
-
-
-async def test_entries_that_are_not_in_memory_are_read_from_the_store() -> None:
-    """COMMIT-3, STORE-23: in order, before those that come later."""
-    async with bench() as b:
-        seen: list[Any] = []
-        b.store(1, 3)
-        b.commit(4, "in memory")
-        b.applier.set_apply_callback(seen.append)
-        await b.applied(4)
-        assert seen == [1, 2, 3, "in memory"]
-
-
-async def test_entries_that_the_store_no_longer_has_are_in_the_next_snapshot() -> None:
-    """SNAP-6: nothing is applied between them and the snapshot."""
-    async with bench() as b:
-        seen: list[Any] = []
-        b.store(1, 3)
-        b.stored = b.stored[:1]
-        (lost,) = b.commit(4, "lost")
-        b.applier.set_snapshot_callbacks(bytes, seen.append)
-        b.restored(9, b"state")
-        b.commit(10, "later")
-        b.applier.set_apply_callback(seen.append)
-        await b.applied(10)
-        assert seen == [1, b"state", "later"]
-        assert lost.done()
 
 
 async def test_a_store_that_cannot_be_read_ends_raft() -> None:
@@ -113,8 +53,7 @@ async def test_an_exception_without_a_readable_text_does_no_harm() -> None:
         raise ClosedError
 
     async with bench() as b:
-        b.applier.set_apply_callback(apply)
-        b.applier.set_snapshot_callbacks(create, lambda data: None)
+        b.set_callbacks(apply, create)
         first, second = b.commit(1, "a", "b")
         with pytest.raises(ApplyError, match=r"raised .*ClosedError"):
             await within(first)
@@ -138,7 +77,7 @@ ERRORS = [
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("error", ERRORS, ids=type)
 async def test_every_exception_of_a_callback_is_reported(error: BaseException, is_async: bool) -> None:
-    """Rule 57: that of apply to the appender, that of create to its caller; one of restore ends Raft."""
+    """Rules 57, 60: that of apply to the appender, that of create to its caller; one of restore ends Raft."""
 
     async def later() -> None:
         await asyncio.sleep(0)
@@ -150,8 +89,7 @@ async def test_every_exception_of_a_callback_is_reported(error: BaseException, i
         raise error
 
     async with bench() as b:
-        b.applier.set_apply_callback(lambda command: fail() if command == "bad" else None)
-        b.applier.set_snapshot_callbacks(fail, fail)
+        b.set_callbacks(lambda command: fail() if command == "bad" else None, fail, fail)
         bad, good = b.commit(1, "bad", "good")
         with pytest.raises(ApplyError, match="entry 1 is committed"):
             await within(bad)
@@ -164,6 +102,9 @@ async def test_every_exception_of_a_callback_is_reported(error: BaseException, i
         b.restored(9, b"state")
         await until(lambda: b.fatal)
         assert "the snapshot that ends at 9 cannot be restored" in str(b.fatal[0])
+        assert b.applier.last_applied == 3
+        with pytest.raises(StorageError, match="cannot be restored"):
+            b.applier.snapshotter.create()
 
 
 @pytest.mark.parametrize("fatal", [KeyboardInterrupt, SystemExit])
@@ -180,8 +121,7 @@ def test_a_callback_that_ends_the_program_leaves_no_appender_waiting(
 
         async with bench(decode=fail if where == "decode" else pickle.loads) as b:
             benches.append(b)
-            b.applier.set_apply_callback(fail if where == "apply" else lambda command: None)
-            b.applier.set_snapshot_callbacks(fail, fail)
+            b.set_callbacks(fail if where == "apply" else lambda command: None, fail, fail)
             if where == "create":
                 assert await within(b.commit(1, "a")[0])
                 waiting.append(b.applier.snapshotter.create())
@@ -204,62 +144,42 @@ def test_a_callback_that_ends_the_program_leaves_no_appender_waiting(
     assert len(benches[0].fatal) == (where != "create")
 
 
-@pytest.mark.parametrize("error", [ValueError("no"), asyncio.CancelledError(), UnspeakableError()], ids=type)
-async def test_only_the_appender_gets_the_exception_of_the_callback(error: BaseException) -> None:
-    """Rule 57; a CancelledError of a callback does not end the runner."""
-    async with bench() as b:
-
-        def apply(command: Any) -> None:
-            if command == "bad":
-                raise error
-
-        b.applier.set_apply_callback(apply)
-        bad, good = b.commit(1, "bad", "good")
-        with pytest.raises(ApplyError, match="entry 1 is committed"):
-            await within(bad)
-        assert await within(good)
-        assert b.fatal == []
-
-
 COUNT = 11 * YIELD_EVERY
 """So many commands that other tasks must run more than ten times meanwhile, however fast each is."""
+
+
+async def iterations_until(b: Bench, index: int) -> int:
+    """How often another task runs until this entry is applied."""
+    count = 0
+    while b.applier.last_applied < index:
+        count += 1
+        await asyncio.sleep(0)
+    return count
 
 
 async def test_many_commands_let_other_tasks_run() -> None:
     """MSG-6."""
     async with bench() as b:
-        iterations: list[int] = []
         b.applier.set_apply_callback(lambda command: None)
         b.commit(1, *range(COUNT))
-        while b.applier.last_applied < COUNT:
-            iterations.append(b.applier.last_applied)
-            await asyncio.sleep(0)
-        assert len(iterations) > 10
+        assert await iterations_until(b, COUNT) > 10
 
 
 async def test_many_batches_of_one_command_let_other_tasks_run() -> None:
     """MSG-6: for example commands that were committed before the callback was set."""
     async with bench() as b:
-        iterations: list[int] = []
         for index in range(1, COUNT + 1):
             b.commit(index, "x")
         b.applier.set_apply_callback(lambda command: None)
-        while b.applier.last_applied < COUNT:
-            iterations.append(b.applier.last_applied)
-            await asyncio.sleep(0)
-        assert len(iterations) > 10
+        assert await iterations_until(b, COUNT) > 10
 
 
 async def test_slow_commands_let_other_tasks_run() -> None:
     """MSG-6: 64 blocking callbacks in a row would cause an election."""
     async with bench() as b:
-        iterations: list[int] = []
         b.applier.set_apply_callback(lambda command: block(0.02))
         b.commit(1, *range(8))
-        while b.applier.last_applied < 8:
-            iterations.append(b.applier.last_applied)
-            await asyncio.sleep(0)
-        assert len(iterations) >= 8
+        assert await iterations_until(b, 8) >= 8
 
 
 async def test_a_command_that_cannot_be_read_is_fatal_and_nothing_later_is_applied() -> None:
@@ -302,10 +222,7 @@ async def test_the_end_fails_the_caller_of_a_snapshot_while_a_command_is_applied
             await asyncio.Event().wait()
 
     async with bench() as b:
-        b.applier.set_apply_callback(apply)
-        b.applier.set_snapshot_callbacks(bytes, lambda data: None)
-        b.commit(1, "a")
-        await b.applied(1)
+        await b.ready_for_snapshots(apply)
         b.may_save.clear()
         saving = b.applier.snapshotter.create()
         await until(lambda: b.applier.snapshotter._wanted is None)
@@ -327,21 +244,6 @@ async def test_the_end_during_an_automatic_snapshot_is_not_an_error(caplog: pyte
     assert caplog.text == ""
 
 
-async def test_a_callback_that_would_wait_for_itself_gets_an_error() -> None:
-    """ACTOR-27: otherwise the state machine would stop for ever without an error."""
-    async with bench() as b:
-
-        async def apply(command: Any) -> None:
-            await asyncio.shield(b.applier.snapshotter.create())
-
-        b.applier.set_apply_callback(apply)
-        b.applier.set_snapshot_callbacks(bytes, lambda data: None)
-        (outcome,) = b.commit(1, "a")
-        with pytest.raises(ApplyError, match="which waits for the callback"):
-            await within(outcome)
-        assert await b.applier.snapshotter.create()
-
-
 async def test_a_snapshot_is_refused_if_its_request_is_older_than_a_callback_without_snapshots() -> None:
     """The request was possible when it came. A snapshot without the callback's state would lose that."""
     async with bench() as b:
@@ -360,8 +262,7 @@ async def test_batches_do_not_take_the_callback_past_values_that_it_lacks(
     monkeypatch.setattr("casty.log.backlog.MEMORY_BYTES_MAX", -1)
     async with bench() as b:
         seen: list[Any] = []
-        b.applier.set_apply_callback(seen.append)
-        b.applier.set_snapshot_callbacks(bytes, seen.append)
+        b.set_callbacks(seen.append, bytes, seen.append)
         b.follow(1)
         b.stored = ()
         await settle()

@@ -19,6 +19,7 @@ from casty.replicated.store import Store
 from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, append, node, set_core_options, until, within
 from tests.log.appliers import batch, bench, states_in
+from tests.log.members import raft_of
 
 CHUNK = 1000
 
@@ -81,8 +82,7 @@ async def test_a_new_member_gets_the_state_in_chunks(tmp_path: Path, monkeypatch
             await within(n1.change_members(["n2"]))
             await append([n1, n2], "last")
             await until(lambda: two.path.read_bytes() == one.path.read_bytes())
-            assert n2._parts.raft_host.raft is not None
-            assert n2._parts.raft_host.raft.snapshot_index > 1
+            assert raft_of(n2).snapshot_index > 1
     async with member(tmp_path / "n1", again, node_id="n1"):
         await until(lambda: again.path.read_bytes() == at_snapshot)  # alone, it commits nothing more
     assert len(sizes) > 20
@@ -149,7 +149,7 @@ async def test_a_failure_while_the_chunks_are_made_is_the_outcome_of_the_snapsho
 
 
 async def test_a_restore_that_fails_ends_raft(tmp_path: Path) -> None:
-    """ACTOR-36: there is no valid state, whatever the thread raised."""
+    """ACTOR-36, rule 60: there is no valid state, whatever the thread raised."""
 
     class Unable(Lines):
         def restore_chunks(self, chunks: Iterator[bytes]) -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, Cart, cluster, durable, leader_of, node, others, until
+from tests.log.members import raft_of
 
 
 def flip_last_byte(file: Path) -> None:
@@ -60,8 +61,7 @@ async def test_the_new_snapshot_may_have_other_bytes(tmp_path: Path) -> None:
         Counted(alone)
         await put(alone, "before")
         assert await alone.create_snapshot()
-        raft = alone._parts.raft_host.raft
-        assert raft is not None
+        raft = raft_of(alone)
         damaged = raft.snapshot
         assert damaged is not None
         await alone._parts.raft_host._snapshot_loader._replace(damaged, "its bytes are wrong")

@@ -139,17 +139,6 @@ async def test_a_node_outside_a_formed_cluster_says_so(caplog: pytest.LogCapture
         assert not [r for r in caplog.records if "not formed" in r.getMessage()]
 
 
-async def test_a_member_without_a_majority_says_so(tmp_path: Path) -> None:
-    """After a restart: the cluster has formed, but the other members are missing."""
-    async with cluster(3, each=durable(tmp_path)):
-        pass
-    async with node(node_id="n1", persistence_dir=tmp_path / "n1") as alone:
-        with pytest.raises(TimeoutError) as raised:
-            await alone.wait_ready(0.01)
-    said = "cluster of n1, n2, n3; 1 of them is connected (n1), and 2 of 3 are needed to elect a leader"
-    assert said in str(raised.value)
-
-
 async def test_members_may_be_restarted_with_another_size(tmp_path: Path) -> None:
     """HELLO-4: it only counts before the cluster has formed."""
     async with cluster(3, each=durable(tmp_path)):

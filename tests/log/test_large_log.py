@@ -14,6 +14,7 @@ from casty import DistributedActorSystem, StorageError
 from casty.base.disk import Sizes
 from casty.raft.options import Options
 from tests.cluster.harness import BOUND, Recorder, cluster, durable, leader_of, node, others, until
+from tests.log.members import raft_of
 
 COMMANDS = 150
 DATA = "x" * 200
@@ -35,13 +36,12 @@ async def append(leader: DistributedActorSystem, first: int = 0) -> list[list[ob
 
 def on_disk(system: DistributedActorSystem) -> int:
     """How many entries the node has on its disk only."""
-    raft = system._parts.raft_host.raft
-    assert raft is not None
+    raft = raft_of(system)
     return raft.log.memory_base - raft.log.base_index
 
 
 async def test_a_follower_that_was_away_gets_old_entries_from_the_disk(tmp_path: Path) -> None:
-    """STORE-22, LEADER-5: no snapshot exists."""
+    """STORE-22, PERSIST-1, LEADER-5: no snapshot exists."""
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await leader_of(nodes)
         away = others(nodes, leader)[0]

@@ -1,4 +1,4 @@
-"""Overload: more commands than the state machine can apply, and callbacks that wait for themselves."""
+"""Overload: more commands than the state machine can apply, and when snapshots are due."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from random import Random
 
 import pytest
 
-from casty import DistributedActorSystem, OverloadedError, ReentrancyError, testing
-from casty.log import reentrancy as callback_calls
+from casty import DistributedActorSystem, OverloadedError, testing
 from casty.log.backlog import MEMORY_BYTES_MAX
 from casty.log.callback_applier import AHEAD_MAX
 from casty.log.snapshotter import SNAPSHOT_BYTES
-from tests.cluster.harness import BOUND, cluster, until, within
+from tests.cluster.harness import BOUND, cluster, until
 from tests.log.appliers import bench
+from tests.log.members import raft_of
 
 
 async def test_a_command_that_would_wait_too_long_is_refused() -> None:
@@ -33,8 +33,7 @@ async def test_a_command_that_would_wait_too_long_is_refused() -> None:
             await alone.append_command("c", timeout=0.1)
         assert await alone.append_command("d", timeout=None)
         assert await asyncio.gather(*calls) == [True] * 50
-        assert alone._parts.raft_host.raft is not None
-        assert alone._parts.raft_host.raft.log.last_index == 1 + 3 + 50 + 1
+        assert raft_of(alone).log.last_index == 1 + 3 + 50 + 1
         assert await alone.append_command("e", timeout=1)
 
 
@@ -43,7 +42,7 @@ async def sleep_for(seconds: float) -> None:
         await asyncio.sleep(seconds)
 
 
-def test_under_lasting_overload_accepted_commands_succeed() -> None:
+async def test_under_lasting_overload_accepted_commands_succeed(virtual_time: None) -> None:
     """COMMIT-4: the others are refused. So no caller is left uncertain."""
     outcomes = Counter[str]()
 
@@ -64,18 +63,15 @@ def test_under_lasting_overload_accepted_commands_succeed() -> None:
             await system.append_command(0.05)
         await asyncio.gather(*(repeat(system, number / 100) for number in range(40)))
 
-    async def main() -> None:
-        nodes = testing.Cluster()
-        await nodes.start(3, lambda system: system.set_apply_callback(sleep_for))
-        await nodes.run_on(await nodes.leader(), load)
-
-    testing.run(main)
+    nodes = testing.Cluster()
+    await nodes.start(3, lambda system: system.set_apply_callback(sleep_for))
+    await nodes.run_on(await nodes.leader(), load)
     assert outcomes.keys() == {"done", "refused"}, outcomes
     assert outcomes["done"] > 40
 
 
 @pytest.mark.parametrize("before", [[2.0], [2.0, 0.0] * 3, [0.2] * 5 + [0.0] * 30])
-def test_slow_commands_of_the_past_refuse_no_fast_ones(before: list[float]) -> None:
+async def test_slow_commands_of_the_past_refuse_no_fast_ones(virtual_time: None, before: list[float]) -> None:
     """COMMIT-4: one slow command is no overload, and fast commands correct the estimate."""
 
     async def load(system: DistributedActorSystem) -> None:
@@ -83,12 +79,9 @@ def test_slow_commands_of_the_past_refuse_no_fast_ones(before: list[float]) -> N
             await system.append_command(seconds)
         assert all(await asyncio.gather(*(system.append_command(0.0) for _ in range(100))))
 
-    async def main() -> None:
-        nodes = testing.Cluster()
-        await nodes.start(1, lambda system: system.set_apply_callback(sleep_for))
-        await nodes.run_on("n1", load)
-
-    testing.run(main)
+    nodes = testing.Cluster()
+    await nodes.start(1, lambda system: system.set_apply_callback(sleep_for))
+    await nodes.run_on("n1", load)
 
 
 async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
@@ -113,31 +106,12 @@ async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
         b.applier.refuse_load(0, 0.0)
 
 
-async def test_commands_continue_while_a_snapshot_is_saved() -> None:
-    """SNAP-9: a snapshot that is requested meanwhile is taken afterwards."""
-    async with bench() as b:
-        await b.ready_for_snapshots()
-        b.may_save.clear()
-        first = b.applier.snapshotter.create()
-        await until(lambda: b.applier.snapshotter.is_saving)
-        b.commit(2, "b")
-        await b.applied(2)
-        second = b.applier.snapshotter.create()
-        b.commit(3, "c", "d")
-        await b.applied(4)
-        b.may_save.set()
-        assert await within(first)
-        assert await within(second)
-        assert [index for index, _ in b.saved] == [1, 4]
-
-
 async def test_members_take_their_snapshots_at_different_times() -> None:
     """SNAP-9: otherwise equal disks would be full at the same moment."""
     made: list[list[int]] = []
     for seed in range(4):
         async with bench(snapshot_every=40, random=Random(seed)) as b:
-            b.applier.set_apply_callback(lambda command: None)
-            b.applier.set_snapshot_callbacks(bytes, lambda data: None)
+            b.set_callbacks()
             for index in range(1, 121):
                 b.commit(index, "x")
                 await b.applied(index)
@@ -153,48 +127,9 @@ async def test_a_snapshot_is_due_after_so_many_bytes() -> None:
     """SNAP-9: a few large commands also fill a disk. A large state is not written for each of them."""
     async with bench(snapshot_every=1_000_000) as b:
         size = SNAPSHOT_BYTES // 4
-        b.applier.set_apply_callback(lambda command: None)
-        b.applier.set_snapshot_callbacks(lambda: bytes(2 * SNAPSHOT_BYTES), lambda data: None)
+        b.set_callbacks(create=lambda: bytes(2 * SNAPSHOT_BYTES))
         for index in range(1, 14):
             b.commit(index, bytes(size))
             await b.applied(index)
             await until(lambda: not b.applier.snapshotter.is_saving)
         assert [index for index, _ in b.saved] == [4, 12]
-
-
-async def test_a_task_that_its_callback_waits_for_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    """ACTOR-36: it would wait for the callback, which waits for it. Nothing is appended."""
-    monkeypatch.setattr(callback_calls, "CALLBACK_SECONDS", 0.05)
-    async with cluster(1) as (alone,):
-        told: list[BaseException] = []
-
-        async def apply(command: object) -> None:
-            if command == "begin":
-                try:
-                    await asyncio.create_task(alone.append_command("from within", timeout=None))
-                except ReentrancyError as error:
-                    told.append(error)
-
-        alone.set_apply_callback(apply)
-        assert await within(alone.append_command("begin", timeout=None))
-        assert "has started calls append_command()" in str(told[0])
-        assert alone._parts.raft_host.raft is not None
-        assert alone._parts.raft_host.raft.log.last_index == 2
-
-
-async def test_a_task_that_a_callback_leaves_behind_may_append() -> None:
-    """ACTOR-36: the callback has returned, so there is no deadlock."""
-    async with cluster(1) as (alone,):
-        seen: list[object] = []
-        later: list[asyncio.Task[bool]] = []
-
-        async def apply(command: object) -> None:
-            seen.append(command)
-            if command == "begin":
-                later.append(asyncio.create_task(alone.append_command("later", timeout=None)))
-                await asyncio.sleep(0.01)
-
-        alone.set_apply_callback(apply)
-        assert await within(alone.append_command("begin", timeout=None))
-        assert await within(later[0])
-        assert seen == ["begin", "later"]

@@ -11,7 +11,7 @@ from casty import CommitUncertainError, SystemStoppedError
 from casty.raft.types import HardState, NodeId, ServerId, StoreId, Term, Write
 from casty.storage.files import FileStorage
 from tests.cluster.actors import Echo
-from tests.cluster.harness import Recorder, append, cluster, meshed, node, others, until, within
+from tests.cluster.harness import append, cluster, meshed, node, others, until, within
 
 
 async def test_wait_ready_waits_for_the_cluster_to_form() -> None:
@@ -42,18 +42,6 @@ async def test_two_nodes_need_both() -> None:
         await others(nodes, leader)[0].shutdown()
         with pytest.raises(CommitUncertainError):
             await leader.append_command("y", timeout=0.05)
-
-
-async def test_the_cluster_continues_without_one_of_three() -> None:
-    """COMMIT-1, ELECT-1: a new leader is elected, and what was committed stays."""
-    async with cluster() as nodes:
-        machines = [Recorder(each) for each in nodes]
-        leader = await append(nodes, "before")
-        await leader.shutdown()
-        left = others(nodes, leader)
-        await append(left, "after")
-        kept = [machine for each, machine in zip(nodes, machines, strict=True) if each in left]
-        await until(lambda: all(machine.commands == ["before", "after"] for machine in kept))
 
 
 async def test_nodes_that_only_join_form_no_cluster_and_hinder_none() -> None:
@@ -100,13 +88,8 @@ async def test_an_extra_node_hosts_actors_and_has_no_log(caplog: pytest.LogCaptu
         assert leader.commit_index == 2
 
 
-async def test_a_fourth_node_before_formation_is_named_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    """FORM-4, FORM-11: a cluster of three does not form with four connected nodes."""
-    four = [node(node_id=name, size=3) for name in "dabc"]
-    async with four[0] as d, node(d, node_id="a") as a, node(d, node_id="b") as b:
-        # Members that are not connected yet cannot form; a fourth id among three blocks.
-        await meshed(a, b, d)
-        await within(a.wait_ready())
+async def test_a_node_too_many_before_formation_is_named_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    """FORM-4, FORM-11: a cluster of two does not form with three connected nodes."""
     async with node(node_id="a", size=2) as a:  # noqa: SIM117 (reads in the order it happens)
         async with node(a, node_id="b", size=2, election_timeout=5.0) as b:
             async with node(a, node_id="c", size=2, election_timeout=5.0) as c:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from casty import ApplyError, CommitUncertainError, DistributedActorSystem, StorageError, SystemStoppedError
+from casty import CommitUncertainError, DistributedActorSystem, StorageError, SystemStoppedError
 from casty.base import _protocol as p
 from casty.raft.types import NodeId
 from tests.cluster.harness import (
@@ -27,6 +26,7 @@ from tests.cluster.harness import (
     until,
     within,
 )
+from tests.log.members import raft_of
 from tests.support import settle
 
 
@@ -36,13 +36,8 @@ async def filled(directory: Path, commands: int) -> None:
         carts = [Cart(each) for each in nodes]
         leader = await leader_of(nodes)
         for half in (range(commands // 2), range(commands // 2, commands)):
-            appended = await asyncio.gather(
-                *(
-                    leader.append_command({"key": str(number), "value": number}, timeout=BOUND)
-                    for number in half
-                )
-            )
-            assert all(appended)
+            puts = ({"key": str(number), "value": number} for number in half)
+            assert all(await asyncio.gather(*(leader.append_command(put, timeout=BOUND) for put in puts)))
             await until(lambda: len({each.last_applied for each in nodes}) == 1)
             if half.start == 0:
                 assert all([await each.create_snapshot() for each in nodes])
@@ -56,8 +51,11 @@ def restarted(directory: Path, number: int, *seeds: object) -> tuple[Distributed
 
 
 async def test_a_node_that_restarts_alone_is_not_ready_and_says_what_is_missing(tmp_path: Path) -> None:
-    """[ACTOR-38], FORM-6: a snapshot shows that the cluster has formed, not that there is a leader."""
-    await filled(tmp_path, 20)
+    """[ACTOR-38], FORM-6: a snapshot shows that the cluster has formed, not that there is a leader.
+
+    COMMIT-3: when the wait ends, the leader and the follower have applied all that was committed.
+    """
+    await filled(tmp_path, 300)
     alone, cart = restarted(tmp_path, 1)
     async with alone:
         with pytest.raises(TimeoutError) as raised:
@@ -70,29 +68,11 @@ async def test_a_node_that_restarts_alone_is_not_ready_and_says_what_is_missing(
         second, other = restarted(tmp_path, 2, alone)
         async with second:
             await within(second.wait_ready())
-            assert len(other.state) == 20
+            assert len(other.state) == 300
             await waiting
-            assert len(cart.state) == 20
+            assert len(cart.state) == 300
             assert alone.leader_id == second.leader_id is not None
             assert alone.is_leader is not second.is_leader
-
-
-async def test_all_that_was_committed_is_applied_when_the_wait_ends(tmp_path: Path) -> None:
-    """[ACTOR-38], COMMIT-3: on the leader and the followers, after a restart of all nodes."""
-    await filled(tmp_path, 300)
-    async with contextlib.AsyncExitStack() as stack:
-        nodes: list[DistributedActorSystem] = []
-        carts: list[Cart] = []
-        for number in (1, 2, 3):
-            again, cart = restarted(tmp_path, number, *nodes[:1])
-            nodes.append(await stack.enter_async_context(again))
-            carts.append(cart)
-
-        async def counted(each: DistributedActorSystem, cart: Cart) -> int:
-            await each.wait_ready(BOUND)
-            return len(cart.state)
-
-        assert await asyncio.gather(*map(counted, nodes, carts)) == [300] * 3
 
 
 async def test_a_node_alone_is_ready_when_it_leads_and_has_applied_its_log(tmp_path: Path) -> None:
@@ -282,23 +262,10 @@ async def test_an_ended_wait_leaves_nothing_open() -> None:
             await leaving
         assert not follower._parts.raft_host.readiness.waiters
         assert len(follower._parts.mesh.pings) == 0
-        assert follower._parts.raft_host.raft is not None
-        raft = follower._parts.raft_host.raft
+        raft = raft_of(follower)
         await until(lambda: not raft._state.barriers)
         assert not follower._parts.raft_host.applier._callback.applied._waiting
         assert not follower._parts.raft_host.applier.in_store._waiting
-
-
-async def test_a_callback_that_waits_for_its_own_node_gets_an_error() -> None:
-    """ACTOR-27: nothing would be applied until the callback returns."""
-    async with cluster(1) as (alone,):
-
-        async def apply(command: object) -> None:
-            await alone.wait_ready()
-
-        alone.set_apply_callback(apply)
-        with pytest.raises(ApplyError, match=r"awaits wait_ready\(\), which waits for the callback"):
-            await alone.append_command("x", timeout=BOUND)
 
 
 async def test_the_call_waits_for_the_start_of_the_node(tmp_path: Path) -> None:
@@ -355,13 +322,9 @@ async def test_the_pong_of_a_regular_ping_is_not_an_answer() -> None:
         connection.hold()
         follower._parts.node.tick()
         waiting = asyncio.create_task(follower.wait_ready(BOUND))
-        await until(
-            lambda: (
-                follower._parts.raft_host.readiness.waiters
-                and next(iter(follower._parts.raft_host.readiness.waiters)).pings
-            )
-        )
-        waiter = next(iter(follower._parts.raft_host.readiness.waiters))
+        waiters = follower._parts.raft_host.readiness.waiters
+        await until(lambda: any(each.pings for each in waiters))
+        (waiter,) = waiters
         assert set(waiter.pings.values()).isdisjoint({0})
         connection.release()
         await waiting

@@ -1,4 +1,4 @@
-"""Deadlocks between an apply callback and an actor that wait for each other."""
+"""Deadlocks: an apply callback waits for itself, or for a task or an actor that waits for it."""
 
 from __future__ import annotations
 
@@ -9,9 +9,19 @@ from typing import Any
 
 import pytest
 
-from casty import Actor, ActorRef, CommitUncertainError, Context, DistributedActorSystem, ReentrancyError
+from casty import (
+    Actor,
+    ActorRef,
+    ApplyError,
+    CommitUncertainError,
+    Context,
+    DistributedActorSystem,
+    ReentrancyError,
+)
+from casty.log import reentrancy
 from tests.cluster.actors import Mute, spawned
 from tests.cluster.harness import cluster, until, within
+from tests.log.members import raft_of
 
 
 class Caller(Actor[str]):
@@ -63,6 +73,44 @@ async def alone() -> AsyncIterator[tuple[DistributedActorSystem, Caller, dict[st
         yield node, await spawned(node, Caller(node), "caller"), waits
 
 
+@pytest.mark.parametrize("call", ["append_command", "wait_ready", "create_snapshot"])
+async def test_a_callback_that_would_wait_for_itself_gets_an_error(call: str) -> None:
+    """ACTOR-27: otherwise nothing would be applied any more."""
+    async with alone() as (node, _, waits):
+        waits["append_command"] = lambda: node.append_command("from within", timeout=None)
+        waits["wait_ready"] = node.wait_ready
+        waits["create_snapshot"] = node.create_snapshot
+        with pytest.raises(ApplyError, match=rf"awaits {call}\(\), which waits for the callback"):
+            await node.append_command(call)
+        assert await node.append_command("after")
+        assert await within(node.create_snapshot())
+
+
+async def test_a_task_that_its_callback_waits_for_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACTOR-36: it would wait for the callback, which waits for it. Nothing is appended."""
+    monkeypatch.setattr(reentrancy, "CALLBACK_SECONDS", 0.05)
+    async with alone() as (node, _, waits):
+        waits["begin"] = lambda: asyncio.create_task(node.append_command("from within", timeout=None))
+        with pytest.raises(ApplyError, match=r"ReentrancyError.*has started calls append_command\(\)"):
+            await within(node.append_command("begin", timeout=None))
+        assert raft_of(node).log.last_index == 2
+
+
+async def test_a_task_that_a_callback_leaves_behind_may_append() -> None:
+    """ACTOR-36: the callback has returned, so there is no deadlock."""
+    async with alone() as (node, _, waits):
+        later: list[asyncio.Task[bool]] = []
+
+        async def leave_behind() -> None:
+            later.append(asyncio.create_task(node.append_command("later", timeout=None)))
+            await asyncio.sleep(0.01)
+
+        waits["begin"] = leave_behind
+        assert await within(node.append_command("begin", timeout=None))
+        assert await within(later[0])
+        assert node.last_applied == 3
+
+
 @pytest.mark.parametrize("call", ["append", "ready", "snapshot", "transfer"])
 @pytest.mark.parametrize("actor", ["caller", "middle"])
 async def test_an_actor_that_a_callback_asks_gets_an_error_at_once(call: str, actor: str) -> None:
@@ -74,8 +122,7 @@ async def test_an_actor_that_a_callback_asks_gets_an_error_at_once(call: str, ac
         assert await within(node.append_command("begin", timeout=None))
         assert [type(error) for error in caller.raised] == [ReentrancyError]
         assert "an actor that a state machine callback waits for calls" in str(caller.raised[0])
-        assert node._parts.raft_host.raft is not None
-        assert node._parts.raft_host.raft.log.last_index == 2
+        assert raft_of(node).log.last_index == 2
 
 
 @pytest.mark.parametrize(("call", "error"), [("append", CommitUncertainError), ("ready", ReentrancyError)])

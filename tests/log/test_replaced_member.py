@@ -12,6 +12,7 @@ import pytest
 
 from casty import DistributedActorSystem
 from tests.cluster.harness import accepted, append, cluster, durable, leader_of, meshed, node, until, within
+from tests.log.members import raft_of
 from tests.support.peers import peer_of
 
 
@@ -22,12 +23,7 @@ async def replaced(path: Path) -> AsyncIterator[list[DistributedActorSystem]]:
         await append([n1, n2, n3], "before")
         await n3.shutdown()
         async with node(n1, node_id="n3", persistence_dir=path / "empty") as learner:
-            await until(
-                lambda: (
-                    learner._parts.raft_host.raft is not None
-                    and learner._parts.raft_host.raft.status().membership_state == "member"
-                )
-            )
+            await until(lambda: raft_of(learner).status().membership_state == "member")
             yield [n1, n2, learner]
 
 
@@ -89,12 +85,7 @@ async def test_an_older_copy_of_the_listed_directory_replaces_no_incumbent(tmp_p
         await until(lambda: accepted(n1, "n3", "raft"))
         await n3.shutdown()
         async with node(n1, node_id="n3", persistence_dir=tmp_path / "empty") as learner:
-            await until(
-                lambda: (
-                    learner._parts.raft_host.raft is not None
-                    and learner._parts.raft_host.raft.status().membership_state == "member"
-                )
-            )
+            await until(lambda: raft_of(learner).status().membership_state == "member")
             before = accepted(n1, "n3", "raft")
             async with peer_of(n1, "n3", boot_id=boot_id, greet=False) as copy:
                 hello = {"member": True, "store_id": store_id, "revision": 1, "boots": [[boot_id, 1]]}

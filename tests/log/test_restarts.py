@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from casty import DistributedActorSystem, StorageError
+from casty import DistributedActorSystem
 from tests.cluster.harness import (
     BOUND,
     Cart,
@@ -24,10 +24,7 @@ from tests.cluster.harness import (
     until,
     within,
 )
-
-
-def _base(system: DistributedActorSystem) -> int:
-    return system._parts.raft_host.raft.log.base_index if system._parts.raft_host.raft is not None else 0
+from tests.log.members import raft_of
 
 
 async def test_a_restarted_cluster_has_lost_nothing(tmp_path: Path) -> None:
@@ -37,30 +34,13 @@ async def test_a_restarted_cluster_has_lost_nothing(tmp_path: Path) -> None:
         assert await asyncio.gather(*(leader.append_command(n) for n in range(20))) == [True] * 20
         assert leader.persistence_dir == tmp_path / str(leader.node_id)
         before = {each._parts.node.server for each in nodes}
-        term = leader._parts.raft_host.raft.status().term if leader._parts.raft_host.raft is not None else 0
+        term = raft_of(leader).status().term
     async with cluster(each=lambda n: {**durable(tmp_path)(n), "node_id": None}) as nodes:
         machines = [Recorder(each) for each in nodes]
         assert {each._parts.node.server for each in nodes} == before
         leader = await append(nodes, "again")
         await until(lambda: all(machine.commands == [*range(20), "again"] for machine in machines))
-        assert leader._parts.raft_host.raft is not None
-        assert leader._parts.raft_host.raft.status().term > term
-
-
-async def test_a_follower_that_was_away_catches_up(tmp_path: Path) -> None:
-    """PERSIST-1, LEADER-5."""
-    async with cluster(each=durable(tmp_path)) as nodes:
-        leader = await append(nodes, 0)
-        away = others(nodes, leader)[0]
-        name = away._parts.node.identity.node_id
-        await away.shutdown()
-        for number in range(1, 30):
-            assert await leader.append_command(number)
-        back = node(leader, persistence_dir=tmp_path / name)
-        machine = Recorder(back)
-        async with back:
-            await until(lambda: machine.commands == list(range(30)))
-            assert back.node_id == name
+        assert raft_of(leader).status().term > term
 
 
 async def test_a_snapshot_replaces_the_log_and_survives_a_restart(tmp_path: Path) -> None:
@@ -73,7 +53,7 @@ async def test_a_snapshot_replaces_the_log_and_survives_a_restart(tmp_path: Path
         await until(lambda: all(each.last_applied == 11 for each in nodes))
         for each in nodes:
             assert await each.create_snapshot() is True
-            await until(lambda each=each: _base(each) == 11)  # type: ignore[misc]
+            await until(lambda each=each: raft_of(each).log.base_index == 11)  # type: ignore[misc]
             assert await each.create_snapshot() is False
         assert await leader.append_command({"key": "last", "value": 1})
         await until(lambda: all("last" in cart.state for cart in carts))
@@ -103,12 +83,7 @@ async def test_a_follower_that_lacks_dropped_entries_gets_the_snapshot_in_chunks
         async with back:
             await until(lambda: cart.state == carts[leader.node_id].state)
             assert cart.restored == 1
-            assert back._parts.raft_host.raft is not None
-            assert leader._parts.raft_host.raft is not None
-            assert (
-                back._parts.raft_host.raft.log.base_index
-                == leader._parts.raft_host.raft.status().snapshot_index
-            )
+            assert raft_of(back).log.base_index == raft_of(leader).status().snapshot_index
             assert await leader.append_command({"key": "z", "value": 1})
             await until(lambda: "z" in cart.state)
 
@@ -139,8 +114,7 @@ async def test_snapshot_every_compacts_the_log_by_itself(tmp_path: Path) -> None
         Cart(alone)
         for number in range(23):
             assert await alone.append_command({"key": "k", "value": number})
-        raft = alone._parts.raft_host.raft
-        assert raft is not None
+        raft = raft_of(alone)
         await until(lambda: raft.log.base_index >= 20)
         assert raft.log.last_index == 24
 
@@ -157,27 +131,9 @@ async def test_a_snapshot_above_the_limit_is_not_saved() -> None:
         await append([alone], 1)
         with pytest.raises(ValueError, match=r"the snapshot has \d+ bytes or more; the limit is 99"):
             await alone.create_snapshot()
-        before = _base(alone)
+        before = raft_of(alone).log.base_index
         assert await alone.create_snapshot()
-        await until(lambda: _base(alone) > before == 0)
-
-
-async def test_a_restore_callback_that_raises_ends_raft_on_this_node(tmp_path: Path) -> None:
-    """Rule 60: there is no valid state. `async with` raises the error."""
-    async with cluster(1, each=durable(tmp_path)) as (alone,):
-        Cart(alone)
-        assert await alone.append_command({"key": "k", "value": 1})
-        assert await alone.create_snapshot()
-    again = node(size=1, persistence_dir=tmp_path / "n1")
-
-    def restore(data: bytes) -> None:
-        raise ValueError("no sense")
-
-    again.set_apply_callback(lambda command: None)
-    again.set_snapshot_callbacks(bytes, restore)
-    with pytest.raises(StorageError, match=r"the snapshot that ends at 2 cannot be restored.*no sense"):
-        async with again:
-            await asyncio.sleep(BOUND)
+        await until(lambda: raft_of(alone).log.base_index > before == 0)
 
 
 async def test_members_find_each_other_when_their_seeds_have_left(tmp_path: Path) -> None:

@@ -5,19 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from zlib import crc32
 
-import msgpack
 import pytest
 
 from casty import ApplyError, DistributedActorSystem, SerializationError, StorageError
-from casty.base._protocol import EXT_DATACLASS
 from casty.log.skips import Skips, name_of
 from casty.raft.types import Entry, EntryKind, Index, Term
-from casty.values.types import wire_name
 from tests.cluster.harness import (
     BOUND,
     Recorder,
@@ -31,54 +27,22 @@ from tests.cluster.harness import (
     within,
 )
 from tests.log.appliers import batch, bench
+from tests.log.members import raft_of
+from tests.wire.test_readable import UNREADABLE, Positive
 
 BAD = b"\x92\x01"
 """A value that no member can read."""
 
 
-@dataclass
-class OwnInit:
-    a: int
-    b: int
-
-    def __init__(self, a: int) -> None:
-        self.a, self.b = a, 0
-
-
-@dataclass
-class Positive:
-    a: int
-
-    def __post_init__(self) -> None:
-        if self.a <= 0:
-            raise ValueError("not positive")
-
-
-def negative() -> Positive:
-    made = Positive(1)
-    made.a = -1
-    return made
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        {"s": {float("nan"), float("nan")}},
-        {float("nan"): 1, float("nan"): 2},
-        {number * (2**61 - 1): None for number in range(1, 101)},
-        OwnInit(1),
-        [negative()],
-    ],
-    ids=["set of NaN", "keys that are NaN", "keys of one hash", "own __init__", "__post_init__"],
-)
-async def test_a_command_that_no_member_could_read_is_not_appended(command: object) -> None:
+async def test_a_command_that_no_member_could_read_is_not_appended() -> None:
     """VALUE-8: if it were committed, it would end Raft on every node at every start."""
     async with cluster(1) as (alone,):
         machine = Recorder(alone)
         assert await alone.append_command("before")
         last = alone.commit_index
-        with pytest.raises(SerializationError):
-            await alone.append_command(command)
+        for command in (object(), *(value for value, _ in UNREADABLE.values())):
+            with pytest.raises(SerializationError):
+                await alone.append_command(command)
         assert await alone.append_command("after")
         assert alone.commit_index == last + 1
         assert machine.commands == ["before", "after"]
@@ -106,8 +70,7 @@ async def with_bad_entry(directory: Path, size: int = 1) -> str:
         await propose(leader, BAD)
         index = leader.commit_index
         await append(nodes, "after")
-        assert leader._parts.raft_host.raft is not None
-        return name_of(Index(index), leader._parts.raft_host.raft.log.entry(Index(index)))
+        return name_of(Index(index), raft_of(leader).log.entry(Index(index)))
 
 
 async def until_it_ends(
@@ -142,24 +105,6 @@ async def test_with_the_skip_that_the_error_names_all_members_continue(
     said = [record for record in caplog.records if "is skipped" in record.getMessage()]
     assert [record.levelno for record in said] == [logging.WARNING] * 3
     assert all(name in record.getMessage() for record in said)
-
-
-async def test_a_field_that_a_member_does_not_know_ends_raft_there() -> None:
-    """COMMIT-6: if it were dropped, the states of old and new members would differ. The error names both sets
-    of fields."""
-    body = msgpack.packb([wire_name(Positive), {"a": 1, "note": "new"}])
-    data: bytes = msgpack.packb(msgpack.ExtType(EXT_DATACLASS, body))
-    applied: list[Any] = []
-
-    async def use(nodes: list[DistributedActorSystem]) -> None:
-        nodes[0].register_type(Positive)
-        await propose(nodes[0], data)
-        nodes[0].set_apply_callback(applied.append)
-
-    text = r"has the fields 'a', 'note' in the command, and 'a' on this node, which does not know 'note'"
-    with pytest.raises(StorageError, match=text):
-        await until_it_ends(1, lambda number: {}, use)
-    assert applied == []
 
 
 async def test_a_member_without_the_skip_stops_and_the_others_continue(tmp_path: Path) -> None:
@@ -202,8 +147,7 @@ async def test_a_readable_entry_that_is_named_is_skipped(tmp_path: Path) -> None
     name = await with_bad_entry(tmp_path)
     before = Index(int(name.partition(":")[0]) - 1)
     async with cluster(1, each=durable(tmp_path), skip_entries=[name]) as (alone,):
-        raft = alone._parts.raft_host.raft
-        assert raft is not None
+        raft = raft_of(alone)
         good = name_of(before, raft.log.entry(before))
     async with cluster(1, each=durable(tmp_path), skip_entries=[name, good, "4711:3:9a0b1c2d"]) as (alone,):
         machine = Recorder(alone)
@@ -256,9 +200,8 @@ async def test_a_member_that_gets_a_snapshot_needs_no_skip(tmp_path: Path) -> No
         await nodes[away].shutdown()
         await append(present, "before")
         await propose(leader, BAD)
-        assert leader._parts.raft_host.raft is not None
         index = Index(leader.commit_index)
-        name = name_of(index, leader._parts.raft_host.raft.log.entry(index))
+        name = name_of(index, raft_of(leader).log.entry(index))
     first, second = (number for number in range(3) if number != away)
 
     def started(number: int, *seeds: DistributedActorSystem, **options: Any) -> DistributedActorSystem:

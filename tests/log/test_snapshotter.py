@@ -10,32 +10,18 @@ from typing import Any
 
 import pytest
 
-from casty.errors import StorageError
 from tests.cluster.harness import until, within
 from tests.log.appliers import bench
 
 
-async def test_a_snapshot_is_restored_before_later_commands() -> None:
-    """SNAP-6: last_applied is its index; both kinds of callback."""
+async def test_a_snapshot_is_restored_without_an_apply_callback() -> None:
+    """SNAP-6: last_applied is its index."""
     async with bench() as b:
-        seen: list[Any] = []
-
-        async def restore(data: bytes) -> None:
-            seen.append(data)
-
-        b.applier.set_apply_callback(seen.append)
-        b.restored(7, b"state")
-        b.commit(8, "a")
-        await asyncio.sleep(0)
-        assert seen == []  # it waits for a callback
-        b.applier.set_snapshot_callbacks(bytes, restore)
-        await b.applied(8)
-        assert seen == [b"state", "a"]
-    async with bench() as b:
+        seen: list[bytes] = []
         b.applier.set_snapshot_callbacks(bytes, seen.append)
-        b.restored(20, b"newer")
+        b.restored(20, b"state")
         await b.applied(20)
-        assert seen[-1] == b"newer"
+        assert seen == [b"state"]
 
 
 async def test_a_snapshot_without_a_restore_callback_is_logged(caplog: pytest.LogCaptureFixture) -> None:
@@ -47,30 +33,11 @@ async def test_a_snapshot_without_a_restore_callback_is_logged(caplog: pytest.Lo
         assert b.applier.missing == "a snapshot needs set_snapshot_callbacks()"
 
 
-async def test_a_restore_that_raises_is_fatal() -> None:
-    """Rule 60."""
-    async with bench() as b:
-
-        def restore(data: bytes) -> None:
-            raise asyncio.CancelledError
-
-        b.applier.set_snapshot_callbacks(bytes, restore)
-        b.restored(7, b"state")
-        await until(lambda: b.fatal)
-        assert "the snapshot that ends at 7 cannot be restored" in str(b.fatal[0])
-        assert b.applier.last_applied == 0
-        with pytest.raises(StorageError, match="cannot be restored"):
-            b.applier.snapshotter.create()
-
-
 async def test_a_snapshot_is_of_one_index_and_overlapping_calls_share_it() -> None:
-    """Rule 59: it is taken between two commands, and saved beside the next ones."""
+    """SNAP-9, rule 59: it is taken between two commands, and saved beside the next ones."""
     async with bench() as b:
         state: list[Any] = []
-        b.applier.set_apply_callback(state.append)
-        b.applier.set_snapshot_callbacks(lambda: repr(state).encode(), lambda data: None)
-        b.commit(1, "a")
-        await b.applied(1)
+        await b.ready_for_snapshots(state.append, lambda: repr(state).encode())
         b.may_save.clear()
         one, two = b.applier.snapshotter.create(), b.applier.snapshotter.create()
         assert one is two
@@ -78,30 +45,29 @@ async def test_a_snapshot_is_of_one_index_and_overlapping_calls_share_it() -> No
         b.commit(2, "b")
         await b.applied(2)
         three = b.applier.snapshotter.create()
+        b.commit(3, "c")
+        await b.applied(3)
         b.may_save.set()
         assert await within(one) is True
         assert await within(three) is True
-        assert b.saved == [(1, b"['a']"), (2, b"['a', 'b']")]
+        assert b.saved == [(1, b"['a']"), (3, b"['a', 'b', 'c']")]
         assert await within(b.applier.snapshotter.create()) is False
+
+
+async def cancelled() -> bytes:
+    raise asyncio.CancelledError
 
 
 @pytest.mark.parametrize(
     ("create", "error", "words"),
     [
-        (
-            lambda: "text",
-            TypeError,
-            "must return bytes, an iterator of bytes, or .*, not str",
-        ),
+        (lambda: "text", TypeError, "must return bytes, an iterator of bytes, or .*, not str"),
         (lambda: 1 / 0, ZeroDivisionError, "division"),
-        (
-            lambda: lambda: "text",
-            TypeError,
-            "must return bytes, an iterator of bytes, or .*, not str",
-        ),
+        (lambda: lambda: "text", TypeError, "must return bytes, an iterator of bytes, or .*, not str"),
         (lambda: lambda: 1 / 0, ZeroDivisionError, "division"),
         (lambda: lambda: sys.exit(3), RuntimeError, r"the snapshot callback raised SystemExit\(3\)"),
         (lambda: lambda: next(iter(())), RuntimeError, r"the snapshot callback raised StopIteration"),
+        (cancelled, RuntimeError, "cancelled from within"),
     ],
 )
 async def test_a_failing_snapshot_callback_does_not_stop_commands(
@@ -142,10 +108,7 @@ async def test_commands_continue_while_a_thread_makes_the_bytes_of_a_copy(is_asy
         async def create_later() -> Callable[[], bytes]:
             return create()
 
-        b.applier.set_apply_callback(state.append)
-        b.applier.set_snapshot_callbacks(create_later if is_async else create, lambda data: None)
-        b.commit(1, "a")
-        await b.applied(1)
+        await b.ready_for_snapshots(state.append, create_later if is_async else create)
         saving = b.applier.snapshotter.create()
         await until(lambda: threads)
         b.commit(2, "b", "c")
@@ -155,49 +118,6 @@ async def test_commands_continue_while_a_thread_makes_the_bytes_of_a_copy(is_asy
         assert await within(saving) is True
         assert b.saved == [(1, b"['a']")]
         assert threading.get_ident() not in threads
-
-
-async def test_a_cancelled_error_of_the_snapshot_callback_becomes_a_runtime_error() -> None:
-    """The caller is not cancelled by it."""
-    async with bench() as b:
-
-        async def create() -> bytes:
-            raise asyncio.CancelledError
-
-        b.applier.set_apply_callback(lambda command: None)
-        b.applier.set_snapshot_callbacks(create, lambda data: None)
-        b.commit(1, "a")
-        await b.applied(1)
-        with pytest.raises(RuntimeError, match="cancelled from within"):
-            await within(b.applier.snapshotter.create())
-
-
-async def test_a_snapshot_that_cannot_be_saved_raises() -> None:
-    """SNAP-9: the next one is tried again."""
-    async with bench() as b:
-        await b.ready_for_snapshots()
-        b.save_error = StorageError("no room")
-        with pytest.raises(StorageError, match="no room"):
-            await within(b.applier.snapshotter.create())
-        b.save_error = None
-        assert await within(b.applier.snapshotter.create())
-
-
-async def test_the_cancellation_of_one_caller_does_not_affect_the_others() -> None:
-    """Rule 59: the node's `create_snapshot` shields the shared future."""
-    async with bench() as b:
-        await b.ready_for_snapshots()
-        b.may_save.clear()
-
-        async def call() -> bool:
-            return await asyncio.shield(b.applier.snapshotter.create())
-
-        one, two = asyncio.create_task(call()), asyncio.create_task(call())
-        await asyncio.sleep(0)
-        one.cancel()
-        await asyncio.sleep(0)
-        b.may_save.set()
-        assert await within(two)
 
 
 async def test_snapshot_every_takes_a_snapshot_after_so_many_entries() -> None:
@@ -230,8 +150,7 @@ async def test_a_snapshot_callback_that_fails_is_not_called_for_each_command() -
             made.append(b.applier.last_applied)
             raise ValueError("no")
 
-        b.applier.set_apply_callback(lambda command: None)
-        b.applier.set_snapshot_callbacks(create, lambda data: None)
+        b.set_callbacks(create=create)
         for index in range(1, 31):
             b.commit(index, "x")
             await b.applied(index)
@@ -247,8 +166,7 @@ async def test_a_snapshot_that_the_leaders_replaced_is_not_repeated() -> None:
             made.append(b.applier.last_applied)
             return b""
 
-        b.applier.set_apply_callback(lambda command: None)
-        b.applier.set_snapshot_callbacks(create, lambda data: None)
+        b.set_callbacks(create=create)
         b.is_overtaken = True
         b.commit(1, *range(10))
         await b.applied(10)

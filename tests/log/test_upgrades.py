@@ -8,10 +8,9 @@ from __future__ import annotations
 import contextlib
 import enum
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from uuid import UUID, uuid4
 
 import msgpack
 import pytest
@@ -42,6 +41,7 @@ from tests.cluster.harness import (
     until,
     within,
 )
+from tests.log.members import raft_of
 
 
 @dataclass(frozen=True)
@@ -53,12 +53,6 @@ class Pay1:
 class Pay2:
     amount: int
     note: str = ""
-
-
-@dataclass(frozen=True)
-class PayWithKey:
-    amount: int
-    key: UUID = field(default_factory=uuid4)
 
 
 @dataclass(frozen=True)
@@ -201,7 +195,7 @@ async def test_a_member_that_is_away_counts_with_what_it_told_last(tmp_path: Pat
 
 
 async def test_a_member_that_finds_a_newer_command_ends_its_part_and_shows_both_shapes(tmp_path: Path) -> None:
-    """COMMIT-5: for example if one member goes back to the old version. The others continue."""
+    """COMMIT-5, COMMIT-6: for example if one member goes back to the old version. The others continue."""
     async with cluster(each=durable(tmp_path)) as nodes:
         for each in nodes:
             with_ledger(each, NEW)
@@ -243,8 +237,7 @@ async def test_members_without_a_store_get_plain_values_and_no_batch(
         for each in nodes:
             with pytest.raises(NotExecutedError, match=r"no store on (n., n.|the leader)"):
                 await each.ref("sum", Sum).ask(1, timeout=0.5)
-        raft = parts_of(leader).raft_host.raft
-        assert raft is not None
+        raft = raft_of(leader)
         assert raft.log.entry(raft.log.last_index).data == b"\x81\xa1a\x01"
 
 
