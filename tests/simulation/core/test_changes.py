@@ -6,21 +6,18 @@ from dataclasses import replace
 
 from casty.raft.events import ChangeRequested, Result, Role
 from casty.raft.types import Millis, NodeId
-from tests.simulation.core.plan import draw_plan
+from tests.simulation.core.plan import Plan, draw_plan
 from tests.simulation.core.process import Process
 from tests.simulation.core.world import World
 
 
-def calm_world(seed: int, *, drain_lag: int = 0) -> World:
+def calm_plan(seed: int) -> Plan:
     """Three servers without faults."""
     plan = draw_plan(seed)
     options = replace(plan.options, expected_size=3, election_ms=1000, heartbeat_ms=300)
     plan = replace(plan, options=options, memory_only=False, latency=(1, 3), fsync=(1, 3), faults=())
     plan = replace(plan, loss=0.0, duplication=0.0, reordering=0.0, stalls=0.0, resets_every=0, skew=0)
-    world = World(replace(plan, extra_first=False, late_starts=50, drain_lag=drain_lag))
-    for host in world.hosts:
-        host.start()
-    return world
+    return replace(plan, extra_first=False, late_starts=50, drain_lag=0)
 
 
 def leader_of(world: World) -> Process:
@@ -37,7 +34,9 @@ def test_a_repeated_request_is_not_blamed_for_the_first() -> None:
     """MEMBERS-7: it is BUSY, and the log gets the configuration that both ask for because of the first one."""
     results = set[Result | None]()
     for seed in range(5):
-        world = calm_world(seed, drain_lag=50)
+        world = World(replace(calm_plan(seed), drain_lag=50))
+        for host in world.hosts:
+            host.start()
         leader = leader_of(world)
         gone = next(host.node_id for host in world.hosts if host is not leader.host)
         event = ChangeRequested(None, remove=frozenset({NodeId(gone)}), timeout=Millis(10_000))

@@ -7,35 +7,18 @@ from statistics import median
 
 import pytest
 
-from tests.simulation.core.plan import draw_plan
+from tests.simulation.core.test_changes import calm_plan
 from tests.simulation.core.world import World
 
-ELECTION = 1000
 SEEDS = range(40)
 
 
 def seconds_to_the_first_commit(seed: int, fsync: int) -> float:
     """How long three servers without faults take to form a cluster, where each sync takes `fsync` ms."""
-    drawn = draw_plan(seed)
-    options = replace(drawn.options, expected_size=3, election_ms=ELECTION, heartbeat_ms=ELECTION // 3)
-    plan = replace(
-        drawn,
-        options=replace(options, stalled_ms_max=10 * ELECTION),
-        memory_only=False,
-        latency=(1, 3),
-        loss=0.0,
-        duplication=0.0,
-        reordering=0.0,
-        resets_every=0,
-        fsync=(fsync, fsync),
-        stalls=0.0,
-        skew=0,
-        faults=(),
-        extra_first=False,
-        drain_lag=0,
-        late_starts=50,
-    )
-    world = World(plan)
+    plan = calm_plan(seed)
+    election = plan.options.election_ms
+    options = replace(plan.options, heartbeat_ms=election // 3, stalled_ms_max=10 * election)
+    world = World(replace(plan, options=options, fsync=(fsync, fsync)))
     for host in world.hosts:
         world.schedule.after(0, host.start)
     world.schedule.run(600_000, lambda: any(p.raft.commit_index for p in world.up()))
