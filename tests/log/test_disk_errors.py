@@ -127,7 +127,10 @@ async def test_a_snapshot_that_cannot_be_saved_does_not_end_raft(
 async def test_a_snapshot_is_taken_when_the_log_on_the_disk_names_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`$raft` snapshot in launch.md: "the answer comes when the snapshot is durable"."""
+    """`$raft` snapshot in launch.md: "the answer comes when the snapshot is durable".
+
+    Rule 59: the cancellation of another caller does not affect it.
+    """
     write, begun, go_on = FileStorage.write, Event(), Event()
 
     def slow(store: FileStorage, writes: Any) -> None:
@@ -140,8 +143,9 @@ async def test_a_snapshot_is_taken_when_the_log_on_the_disk_names_it(
     async with cluster(1, each=durable(tmp_path)) as (alone,):
         Cart(alone)
         assert await alone.append_command({"key": "k", "value": 1})
-        call = asyncio.create_task(alone.create_snapshot())
+        call, other = (asyncio.create_task(alone.create_snapshot()) for _ in range(2))
         await until(begun.is_set)
+        other.cancel()
         for _ in range(20):
             await asyncio.sleep(0)
         assert not call.done()
