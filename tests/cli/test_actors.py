@@ -8,7 +8,6 @@ import json
 import re
 import shlex
 from collections import Counter, defaultdict, deque
-from collections.abc import Awaitable, Callable
 from contextlib import redirect_stdout
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
@@ -25,9 +24,9 @@ from casty.cli.admin.status import look, shown
 from casty.cli.admin.values import value_text
 from casty.cli.arguments import parse
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError
-from casty.monitoring.report import OUTBOX_SECONDS, State
+from casty.monitoring.report import OUTBOX_SECONDS
 from casty.replicated.service import ITEMS_MAX, ReplicaService
-from casty.testing import Cluster, run
+from casty.testing import Cluster
 from casty.values.packing import extension, pack
 from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
@@ -126,41 +125,41 @@ async def tell(system: DistributedActorSystem, name: str, *messages: Message) ->
         await event.ask(message)
 
 
-def with_events(test: Callable[[Cluster, DistributedActorSystem], Awaitable[None]]) -> None:
-    async def main() -> None:
-        cluster, wallet = Cluster(), Wallet
+async def start_events(cluster: Cluster) -> DistributedActorSystem:
+    """Starts three members with events, and with one wallet that they cannot read."""
+    wallet = Wallet
 
-        def setup(system: DistributedActorSystem) -> None:
-            system.replicate("event", Event)
-            system.replicate("wallet", wallet)
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("event", Event)
+        system.replicate("wallet", wallet)
 
-        system = await cluster.start(3, setup)
-        await system.ref("wallet/ann", Wallet).ask(Charge("ann", 1))
-        wallet = NewWallet
-        for name in list(cluster.systems):
-            await cluster.restart(name)
-        await cluster.leader()
-        await test(cluster, system)
-
-    run(main)
+    system = await cluster.start(3, setup)
+    await system.ref("wallet/ann", Wallet).ask(Charge("ann", 1))
+    wallet = NewWallet
+    for name in list(cluster.systems):
+        await cluster.restart(name)
+    await cluster.leader()
+    return system
 
 
-def test_the_commands_print_what_the_page_says() -> None:
-    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
-        await tell(system, "event/2027-jazz", Hold("bob"), Expire(1))
-        await tell(system, "event/2026-gala", Hold("bob"))
-        await asyncio.sleep(300)
-        await tell(system, "event/2027-opera", Hold("ann", 2), Hold("bob"), Pay(1), Pay(2))
-        await asyncio.sleep(310)
-        page = (DOCS / "operations" / "outbox.md").read_text()
-        commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
-        assert len(commands) == 4
-        (letter,) = (await outbox(system))["letters"]
-        for _, line, expected in commands:
-            output = await casty(system, line.replace("d1.2", letter["id"]))
-            assert VARYING.sub("", output) == VARYING.sub("", expected)
+@pytest.fixture
+async def system(cluster: Cluster) -> DistributedActorSystem:
+    return await start_events(cluster)
 
-    with_events(test)
+
+async def test_the_commands_print_what_the_page_says(system: DistributedActorSystem) -> None:
+    await tell(system, "event/2027-jazz", Hold("bob"), Expire(1))
+    await tell(system, "event/2026-gala", Hold("bob"))
+    await asyncio.sleep(300)
+    await tell(system, "event/2027-opera", Hold("ann", 2), Hold("bob"), Pay(1), Pay(2))
+    await asyncio.sleep(310)
+    page = (DOCS / "operations" / "outbox.md").read_text()
+    commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
+    assert len(commands) == 4
+    (letter,) = (await outbox(system))["letters"]
+    for _, line, expected in commands:
+        output = await casty(system, line.replace("d1.2", letter["id"]))
+        assert VARYING.sub("", output) == VARYING.sub("", expected)
 
 
 @pytest.mark.parametrize(
@@ -189,49 +188,44 @@ def test_other_values_are_shown_without_their_classes() -> None:
     assert value_text(pack(extension(99, b"\0"))) == "<3 bytes that are no value>"
 
 
-def test_stored_text_never_reaches_the_terminal() -> None:
-    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
-        await tell(system, "event/\u202e", Hold(EVIL), 1.0)
-        await asyncio.sleep(2)
-        for command in ("list event", "show event/\u202e", "outbox"):
-            for option in ("", "--json"):
-                output = await casty(system, f"casty actors {command} {option}")
-                assert "\\u202e" in output
-                assert output.replace("\n", "").isprintable()
-
-    with_events(test)
+async def test_stored_text_never_reaches_the_terminal(system: DistributedActorSystem) -> None:
+    await tell(system, "event/\u202e", Hold(EVIL), 1.0)
+    await asyncio.sleep(2)
+    for command in ("list event", "show event/\u202e", "outbox"):
+        for option in ("", "--json"):
+            output = await casty(system, f"casty actors {command} {option}")
+            assert "\\u202e" in output
+            assert output.replace("\n", "").isprintable()
 
 
-def test_a_long_list_says_how_much_is_left_out() -> None:
-    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
-        await tell(system, "event/a", Hold("a" * 20_000), *[Hold("ann")] * (ITEMS_MAX + 1))
-        output = await casty(system, "casty actors show event/a")
-        assert output.count("… and 2 more") == 2
-        assert re.search(r"1: <20,0\d\d bytes>", output)
-        with pytest.raises(ActorNotFoundError, match="'event/b'"):
-            await casty(system, "casty actors show event/b")
-
-    with_events(test)
+async def test_a_long_list_says_how_much_is_left_out(system: DistributedActorSystem) -> None:
+    await tell(system, "event/a", Hold("a" * 20_000), *[Hold("ann")] * (ITEMS_MAX + 1))
+    output = await casty(system, "casty actors show event/a")
+    assert output.count("… and 2 more") == 2
+    assert re.search(r"1: <20,0\d\d bytes>", output)
+    with pytest.raises(ActorNotFoundError, match="'event/b'"):
+        await casty(system, "casty actors show event/b")
 
 
-def test_dropping_a_dead_letter_twice_leaves_its_timer() -> None:
-    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
-        await tell(system, "event/a", 60.0)
-        await asyncio.sleep(61)
-        (letter,) = (await outbox(system))["letters"]
-        await cluster.kill(await cluster.leader())
-        await cluster.leader()
-        assert "is dropped" in await casty(system, f"casty actors outbox --drop {letter['id']}")
-        for op in ("drop", "retry"):
-            with pytest.raises(ChangeRefusedError, match="has the id"):
-                await casty(system, f"casty actors outbox --{op} {letter['id']}")
-        after = await outbox(system)
-        assert (after["dead"], after["timers"]) == (0, 1)
+async def test_dropping_a_dead_letter_twice_leaves_its_timer(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    await tell(system, "event/a", 60.0)
+    await asyncio.sleep(61)
+    (letter,) = (await outbox(system))["letters"]
+    await cluster.kill(await cluster.leader())
+    await cluster.leader()
+    assert "is dropped" in await casty(system, f"casty actors outbox --drop {letter['id']}")
+    for op in ("drop", "retry"):
+        with pytest.raises(ChangeRefusedError, match="has the id"):
+            await casty(system, f"casty actors outbox --{op} {letter['id']}")
+    after = await outbox(system)
+    assert (after["dead"], after["timers"]) == (0, 1)
 
-    with_events(test)
 
-
-def test_a_change_without_an_answer_is_not_called_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_change_without_an_answer_is_not_called_refused(
+    system: DistributedActorSystem, monkeypatch: pytest.MonkeyPatch
+) -> None:
     change = ReplicaService._change
 
     async def lose_answer(service: ReplicaService, name: str, *, is_retry: bool) -> bool:
@@ -239,54 +233,31 @@ def test_a_change_without_an_answer_is_not_called_refused(monkeypatch: pytest.Mo
             raise CommitUncertainError("the leader has changed")
         return False
 
-    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
-        await tell(system, "event/a", Hold("ann"), Pay(1))
-        (waiting,) = (await outbox(system))["channels"]
-        with pytest.raises(CommitUncertainError, match="may have done it"):
-            await casty(system, f"casty actors outbox --drop {waiting['id']}")
-        assert (await outbox(system))["waiting"] == 0
-
     monkeypatch.setattr(ReplicaService, "_change", lose_answer)
-    with_events(test)
+    await tell(system, "event/a", Hold("ann"), Pay(1))
+    (waiting,) = (await outbox(system))["channels"]
+    with pytest.raises(CommitUncertainError, match="may have done it"):
+        await casty(system, f"casty actors outbox --drop {waiting['id']}")
+    assert (await outbox(system))["waiting"] == 0
 
 
-def test_the_status_says_when_the_outbox_needs_attention() -> None:
+async def test_the_status_says_when_the_outbox_needs_attention(system: DistributedActorSystem) -> None:
     """Its exit status stays 0, because a deploy that waits for it may be the remedy."""
 
-    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
-        async def status() -> str:
-            report = await look(system)
-            text = shown(report, "")
-            assert report.summary()["outbox"]["needs_attention"] == ("attention" in text)
-            return text
-
-        assert "outbox" not in await status()
-        await tell(system, "event/a", Hold("ann"), Pay(1))
-        assert (await status()).endswith("has 1 waiting message (the oldest for 0 s) and 0 dead letters.")
-        await asyncio.sleep(OUTBOX_SECONDS)
-        assert (await status()).endswith("It needs attention:\n  casty actors outbox")
-        await casty(system, f"casty actors outbox --drop {(await outbox(system))['channels'][0]['id']}")
-        await casty(system, "casty actors delete wallet/ann --yes")
-        await tell(system, "event/a", 1.0)
-        await asyncio.sleep(2)
-        assert "0 waiting messages and 1 dead letter. It needs attention" in await status()
-        assert (await look(system)).exit_status == 0
-
-    with_events(test)
-
-
-def test_the_status_names_a_member_that_lacks_a_class() -> None:
-    async def add(node: DistributedActorSystem) -> None:
-        node.replicate("fair", Event)
-
-    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
-        await casty(system, "casty actors delete wallet/ann --yes")
-        await asyncio.sleep(2)
-        assert (await look(system)).exit_status == 0
-        for node in ("n1", "n2"):
-            await cluster.run_on(node, add)
+    async def status() -> str:
         report = await look(system)
-        assert report.troubles == {"n3": State.MISSING_CODE}
-        assert "Other members have the replicated actors 'fair'." in shown(report, "")
+        text = shown(report, "")
+        assert report.summary()["outbox"]["needs_attention"] == ("attention" in text)
+        return text
 
-    with_events(test)
+    assert "outbox" not in await status()
+    await tell(system, "event/a", Hold("ann"), Pay(1))
+    assert (await status()).endswith("has 1 waiting message (the oldest for 0 s) and 0 dead letters.")
+    await asyncio.sleep(OUTBOX_SECONDS)
+    assert (await status()).endswith("It needs attention:\n  casty actors outbox")
+    await casty(system, f"casty actors outbox --drop {(await outbox(system))['channels'][0]['id']}")
+    await casty(system, "casty actors delete wallet/ann --yes")
+    await tell(system, "event/a", 1.0)
+    await asyncio.sleep(2)
+    assert "0 waiting messages and 1 dead letter. It needs attention" in await status()
+    assert (await look(system)).exit_status == 0

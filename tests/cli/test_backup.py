@@ -7,6 +7,7 @@ import os
 import shutil
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -29,19 +30,18 @@ SNAPSHOT = with_data(Snapshot(Index(7), Term(3), OLD, Configuration(ClusterId(by
 
 def in_store(place: Path) -> tuple[Snapshot, bytes]:
     """The snapshot in the directory, and its data."""
-    store = FileStorage.open(place, None)
-    try:
+    with closing(FileStorage.open(place, None)) as store:
         snapshot = store.load().snapshot
         assert snapshot is not None
         return snapshot, store.read_chunk(snapshot, 0, snapshot.size)
-    finally:
-        store.close()
 
 
-def write_backup(path: Path) -> None:
-    file = snapshots.begin_file(path, SNAPSHOT)
-    file.append(b"state")
-    snapshots.name_file(path, file, SNAPSHOT)
+def backup_of(path: Path, store: Iterator[bytes] | None, callback: bytes | None = None) -> bytes:
+    data = SnapshotData(store, callback).whole()
+    file = snapshots.begin_file(path, snapshot := with_data(SNAPSHOT, data))
+    file.append(data)
+    snapshots.name_file(path, file, snapshot)
+    return path.read_bytes()
 
 
 def files(place: Path) -> dict[Path, bytes]:
@@ -51,7 +51,7 @@ def files(place: Path) -> dict[Path, bytes]:
 def test_a_backup_begins_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """RESTORE-1: its id and its only voter are new, so that no node of the old cluster takes part."""
     began = time.time()
-    write_backup(tmp_path / "backup")
+    backup_of(tmp_path / "backup", None, b"state")
     assert main(["restore", str(tmp_path / "backup"), str(tmp_path / "new"), "--node-id", "m1"]) == 0
     assert "node m1 has the state after entry 7" in capsys.readouterr().out
     found, data = in_store(tmp_path / "new")
@@ -84,7 +84,7 @@ def test_a_restore_that_cannot_work_writes_nothing(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """PERSIST-5: one line says why."""
-    write_backup(tmp_path / "backup")
+    backup_of(tmp_path / "backup", None, b"state")
     (tmp_path / "damaged").write_bytes((tmp_path / "backup").read_bytes()[:-1] + b"E")
     (tmp_path / "text").write_text("no backup")
     (tmp_path / "newer").write_bytes(Chain().append(RecordType.SNAPSHOT, b"\x91\x06"))
@@ -171,7 +171,7 @@ def test_a_recovery_follows_a_link_and_refuses_a_mount_point(
 
 
 def test_a_new_file_system_counts_as_empty(tmp_path: Path) -> None:
-    write_backup(tmp_path / "backup")
+    backup_of(tmp_path / "backup", None, b"state")
     (tmp_path / "disk" / "lost+found").mkdir(parents=True)
     assert main(["restore", str(tmp_path / "backup"), str(tmp_path / "disk"), "--node-id", "m1"]) == 0
     assert in_store(tmp_path / "disk")[1] == b"state"
@@ -180,7 +180,7 @@ def test_a_new_file_system_counts_as_empty(tmp_path: Path) -> None:
 def test_the_new_files_belong_to_the_owner_of_the_directory(tmp_path: Path) -> None:
     """Root runs the commands, and another user runs the node. Others than root can only check the mode."""
     owner = (4711, 4712) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
-    write_backup(tmp_path / "backup")
+    backup_of(tmp_path / "backup", None, b"state")
     place = tmp_path / "disk" / "n1"
     place.mkdir(parents=True)
     place.chmod(0o750)
@@ -198,14 +198,6 @@ def store_with(keys: dict[bytes, bytes | None]) -> Iterator[bytes] | None:
     store = Store()
     store.apply(Batch(b"", bytes(16), Millis(86_400_000), writes).encode())
     return store.snapshot()
-
-
-def backup_of(path: Path, store: Iterator[bytes] | None, callback: bytes | None = None) -> bytes:
-    data = SnapshotData(store, callback).whole()
-    file = snapshots.begin_file(path, snapshot := with_data(SNAPSHOT, data))
-    file.append(data)
-    snapshots.name_file(path, file, snapshot)
-    return path.read_bytes()
 
 
 def test_verify_shows_what_a_backup_holds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

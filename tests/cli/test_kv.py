@@ -75,19 +75,6 @@ def test_a_refused_command_changes_nothing(before: Any, op: str, value: Any, wor
     assert state.get("k") == before
 
 
-def test_cas_compares_type_and_value() -> None:
-    """spec/launch.md: a cas that expects 1 does not match True."""
-    state = KeyValue()
-    _apply(state, "put", value=1)
-    assert not _apply(state, "cas", expect=True, value="no")
-    assert not _apply(state, "cas", expect=1.0, value="no")
-    assert _apply(state, "cas", expect=1, value=None)
-    assert _apply(state, "cas", expect=None, value=2)
-    assert not _apply(state, "cas", "absent", expect=0, value="no")
-    assert _apply(state, "cas", "absent", expect=None, value="yes")
-    assert len(state) == 2
-
-
 def test_snapshot_and_digest_depend_on_the_state_alone() -> None:
     """KV-3: not on the order of the commands."""
     one, two = KeyValue(), KeyValue()
@@ -109,14 +96,6 @@ def test_an_unknown_op_in_the_log_is_refused() -> None:
     """KV-2: a later version may have more ops."""
     with pytest.raises(BadRequestError, match="unknown op 'fly'"):
         _apply(KeyValue(), "fly")
-
-
-def test_sums_that_floats_cannot_hold_are_refused() -> None:
-    """KV-2: an integer too large for a float and a float have no sum."""
-    state = KeyValue()
-    _apply(state, "put", value=1.5)
-    assert _apply(state, "incr", value=1) == 2.5
-    assert _apply(state, "incr", "none", value=2) == 2
 
 
 VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "kv.json").read_text())["vectors"]

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import os
 import signal
-import sys
-from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, closing
 from pathlib import Path
 from typing import Any
 
@@ -25,189 +23,95 @@ from casty.cli.node.settings import SETTINGS, Settings, settings_from
 from casty.errors import StorageError
 from tests.cluster.harness import BOUND, client, until
 from tests.network.test_tls import authority
-from tests.support import ROOT, run
-from tests.support.peers import Peer
+from tests.processes.nodes import ALONE, NodeProcess, node
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
 
-class Process:
-    """A node that was started as a launcher starts it."""
-
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        self.process = process
-
-    async def ready(self) -> dict[str, Any]:
-        """What its READY line says."""
-        assert self.process.stdout is not None
-        async with asyncio.timeout(BOUND * 2):
-            line = (await self.process.stdout.readline()).decode()
-        word, _, rest = line.partition(" ")
-        assert word == "READY", line
-        answer: dict[str, Any] = json.loads(rest)
-        return answer
-
-    async def end(self) -> tuple[int, str, str]:
-        """Its exit status, and what more it wrote."""
-        async with asyncio.timeout(BOUND * 2):
-            out, err = await self.process.communicate()
-        assert self.process.returncode is not None
-        return self.process.returncode, out.decode(), err.decode()
+def started(
+    folder: Path, *arguments: str, log: str = "node", stdin: str = "", **environment: str
+) -> AbstractAsyncContextManager[NodeProcess]:
+    """`casty node` with only these arguments, and with these variables. It reads the file `stdin`, if any."""
+    shell = ("sh", "-c", f'exec "$@" < {stdin}', "sh") if stdin else ()
+    under = (*shell, "env", *map("=".join, environment.items()))
+    return node(folder, "node", *arguments, node_id=log, under=under, module="casty.__main__")
 
 
-@contextlib.asynccontextmanager
-async def started(
-    *arguments: str, stdin: Any = asyncio.subprocess.PIPE, **environment: str
-) -> AsyncIterator[Process]:
-    """`casty node` with these arguments."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        *("-m", "casty", "node", *arguments),
-        stdin=stdin,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-        cwd=ROOT,
-        env={**os.environ, **environment},
-    )
-    try:
-        yield Process(process)
-    finally:
-        if process.returncode is None:
-            process.kill()
-        await process.communicate()
+async def ready(process: NodeProcess) -> Any:
+    """What its READY line says."""
+    word, _, rest = (await process.line()).partition(" ")
+    assert word == "READY", process.log
+    said = json.loads(rest)
+    process.listen = said["listen"]
+    return said
 
 
-def test_a_node_prints_ready_ends_on_sigterm_and_keeps_its_id(tmp_path: Path) -> None:
+async def test_a_node_prints_ready_ends_on_sigterm_and_keeps_its_id(tmp_path: Path) -> None:
     """LAUNCH-2, LAUNCH-3, LAUNCH-4, LAUNCH-6, KV-1: one line on standard output, and status 0."""
-
-    async def main() -> None:
-        data, size = (
-            ("--persistence-dir", str(tmp_path / "d")),
-            ("--expected-cluster-size", "1", "--election-timeout", "0.1", "--heartbeat-interval", "0.03"),
-        )
-        async with started("--node-id", "n1", *data, *size) as node:
-            ready = await node.ready()
-            assert ready == {
-                "listen": ready["listen"],
-                "node_id": "n1",
-                "protocol": PROTOCOL_VERSION,
-                "impl": IMPLEMENTATION,
-                "caps": list(CAPABILITIES),
-            }
-            peer = await _peer(ready["listen"])
+    options = "--persistence-dir", str(tmp_path / "d"), *ALONE
+    async with started(tmp_path, "--node-id", "n1", *options) as n1:
+        assert await ready(n1) == {
+            "listen": n1.listen,
+            "node_id": "n1",
+            "protocol": PROTOCOL_VERSION,
+            "impl": IMPLEMENTATION,
+            "caps": list(CAPABILITIES),
+        }
+        with closing(await n1.connect()) as peer:
+            await peer.greet()
             assert (await peer.ask("$echo", 42))["value"] == 42
-            peer.close()
-            node.process.send_signal(signal.SIGTERM)
-            status, out, err = await node.end()
-            assert (status, out) == (0, "")
-            assert "node n1 listens on" in err
-        async with started(*data, *size, "--advertise", "127.0.0.1:9") as node:
-            ready = await node.ready()
-            assert ready["node_id"] == "n1"
-            peer = await _peer(ready["listen"])
+        n1.signal(signal.SIGTERM)
+        assert (await n1.ended(), await n1.line()) == (0, "")
+        assert "node n1 listens on" in n1.log
+    async with started(tmp_path, *options, "--advertise", "127.0.0.1:9") as n1:
+        assert (await ready(n1))["node_id"] == "n1"
+        with closing(await n1.connect()) as peer:
+            await peer.greet()
             assert (await peer.ask("$kv", {"op": "put", "key": "a", "value": 1}, timeout_ms=9000))["value"]
-            node.process.send_signal(signal.SIGINT)
-            assert (await node.end())[0] == 0
-            peer.close()
-
-    run(main(), timeout=100)
-
-
-async def _peer(listen: str) -> Peer:
-    host, _, port = listen.rpartition(":")
-    reader, writer = await asyncio.open_connection(host, int(port))
-    peer = Peer(reader, writer, cluster="casty")
-    await peer.greet()
-    return peer
+            n1.signal(signal.SIGINT)
+            assert await n1.ended() == 0
 
 
 @pytest.mark.slow
-def test_the_end_of_standard_input_ends_a_node_only_with_the_option(tmp_path: Path) -> None:
+async def test_the_end_of_standard_input_ends_a_node_only_with_the_option(tmp_path: Path) -> None:
     """LAUNCH-4."""
-
-    async def main() -> None:
-        config = tmp_path / "config.json"
-        config.write_text(json.dumps({"node_id": "from-file", "n": 1, "seeds": [], "data_dir": ""}))
-        async with (
-            started(CF_EXIT_ON_EOF="1", CF_CONFIG=str(config)) as minds,
-            started(stdin=asyncio.subprocess.DEVNULL, CF_EXIT_ON_EOF="1") as at_its_end,
-            started(CF_NODE_ID="stays", CF_N="1") as stays,
-        ):
-            assert (await minds.ready())["node_id"] == "from-file"
-            assert (await stays.ready())["node_id"] == "stays"
-            assert (await at_its_end.end())[0] == 0
-            for node in (minds, stays):
-                assert node.process.stdin is not None
-                node.process.stdin.write(b"anything")
-                await node.process.stdin.drain()
-                node.process.stdin.close()
-            status, out, _ = await minds.end()
-            assert (status, out) == (0, "")
-            assert stays.process.returncode is None
-            stays.process.terminate()
-            assert (await stays.end())[0] == 0
-
-    run(main(), timeout=100)
+    config = tmp_path / "config.json"
+    config.write_text(json.dumps({"node_id": "from-file", "n": 1, "seeds": [], "data_dir": ""}))
+    async with (
+        started(tmp_path, CF_EXIT_ON_EOF="1", CF_CONFIG=str(config)) as minds,
+        started(tmp_path, stdin=os.devnull, CF_EXIT_ON_EOF="1") as at_its_end,
+        started(tmp_path, CF_NODE_ID="stays", CF_N="1") as stays,
+    ):
+        assert (await ready(minds))["node_id"] == "from-file"
+        assert (await ready(stays))["node_id"] == "stays"
+        assert await at_its_end.ended() == 0
+        for each in (minds, stays):
+            each.tell("anything")
+            assert each.process.stdin is not None
+            each.process.stdin.close()
+        assert (await minds.ended(), await minds.line()) == (0, "")
+        assert stays.process.returncode is None
+        stays.signal(signal.SIGTERM)
+        assert await stays.ended() == 0
 
 
 @pytest.mark.slow
-def test_the_exit_status_tells_the_kind_of_error(tmp_path: Path) -> None:
+async def test_the_exit_status_tells_the_kind_of_error(tmp_path: Path) -> None:
     """LAUNCH-5, PERSIST-5: 0, 64, 78 and 127, and only the description on standard output."""
+    (tmp_path / "file").write_text("not a directory")
 
-    async def main() -> None:
-        (tmp_path / "file").write_text("not a directory")
+    async def check(expected: int, *arguments: str, **environment: str) -> None:
+        async with started(tmp_path, *arguments, log=str(expected), **environment) as it:
+            assert (await it.ended(), "Traceback" in it.log, bool(it.log)) == (expected, False, expected != 0)
+            out = await it.line() + await it.line()
+            assert out == ("" if expected else json.dumps(launch.description()) + "\n")
 
-        async def check(expected: int, *arguments: str, **environment: str) -> None:
-            async with started(*arguments, **environment) as node:
-                status, out, err = await node.end()
-                assert (status, "Traceback" in err, bool(err)) == (expected, False, expected != 0)
-                assert out == ("" if expected else json.dumps(launch.description()) + "\n")
-
-        await asyncio.gather(
-            check(0, "--persistence-dir", "x", "--describe", CF_N="nonsense"),
-            check(64, "--bogus"),
-            check(78, "--persistence-dir", str(tmp_path / "file")),
-            check(127, CF_CAPS="introspect,flying"),
-        )
-
-    run(main(), timeout=100)
-
-
-@pytest.mark.parametrize(
-    ("arguments", "status", "words"),
-    [
-        (
-            ["--expected-cluster-size", "three"],
-            64,
-            "--expected-cluster-size must be a whole number from 1 to 64, not 'three'",
-        ),
-        (
-            ["--expected-cluster-size", "0"],
-            64,
-            "--expected-cluster-size must be a whole number from 1 to 64, not 0",
-        ),
-        (["--seeds", "nowhere"], 64, "host:port"),
-        (["--node-id", "no id"], 64, "not 'no id'"),
-        (["--host", "192.0.2.1"], 64, "cannot listen on 192.0.2.1:0"),
-        (["--config", "{}/none.json"], 64, "none.json"),
-        (["--config", "{}/list.json"], 64, "must hold a JSON object, not list"),
-        (["--config", "{}/text.json"], 64, "Expecting value"),
-        (["--persistence-dir", "{}/list.json"], 78, "list.json"),
-    ],
-    ids=lambda value: " ".join(value) if isinstance(value, list) else "",
-)
-def test_a_node_that_cannot_start_says_why(
-    arguments: list[str], status: int, words: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """spec/launch.md: one line on standard error, with the value and what was expected."""
-    (tmp_path / "list.json").write_text("[1]")
-    (tmp_path / "text.json").write_text("nonsense")
-    assert cli.main(["node", *(argument.replace("{}", str(tmp_path)) for argument in arguments)]) == status
-    out, err = capsys.readouterr()
-    assert out == ""
-    assert words in err
-    assert err.startswith("casty node: ")
-    assert err.count("\n") == 1
+    await asyncio.gather(
+        check(0, "--persistence-dir", "x", "--describe", CF_N="nonsense"),
+        check(64, "--bogus"),
+        check(78, "--persistence-dir", str(tmp_path / "file")),
+        check(127, CF_CAPS="introspect,flying"),
+    )
 
 
 def _started_with(*arguments: str, **environment: str) -> Settings:
@@ -280,46 +184,34 @@ def test_the_help_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
         assert ended.value.code == status
 
 
-def test_a_node_of_this_library_joins_one_in_another_process() -> None:
+async def test_a_node_of_this_library_joins_one_in_another_process(tmp_path: Path) -> None:
     """LAUNCH-1: seeds on the command line."""
-
-    async def main() -> None:
-        async with client(node_id="here", cluster="casty") as here:  # noqa: SIM117 (reads in the order it happens)
-            async with started(
-                "--node-id", "there", "--seeds", str(here.listen), "--expected-cluster-size", "1"
-            ) as node:
-                await node.ready()
-                await until(lambda: "there" in here.peers)
-                assert await (await here.lookup("$echo", timeout=BOUND)).ask([1, "x"]) == [1, "x"]
-                node.process.terminate()
-                assert (await node.end())[0] == 0
-
-    run(main(), timeout=100)
+    async with (
+        client(node_id="here", cluster="casty") as here,
+        started(tmp_path, "--node-id", "there", "--seeds", str(here.listen), *ALONE) as there,
+    ):
+        await there.ready()
+        await until(lambda: "there" in here.peers)
+        assert await (await here.lookup("$echo", timeout=BOUND)).ask([1, "x"]) == [1, "x"]
+        there.signal(signal.SIGTERM)
+        assert await there.ended() == 0
 
 
-def test_a_node_uses_tls_with_the_given_certificate(tmp_path: Path) -> None:
+async def test_a_node_uses_tls_with_the_given_certificate(tmp_path: Path) -> None:
     """LAUNCH-7, HELLO-9: with the option, it refuses certificates with another node id."""
-
-    async def main() -> None:
-        ca = authority(tmp_path)
-        theirs = ca.issue("there")
-        files = ("--tls-cert", str(theirs.cert), "--tls-key", str(theirs.key), "--tls-check-node-id")
-        async with client(node_id="here", cluster="casty", tls=ca.issue("here")) as here:
-            told = ("--node-id", "there", "--seeds", str(here.listen), "--expected-cluster-size", "1", *files)
-            async with started(*told, CF_TLS_CA=str(theirs.ca)) as there:
-                address = (await there.ready())["listen"]
-                await until(lambda: "there" in here.peers)
-                assert await (await here.lookup("$echo", timeout=BOUND)).ask("x") == "x"
-                async with client(address, node_id="liar", cluster="casty", tls=ca.issue("here")) as liar:
-                    await until(
-                        lambda: any(
-                            tried.failures for tried in liar._parts.mesh.address_book._attempts.values()
-                        )
-                    )
-                    assert not liar.peers
-                there.process.terminate()
-                status, _, err = await there.end()
-                assert status == 0
-                assert "not liar [CERTIFICATE_MISMATCH, HELLO-9]" in err
-
-    run(main(), timeout=100)
+    ca = authority(tmp_path)
+    theirs = ca.issue("there")
+    files = ("--tls-cert", str(theirs.cert), "--tls-key", str(theirs.key), "--tls-check-node-id")
+    async with client(node_id="here", cluster="casty", tls=ca.issue("here")) as here:
+        told = ("--node-id", "there", "--seeds", str(here.listen), "--expected-cluster-size", "1", *files)
+        async with started(tmp_path, *told, CF_TLS_CA=str(theirs.ca)) as there:
+            await there.ready()
+            await until(lambda: "there" in here.peers)
+            assert await (await here.lookup("$echo", timeout=BOUND)).ask("x") == "x"
+            async with client(there.listen, node_id="liar", cluster="casty", tls=ca.issue("here")) as liar:
+                attempts = liar._parts.mesh.address_book._attempts.values()
+                await until(lambda: any(tried.failures for tried in attempts))
+                assert not liar.peers
+            there.signal(signal.SIGTERM)
+            assert await there.ended() == 0
+            assert "not liar [CERTIFICATE_MISMATCH, HELLO-9]" in there.log

@@ -43,6 +43,7 @@ BAD: dict[str, tuple[list[str], str]] = {
     "seed without brackets": (["CF_SEEDS=::1:80"], "CF_SEEDS: an IPv6 address needs brackets"),
     "advertise": (["--advertise", "me:0"], "--advertise: an address is host:port"),
     "node id": (["--node-id", "no id"], "--node-id: a node id is 1 to 64 of the characters"),
+    "node id, its value": (["--node-id", "no id"], "not 'no id'"),
     "node id too long": (["CF_NODE_ID=" + "n" * 65], "CF_NODE_ID: a node id is 1 to 64"),
     "cluster": (["CF_CLUSTER=" + "c" * 256], "CF_CLUSTER: a cluster's name is 1 to 255 bytes"),
     "cluster of bytes": (["CF_CLUSTER=\udcff"], "CF_CLUSTER must be text, not '\\udcff'"),

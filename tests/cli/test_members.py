@@ -11,7 +11,7 @@ from casty.cli.admin.members import change_members, loss_of_tolerance, transfer
 from casty.cli.admin.status import look
 from casty.cli.arguments import parse
 from casty.monitoring.report import Report
-from casty.testing import Cluster, run
+from casty.testing import Cluster
 from casty.testing.virtual_time import ADDRESS
 from tests.cli.test_report import cluster
 
@@ -38,32 +38,26 @@ def test_the_warning_says_what_is_left(running: str, away: str, leaving: str, af
     ("line", "typed", "voters"),
     [("remove n3", "", 3), ("demote n3", "no\n", 3), ("remove n3", "yes\n", 2), ("demote n3 --yes", "", 2)],
 )
-def test_a_vote_is_only_taken_after_a_yes(
-    line: str, typed: str, voters: int, monkeypatch: pytest.MonkeyPatch
+async def test_a_vote_is_only_taken_after_a_yes(
+    virtual_time: None, line: str, typed: str, voters: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
     arguments = parse(["members", *line.split()])
     arguments.options = ""
 
-    async def main() -> None:
-        system = await Cluster().start(3)
-        if voters == 3:
-            with pytest.raises(ChangeRefusedError, match="not confirmed"):
-                await change_members(system, arguments)
-        else:
+    system = await Cluster().start(3)
+    if voters == 3:
+        with pytest.raises(ChangeRefusedError, match="not confirmed"):
             await change_members(system, arguments)
-        assert (await look(system)).voters[1] == voters
+    else:
+        await change_members(system, arguments)
+    assert (await look(system)).voters[1] == voters
 
-    run(main)
 
-
-def test_a_command_that_cannot_reach_the_leader_says_that_nothing_was_done() -> None:
-    async def main() -> None:
-        nodes = Cluster()
-        system = await nodes.start(3)
-        await system.transfer_leadership("n1")
-        nodes.computers.network.cut(ADDRESS, nodes.computers.hosts[0].address)
-        with pytest.raises(ChangeRefusedError, match="cannot reach the leader, n1"):
-            await transfer(system, parse(["transfer", "n2"]))
-
-    run(main)
+async def test_a_command_that_cannot_reach_the_leader_says_that_nothing_was_done(virtual_time: None) -> None:
+    nodes = Cluster()
+    system = await nodes.start(3)
+    await system.transfer_leadership("n1")
+    nodes.computers.network.cut(ADDRESS, nodes.computers.hosts[0].address)
+    with pytest.raises(ChangeRefusedError, match="cannot reach the leader, n1"):
+        await transfer(system, parse(["transfer", "n2"]))

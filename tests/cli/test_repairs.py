@@ -33,7 +33,7 @@ from casty.replicated.leases import Lease
 from casty.replicated.timers import Timers
 from casty.testing import Cluster
 from tests.cli.page import COMMAND
-from tests.cli.test_actors import Hold, Pay, casty, outbox, tell, with_events
+from tests.cli.test_actors import Hold, Pay, casty, outbox, start_events, tell
 from tests.replicated.inside import calls_of, now, stored, until
 from tests.replicated.scripts import ADD, COUNT, NOTES, STOP, Scripted, do, note
 from tests.support import DOCS
@@ -85,18 +85,16 @@ def answer(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
     monkeypatch.setattr("builtins.input", lambda question: text)
 
 
-def test_the_commands_print_what_the_page_says() -> None:
-    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
-        await tell(system, "event/2027-jazz", Hold("bob"))
-        await tell(system, "event/2026-gala", Hold("bob"))
-        await tell(system, "event/2027-opera", Hold("ann", 3))
-        page = (DOCS / "operations" / "repair.md").read_text()
-        commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
-        assert len(commands) == 4
-        for _, line, expected in commands:
-            assert await casty(system, line) == expected
-
-    with_events(test)
+async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
+    system = await start_events(cluster)
+    await tell(system, "event/2027-jazz", Hold("bob"))
+    await tell(system, "event/2026-gala", Hold("bob"))
+    await tell(system, "event/2027-opera", Hold("ann", 3))
+    page = (DOCS / "operations" / "repair.md").read_text()
+    commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
+    assert len(commands) == 4
+    for _, line, expected in commands:
+        assert await casty(system, line) == expected
 
 
 # ---------------------------------------------------------------------------------------------- delete and set
@@ -172,25 +170,25 @@ async def test_a_wrong_request_is_refused(cluster: Cluster, fields: dict[str, ob
     assert (await system.ref("$replicas", node=await cluster.leader()).ask(fields))["code"] == "invalid"
 
 
-def test_a_state_that_cannot_be_read_is_repaired(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_state_that_cannot_be_read_is_repaired(
+    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
     """[ACTOR-89], REPAIR-4: the message that waits for it then runs."""
+    system = await start_events(cluster)
+    await tell(system, "event/a", Hold("ann"), Pay(1))
+    assert "cents was -1, and is now 5000" in await casty(system, "casty actors set wallet/ann cents 5000")
+    assert "still cannot read wallet/ann" in capsys.readouterr().err
+    assert (await outbox(system))["waiting"] == 1
+    assert "was not stored" in await casty(system, "casty actors set wallet/ann balance 0")
+    assert not capsys.readouterr().err
+    await asyncio.sleep(2)
+    assert (await outbox(system))["waiting"] == 0
 
-    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
-        await tell(system, "event/a", Hold("ann"), Pay(1))
-        assert "cents was -1, and is now 5000" in await casty(system, "casty actors set wallet/ann cents 5000")
-        assert "still cannot read wallet/ann" in capsys.readouterr().err
-        assert (await outbox(system))["waiting"] == 1
-        assert "was not stored" in await casty(system, "casty actors set wallet/ann balance 0")
-        assert not capsys.readouterr().err
-        await asyncio.sleep(2)
-        assert (await outbox(system))["waiting"] == 0
 
-    async def delete(cluster: Cluster, system: DistributedActorSystem) -> None:
-        await casty(system, "casty actors delete wallet/ann --yes")
-        assert not stored(await leader_of(cluster), b"awallet")
-
-    with_events(test)
-    with_events(delete)
+async def test_a_state_that_cannot_be_read_is_deleted(cluster: Cluster) -> None:
+    """[ACTOR-89], REPAIR-4"""
+    await casty(await start_events(cluster), "casty actors delete wallet/ann --yes")
+    assert not stored(await leader_of(cluster), b"awallet")
 
 
 async def test_set_refuses_a_wrong_value(cluster: Cluster, system: DistributedActorSystem) -> None:

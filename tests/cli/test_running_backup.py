@@ -18,7 +18,7 @@ from casty.log.snapshot_files import SnapshotFiles
 from casty.monitoring.survey import ask_again
 from casty.replicated.layout import NAMESAKES
 from casty.storage import snapshots
-from casty.testing import Cluster, run
+from casty.testing import Cluster
 from tests.log.appliers import states_in
 from tests.log.members import Members, Notes, Values, commit
 
@@ -41,68 +41,54 @@ async def states_in_backup(system: DistributedActorSystem, path: Path) -> tuple[
     return b"".join(items), state and json.loads(state)
 
 
-def test_several_backups_run_at_once(tmp_path: Path) -> None:
+async def test_several_backups_run_at_once(cluster: Cluster, tmp_path: Path) -> None:
     """Also to one file. Each keeps its snapshot while newer ones are taken, but not for ever."""
-
-    async def main() -> None:
-        cluster = Cluster()
-        system = await cluster.start(1, Members(Large))
-        await commit(cluster, "old")
-        slow, _abandoned = [await ask_again(parts_of(system), "n1", NEW, 5) for _ in range(2)]
-        await commit(cluster, "new")
-        copies = (states_in_backup(system, tmp_path / name) for name in ("hourly", "daily", "daily"))
-        assert await asyncio.gather(*copies) == [(b"", ["old", "new"])] * 3
-        last = await ask_again(
-            parts_of(system), "n1", NEW | {"backup": slow["backup"], "offset": 2 * PART_BYTES}, 5
-        )
-        assert (last["reason"], last["index"]) == ("", slow["index"])
-        kept = parts_of(cluster.systems["n1"]).raft_host.snapshots.backups
-        assert len(kept) == 1
-        await asyncio.sleep(KEEP_SECONDS + 1)
-        assert not kept
-
-    run(main)
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["daily", "hourly"]
+    system = await cluster.start(1, Members(Large))
+    await commit(cluster, "old")
+    slow, _abandoned = [await ask_again(parts_of(system), "n1", NEW, 5) for _ in range(2)]
+    await commit(cluster, "new")
+    copies = (states_in_backup(system, tmp_path / name) for name in ("hourly", "daily", "daily"))
+    assert await asyncio.gather(*copies) == [(b"", ["old", "new"])] * 3
+    last = await ask_again(
+        parts_of(system), "n1", NEW | {"backup": slow["backup"], "offset": 2 * PART_BYTES}, 5
+    )
+    assert (last["reason"], last["index"]) == ("", slow["index"])
+    kept = parts_of(cluster.systems["n1"]).raft_host.snapshots.backups
+    assert len(kept) == 1
+    await asyncio.sleep(KEEP_SECONDS + 1)
+    assert not kept
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["daily", "hourly"]  # noqa: ASYNC240
 
 
-def test_a_cluster_without_an_application_is_backed_up(tmp_path: Path) -> None:
+async def test_a_cluster_without_an_application_is_backed_up(cluster: Cluster, tmp_path: Path) -> None:
     """With its leases, if it has any."""
+    system = await cluster.start(3)
+    assert await states_in_backup(system, tmp_path / "empty") == (b"", None)
 
-    async def main() -> None:
-        cluster = Cluster()
-        system = await cluster.start(3)
-        assert await states_in_backup(system, tmp_path / "empty") == (b"", None)
+    async def hold(node: DistributedActorSystem) -> tuple[bytes, object]:
+        async with node.lease("reports"):
+            return await states_in_backup(node, tmp_path / "leases")
 
-        async def hold(node: DistributedActorSystem) -> tuple[bytes, object]:
-            async with node.lease("reports"):
-                return await states_in_backup(node, tmp_path / "leases")
-
-        assert b"reports" in (await cluster.run_on("n1", hold))[0]
-
-    run(main)
+    assert b"reports" in (await cluster.run_on("n1", hold))[0]
 
 
-def test_a_leader_that_lacks_the_callback_gives_no_backup(tmp_path: Path) -> None:
+async def test_a_leader_that_lacks_the_callback_gives_no_backup(cluster: Cluster, tmp_path: Path) -> None:
     """Its state ends before the first value. Another member gives the backup."""
 
     def setup(node: DistributedActorSystem) -> None:
         if node.node_id != "n3":
             Values(node)
 
-    async def main() -> None:
-        cluster = Cluster()
-        system = await cluster.start(3, setup)
-        await system.transfer_leadership("n1")
-        await commit(cluster, "committed")
-        await system.transfer_leadership("n3")
-        assert "set_apply_callback()" in (await ask_again(parts_of(system), "n3", NEW, 60))["reason"]
-        assert await states_in_backup(system, tmp_path / "backup") == (b"", ["committed"])
-
-    run(main)
+    system = await cluster.start(3, setup)
+    await system.transfer_leadership("n1")
+    await commit(cluster, "committed")
+    await system.transfer_leadership("n3")
+    assert "set_apply_callback()" in (await ask_again(parts_of(system), "n3", NEW, 60))["reason"]
+    assert await states_in_backup(system, tmp_path / "backup") == (b"", ["committed"])
 
 
-def test_a_damaged_snapshot_replaces_no_backup(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+async def test_a_damaged_snapshot_replaces_no_backup(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The damage would otherwise be found on the day of the restore."""
     read, file = SnapshotFiles.read, tmp_path / "backup"
@@ -110,21 +96,19 @@ def test_a_damaged_snapshot_replaces_no_backup(
     def damaged(*arguments: Any) -> bytes:
         return read(*arguments).replace(b"intact", b"broken")
 
-    async def main() -> None:
-        cluster = Cluster()
-        system = await cluster.start(1, Members())
-        await commit(cluster, "intact")
-        await states_in_backup(system, file)
-        before = file.read_bytes()
-        monkeypatch.setattr(SnapshotFiles, "read", damaged)
-        assert await back_up(system, Namespace(file=str(file))) == 1
-        assert file.read_bytes() == before
-
-    run(main)
+    system = await cluster.start(1, Members())
+    await commit(cluster, "intact")
+    await states_in_backup(system, file)
+    before = file.read_bytes()
+    monkeypatch.setattr(SnapshotFiles, "read", damaged)
+    assert await back_up(system, Namespace(file=str(file))) == 1
+    assert file.read_bytes() == before
     assert "n1: its snapshot is damaged" in capsys.readouterr().err
 
 
-def test_a_backup_does_not_take_an_older_snapshot_that_is_being_made(tmp_path: Path) -> None:
+async def test_a_backup_does_not_take_an_older_snapshot_that_is_being_made(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     """The store goes on while the callback makes its state, so that snapshot lacks committed writes."""
 
     class Slow(Values):
@@ -132,14 +116,10 @@ def test_a_backup_does_not_take_an_older_snapshot_that_is_being_made(tmp_path: P
             await asyncio.sleep(10)
             return await super().create()
 
-    async def main() -> None:
-        cluster = Cluster()
-        system = await cluster.start(1, Members(Slow))
-        await commit(cluster, "value")
-        older = asyncio.create_task(cluster.run_on("n1", lambda node: node.create_snapshot()))
-        await asyncio.sleep(1)
-        await system.ref("notes", Notes).ask("committed")
-        store, values = await states_in_backup(system, tmp_path / "backup")
-        assert (b"committed" in store, values, await older) == (True, ["value"], True)
-
-    run(main)
+    system = await cluster.start(1, Members(Slow))
+    await commit(cluster, "value")
+    older = asyncio.create_task(cluster.run_on("n1", lambda node: node.create_snapshot()))
+    await asyncio.sleep(1)
+    await system.ref("notes", Notes).ask("committed")
+    store, values = await states_in_backup(system, tmp_path / "backup")
+    assert (b"committed" in store, values, await older) == (True, ["value"], True)

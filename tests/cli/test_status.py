@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from functools import wraps
 from typing import Any
 
 import pytest
@@ -16,10 +14,10 @@ from casty.monitoring.report import State
 from casty.network.duplicates import FORGET_SECONDS
 from casty.testing import Cluster, run
 from casty.testing.cluster import PORT
-from casty.testing.sim.process import Host
 from casty.testing.virtual_time import ADDRESS
 from casty.types import LogPosition
 from tests.log.members import Members, Notes, Values, commit
+from tests.replicated.inside import host_of
 
 
 class Faulty(Values):
@@ -35,26 +33,13 @@ class Faulty(Values):
         return await super().create()
 
 
-def in_cluster(test: Callable[[Cluster, DistributedActorSystem], Awaitable[None]]) -> Callable[[], None]:
-    """Runs the test in virtual time, with three members of which n1 leads."""
-
-    async def main() -> None:
-        cluster = Cluster()
-        system = await cluster.start(3, Members(Faulty))
-        await system.transfer_leadership("n1")
-        assert (await look(system)).exit_status == 0
-        await test(cluster, system)
-
-    @wraps(test, assigned=("__name__", "__doc__"))
-    def virtual() -> None:
-        run(main)
-
-    delattr(virtual, "__wrapped__")  # pytest would take the parameters of the test for fixtures
-    return virtual
-
-
-def host_of(cluster: Cluster, node: str) -> Host:
-    return cluster.computers.hosts[cluster.computers.names.index(node)]
+@pytest.fixture
+async def system(cluster: Cluster) -> DistributedActorSystem:
+    """The test's own node, beside three members of which n1 leads."""
+    system = await cluster.start(3, Members(Faulty))
+    await system.transfer_leadership("n1")
+    assert (await look(system)).exit_status == 0
+    return system
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -76,7 +61,6 @@ def test_seeds_with_other_addresses_than_the_nodes_do_not_disturb(seed: int) -> 
     run(main, seed=seed)
 
 
-@in_cluster
 async def test_nodes_that_only_the_command_cannot_reach_are_asked_through_another(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
@@ -93,7 +77,6 @@ async def test_nodes_that_only_the_command_cannot_reach_are_asked_through_anothe
     assert (report.exit_status, report.troubles) == (1, {"n2": State.AWAY})
 
 
-@in_cluster
 async def test_members_that_cannot_reach_each_other_are_cut_off(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
@@ -110,7 +93,6 @@ async def test_members_that_cannot_reach_each_other_are_cut_off(
     assert "recover" not in shown(report, "")
 
 
-@in_cluster
 async def test_a_disk_that_hangs_is_named(cluster: Cluster, system: DistributedActorSystem) -> None:
     """Also if the write has only just begun. Its member does not count for a majority."""
     host_of(cluster, "n3").disk.stalled_until = cluster.computers.clock.now + 20
@@ -123,7 +105,6 @@ async def test_a_disk_that_hangs_is_named(cluster: Cluster, system: DistributedA
     assert (await look(system)).exit_status == 0
 
 
-@in_cluster
 async def test_a_failed_snapshot_is_reported_until_the_next_one(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
@@ -138,7 +119,6 @@ async def test_a_failed_snapshot_is_reported_until_the_next_one(
     assert (await look(system)).exit_status == 0
 
 
-@in_cluster
 async def test_a_member_that_lacks_a_class_is_named(cluster: Cluster, system: DistributedActorSystem) -> None:
     async def add(node: DistributedActorSystem) -> None:
         node.replicate("more", Notes)
@@ -153,7 +133,6 @@ async def test_a_member_that_lacks_a_class_is_named(cluster: Cluster, system: Di
     assert (await look(system)).exit_status == 0
 
 
-@in_cluster
 async def test_a_deploy_waits_for_all_members(cluster: Cluster, system: DistributedActorSystem) -> None:
     with pytest.raises(ChangeRefusedError, match="n4 is no member; the members are n1, n2, n3"):
         await wait_for_restart(system, "n4", "")
@@ -164,7 +143,6 @@ async def test_a_deploy_waits_for_all_members(cluster: Cluster, system: Distribu
     assert [report.exit_status for report in await asyncio.gather(*waits)] == [0, 0]
 
 
-@in_cluster
 async def test_a_callback_that_hangs_does_not_catch_up(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
@@ -175,31 +153,21 @@ async def test_a_callback_that_hangs_does_not_catch_up(
 
 
 @pytest.mark.parametrize(("duplicate_of", "seed"), [("n2", "n1"), ("n2", "n2"), ("n1", "n3")])
-def test_a_second_process_with_the_id_of_a_member_is_reported_while_it_runs(
-    duplicate_of: str, seed: str
+async def test_a_second_process_with_the_id_of_a_member_is_reported_while_it_runs(
+    cluster: Cluster, system: DistributedActorSystem, duplicate_of: str, seed: str
 ) -> None:
     """HELLO-6, HELLO-7: the command has no address of it. The members that refuse it have."""
-
-    @in_cluster
-    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
-        seeds = [f"{host_of(cluster, seed).address}:{PORT}"]
-        async with DistributedActorSystem(ADDRESS, 5000, seeds, node_id=duplicate_of):
-            for _ in range(10):
-                await asyncio.sleep(4)
-                report = await look(system)
-                assert (report.exit_status, report.troubles, report.spare) == (
-                    1,
-                    {duplicate_of: State.TWICE},
-                    1,
-                )
-            assert f"Stop the one at {ADDRESS}:5000." in shown(report, "")
-        await asyncio.sleep(FORGET_SECONDS + 2)
-        assert (await look(system)).exit_status == 0
-
-    test()
+    seeds = [f"{host_of(cluster, seed).address}:{PORT}"]
+    async with DistributedActorSystem(ADDRESS, 5000, seeds, node_id=duplicate_of):
+        for _ in range(10):
+            await asyncio.sleep(4)
+            report = await look(system)
+            assert (report.exit_status, report.troubles, report.spare) == (1, {duplicate_of: State.TWICE}, 1)
+        assert f"Stop the one at {ADDRESS}:5000." in shown(report, "")
+    await asyncio.sleep(FORGET_SECONDS + 2)
+    assert (await look(system)).exit_status == 0
 
 
-@in_cluster
 async def test_a_member_that_restarts_is_not_there_twice(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
