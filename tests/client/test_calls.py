@@ -54,14 +54,6 @@ async def test_keys_and_observe(client: Client, cluster: Cluster) -> None:
         assert await change == 2
 
 
-async def test_concurrent_calls_have_their_own_outcomes(client: Client) -> None:
-    """[ACTOR-63] Although they share a frame and a batch."""
-    ref = client.ref("counter/a", Counter)
-    calls = ref.ask(Add()), ref.ask(Do("fail")), ref.ask(Add())
-    first, failed, last = await asyncio.gather(*calls, return_exceptions=True)
-    assert (first, type(failed), last) == (1, casty.ActorFailedError, 2)
-
-
 async def test_failed_calls_have_the_errors_of_a_node(client: Client, letters: list[DeadLetter]) -> None:
     """[ACTOR-63]"""
     ref, unknown = client.ref("counter/a", Counter), client.ref("nothing/a", Counter)

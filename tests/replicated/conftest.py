@@ -9,7 +9,7 @@ import pytest
 from casty import Client, DistributedActorSystem
 from casty.testing import Cluster
 from tests.replicated.inside import RawClient
-from tests.replicated.scripts import setup
+from tests.replicated.scripts import World, setup
 
 
 @pytest.fixture
@@ -28,3 +28,9 @@ async def client(cluster: Cluster, system: DistributedActorSystem) -> AsyncItera
 @pytest.fixture
 def raw(client: Client) -> RawClient:
     return RawClient(client)
+
+
+@pytest.fixture
+def world(cluster: Cluster) -> World:
+    """It has not started."""
+    return World(cluster)

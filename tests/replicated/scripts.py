@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,6 +17,7 @@ from casty import (
     Table,
     testing,
 )
+from casty.testing.cluster import Setup
 
 type Context = ReplicatedContext[Any]
 type Script = Callable[[Scripted, Context], object]
@@ -83,11 +83,21 @@ def setup(system: DistributedActorSystem) -> None:
 
 @dataclass
 class World:
-    cluster: testing.Cluster = field(default_factory=testing.Cluster)
-    client: DistributedActorSystem = field(init=False)
+    """Three members, each with its own version of the program, and the test's own node."""
 
-    async def start(self, setup: Callable[[DistributedActorSystem], object] = setup, **options: Any) -> None:
-        self.client = await self.cluster.start(3, setup, **options)
+    cluster: testing.Cluster
+    client: DistributedActorSystem = field(init=False)
+    _versions: dict[str, Setup] = field(init=False)
+
+    async def start(self, setup: Setup = setup, **options: Any) -> None:
+        self._versions = dict.fromkeys(("n1", "n2", "n3"), setup)
+        self.client = await self.cluster.start(3, lambda it: self._versions[str(it.node_id)](it), **options)
+
+    async def deploy(self, setup: Setup, *nodes: str) -> None:
+        """Restarts these members, or else all, with another version."""
+        for node in nodes or list(self._versions):
+            self._versions[node] = setup
+            await self.cluster.restart(node)
 
     async def ask(self, name: str, message: object) -> Any:
         return await (await self.client.lookup(name, timeout=30)).ask(message, timeout=30)
@@ -100,19 +110,3 @@ class World:
         await self.cluster.kill(leader := await self.cluster.leader())
         await asyncio.sleep(5)
         await self.cluster.restart(leader)
-
-
-def in_world(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Runs a test in virtual time. Its first parameter is a `World` that has not started."""
-
-    @functools.wraps(test)
-    def run(**fixtures: object) -> None:
-        async def main() -> None:
-            await test(World(), **fixtures)
-
-        testing.run(main, timeout=100_000)
-
-    signature, wrapper = inspect.signature(test), run
-    setattr(wrapper, "__signature__", signature.replace(parameters=list(signature.parameters.values())[1:]))  # noqa: B010
-    del wrapper.__dict__["__wrapped__"]
-    return run

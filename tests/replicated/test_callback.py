@@ -100,7 +100,7 @@ async def test_a_lease_outlasts_a_leader_whose_callback_is_behind(cluster: Clust
 
 
 async def test_a_snapshot_has_the_store_and_the_callback_after_one_entry(cluster: Cluster) -> None:
-    """[ACTOR-74], REQUEST-5: although the store was ahead. After a restart the positions are the same."""
+    """[ACTOR-43], [ACTOR-74], REQUEST-5: although the store was ahead. A restart keeps the positions."""
     system = await cluster.start(1, seen := Commands(), kept_entries=0)
     for count in (1, 2, 3):
         await append(cluster, 5)

@@ -123,7 +123,7 @@ def fill(size: int) -> Do:
 
 @pytest.mark.parametrize("kind", ["state", "reply"])
 async def test_a_transaction_may_almost_fill_an_entry(cluster: Cluster, kind: str) -> None:
-    """[ACTOR-42], REPLICA-8: each size either takes effect or fails, also between other messages."""
+    """[ACTOR-42], [ACTOR-63], REPLICA-8: each size takes effect or fails, also between other messages."""
     frame = 1 << 17
     await cluster.start(3, setup, max_frame_size=frame)
     leader, outcomes = await cluster.leader(), list[bool]()

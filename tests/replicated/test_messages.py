@@ -14,7 +14,7 @@ from casty import ActorFailedError, DistributedActorSystem, Table
 from casty.replicated import service
 from casty.replicated.invocation import TransactionRef
 from tests.replicated.inside import stored
-from tests.replicated.scripts import NOTES, Context, Script, Scripted, World, do, in_world, note, read
+from tests.replicated.scripts import NOTES, Context, Script, Scripted, World, do, note, read
 
 ALL = read(lambda self, ctx: (self.notes, self.value, dict(self.rows)))
 
@@ -73,7 +73,6 @@ MISTAKES: dict[str, tuple[Script, str]] = {
 }
 
 
-@in_world
 async def test_a_message_that_fails_changes_nothing(world: World) -> None:
     """[ACTOR-42], [ACTOR-43], [ACTOR-75], REPLICA-1, REPLICA-14: no state, row, send or timer of it remains."""
     await world.start()
@@ -95,7 +94,6 @@ async def test_a_message_that_fails_changes_nothing(world: World) -> None:
     assert await world.ask("it/a", ALL) == ([0], None, {})
 
 
-@in_world
 async def test_any_python_gives_one_state_on_all_members(world: World) -> None:
     """[ACTOR-41], [ACTOR-44]: also after a snapshot, and after queries that change something."""
     await world.start()
@@ -126,7 +124,6 @@ async def test_any_python_gives_one_state_on_all_members(world: World) -> None:
     assert await world.ask("it", time) == pytest.approx(before + 100, abs=1)
 
 
-@in_world
 async def test_stop_deletes_all_but_what_was_sent(world: World) -> None:
     """[ACTOR-40], [ACTOR-59], [ACTOR-60]: and a table may move or be replaced."""
     await world.start()
@@ -154,7 +151,6 @@ async def test_stop_deletes_all_but_what_was_sent(world: World) -> None:
 
 
 @pytest.mark.slow
-@in_world
 async def test_sent_messages_arrive_once_and_in_order(world: World) -> None:
     """[ACTOR-57], REPLICA-12: one that fails is a dead letter, which an operator sends again or drops."""
     await world.start()
@@ -179,7 +175,6 @@ async def test_sent_messages_arrive_once_and_in_order(world: World) -> None:
     assert (await world.operate("outbox"))["dead"] == 0
 
 
-@in_world
 async def test_keys_come_in_order_page_by_page(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-60], REPLICA-11."""
     monkeypatch.setattr(service, "PAGE_SIZE", 2)

@@ -14,13 +14,12 @@ from casty.replicated import scheduler
 from casty.replicated.executor import Executor
 from casty.testing import Cluster
 from tests.replicated.inside import calls_of
-from tests.replicated.scripts import ADD, COUNT, NOTES, STOP, Scripted, World, do, in_world, note, read, setup
+from tests.replicated.scripts import ADD, COUNT, NOTES, STOP, Scripted, World, do, note, read, setup
 
 USER: ContextVar[str] = ContextVar("user", default="")
 
 
 @pytest.mark.parametrize("is_member", [False, True])
-@in_world
 async def test_an_observer_follows_the_actor_over_failovers(world: World, is_member: bool) -> None:
     """[ACTOR-60], REPLICA-11: a quiet actor yields nothing, and a slow reader skips."""
     await world.start()

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -76,27 +75,15 @@ class Keeper(ReplicatedActor[Any]):
 
 @contextlib.asynccontextmanager
 async def member_and_client(
-    directory: Path | None = None, **options: Any
+    **options: Any,
 ) -> AsyncIterator[tuple[DistributedActorSystem, DistributedActorSystem]]:
     """A cluster of one member, and a node outside of it."""
-    member = node(size=1, node_id="n1", persistence_dir=directory, **options)
+    member = node(size=1, node_id="n1", **options)
     member.replicate("account", Account, start=10)
     member.replicate("keeper", Keeper)
     async with member, client(member, node_id="outside", **options) as outside:
         await meshed(member, outside)
         yield member, outside
-
-
-async def test_a_replicated_actor_is_one_actor_for_all_nodes() -> None:
-    """[ACTOR-40], [ACTOR-44]: asks and queries from each member and from outside."""
-    async with cluster(3) as nodes, client(nodes[0]) as outside:
-        await meshed(outside, *nodes)
-        for each in nodes:
-            each.replicate("account", Account, start=10)
-        refs = [await each.lookup("account/42", Account) for each in (*nodes, outside)]
-        assert len(set(refs)) == 1
-        assert [await ref.ask(Deposit(1), timeout=BOUND) for ref in refs] == [11, 12, 13, 14]
-        assert [await ref.ask(Balance(), timeout=BOUND) for ref in refs] == [14] * 4
 
 
 async def test_no_deposit_is_lost_or_made_twice_when_the_leader_ends() -> None:
@@ -142,7 +129,7 @@ async def test_refs_to_replicated_actors_travel() -> None:
         await outside.spawn(Echo, name="echo")
         echo = await member.lookup("echo")
         back = await echo.ask(account, timeout=BOUND)
-        assert back == account
+        assert {back, await member.lookup("account/1")} == {account}
         assert back != await member.lookup("account/2")
         assert await back.ask(Deposit(5), timeout=BOUND) == 15
         keeper = await outside.lookup("keeper", Keeper)
@@ -207,16 +194,6 @@ async def test_a_member_also_answers_those_who_ask_it_as_an_ordinary_actor() -> 
             await account.ask(Deposit(-1), timeout=BOUND)
         with pytest.raises(ActorNotFoundError):
             await outside.ref("other/1", node="n1").ask(1, timeout=BOUND)
-
-
-async def test_the_state_survives_a_restart(tmp_path: Path) -> None:
-    """[ACTOR-43]: a part of it from a snapshot, a part from the log."""
-    for total in (12, 14):
-        async with member_and_client(tmp_path) as (member, _):
-            account = await member.lookup("account/1", Account)
-            await account.ask(Deposit(1), timeout=BOUND)
-            assert await member.create_snapshot()
-            assert await account.ask(Deposit(1), timeout=BOUND) == total
 
 
 async def test_names_have_no_slash() -> None:

@@ -23,7 +23,7 @@ from casty.replicated.store import Writes
 from casty.replicated.table import Rows
 from casty.values.packing import pack, unpack
 from tests.replicated.inside import stored
-from tests.replicated.scripts import Context, Scripted, World, do, in_world
+from tests.replicated.scripts import Context, Scripted, World, do
 from tests.support import seeds
 
 
@@ -125,7 +125,6 @@ def operate(table: Table[Any, list[int]], model: Model, random: Random, depth: i
 
 
 @seeds(10)
-@in_world
 async def test_a_table_is_a_sorted_dict_across_messages_and_savepoints(world: World, seed: int) -> None:
     """[ACTOR-59], [ACTOR-76], [ACTOR-95], REPLICA-6: also the counts of the samples follow the rows."""
     random, models = Random(seed), list[Model]([{}, {}, {}])

@@ -22,7 +22,6 @@ from tests.replicated.scripts import (
     Scripted,
     World,
     do,
-    in_world,
     note,
     read,
     setup,
@@ -31,7 +30,6 @@ from tests.support import seeds
 
 
 @pytest.mark.slow
-@in_world
 async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
     """[ACTOR-58], REPLICA-14: also if the whole cluster was down at their time."""
     await world.start()
@@ -61,7 +59,6 @@ async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
     assert (outbox["timers"], outbox["dead"]) == (1, 1)
 
 
-@in_world
 async def test_only_messages_reset_an_idle_timer(world: World) -> None:
     """[ACTOR-58]."""
     await world.start()
@@ -255,7 +252,6 @@ class Failing(ReplicatedActor[str | bytes]):
 
 
 @pytest.mark.parametrize("messages", [["repeat"], ["once", "grow"]], ids=" ".join)
-@in_world
 async def test_a_timer_whose_dead_letter_fits_no_entry_waits(world: World, messages: list[str]) -> None:
     """REPLICA-14: no follower could take the entry, so nothing would be committed any more."""
     await world.start(lambda system: system.replicate("it", Failing), max_frame_size=65_536)
@@ -268,7 +264,6 @@ async def test_a_timer_whose_dead_letter_fits_no_entry_waits(world: World, messa
     assert await world.operate("drop", id=waiting["id"]) == {"found": True}
 
 
-@in_world
 async def test_a_timer_is_not_early_by_a_sum_of_floats(world: World) -> None:
     """[ACTOR-58]."""
 

@@ -29,10 +29,10 @@ from casty.cluster.system import parts_of
 from casty.replicated import messages
 from casty.replicated.executor import Executor
 from casty.replicated.time_limit import TimeLimitExceeded
-from tests.replicated.inside import calls_of, stored
-from tests.replicated.scripts import NOTES, Context, Do, Scripted, World, do, in_world, note, read
+from casty.testing.cluster import Setup
+from tests.replicated.inside import calls_of, followers, stored
+from tests.replicated.scripts import NOTES, Context, Do, Scripted, World, do, note, read
 
-NODES = ("n1", "n2", "n3")
 STATE = read(lambda self, ctx: {name: dict(v) if isinstance(v, Table) else v for name, v in vars(self).items()})
 TOUCH = do(lambda self, ctx: None)
 
@@ -49,31 +49,22 @@ def rename(stored: dict[str, Any]) -> dict[str, Any]:
     return {{"a": "b"}.get(name, name): value for name, value in stored.items()}
 
 
-class Deploy:
-    """The version of each node."""
+def program(kind: Version | None, *, has_changes: bool = False) -> Setup:
+    """It has this class for the name `it`, or retires that name."""
 
-    def __init__(self, world: World, first: Version, *, has_changes: bool = False) -> None:
-        self.world = world
-        self.has_changes = has_changes
-        self.versions: dict[str, Version | None] = dict.fromkeys(NODES, first)
-
-    def setup(self, system: DistributedActorSystem) -> None:
+    def setup(system: DistributedActorSystem) -> None:
         system.replicate("other", Scripted)
-        if (kind := self.versions[str(system.node_id)]) is None:
+        if kind is None:
             system.retire("it")
         else:
-            system.replicate("it", kind, changes=self.has_changes)
+            system.replicate("it", kind, changes=has_changes)
 
-    async def roll(self, kind: Version | None, *nodes: str) -> None:
-        for node in nodes or NODES:
-            self.versions[node] = kind
-            await self.world.cluster.restart(node)
+    return setup
 
 
-@in_world
 async def test_attributes_come_and_go_without_loss(world: World) -> None:
     """[ACTOR-61]: the constructor gives new ones, others are kept, and a kept one is no sign of a rename."""
-    await world.start((deploy := Deploy(world, version(a=1, rows={1: 2}))).setup)
+    await world.start(program(version(a=1, rows={1: 2})))
     await world.ask("it", TOUCH)
     for kind, expected in (
         (version(a=5, b=2, rows=Table()), {"a": 1, "b": 2, "rows": {1: 2}}),
@@ -82,24 +73,23 @@ async def test_attributes_come_and_go_without_loss(world: World) -> None:
         (version(a=5, b=7, c=7, rows=Table()), {"a": 1, "b": 2, "c": 3, "rows": {1: 2}}),
         (version(rows={}), {"rows": {1: 2}}),
     ):
-        await deploy.roll(kind)
+        await world.deploy(program(kind))
         await world.ask("it", TOUCH)
         assert await world.ask("it", STATE) == expected
     assert await world.ask("it", read(lambda self, ctx: self.rows)) == {1: 2}, "it is a dict again"
 
 
-@in_world
 async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-61], [ACTOR-57]: asks fail, timers and sent messages wait up to a limit, and nothing is lost."""
     monkeypatch.setattr(messages, "OUTBOX_MAX", 1)
-    await world.start((deploy := Deploy(world, version(a=Table({1: 2}), notes=[]))).setup)
+    await world.start(program(version(a=Table({1: 2}), notes=[])))
     await world.ask("it", do(lambda self, ctx: [bool(ctx.send_after(100 + n, note(n))) for n in range(2)]))
     for migrate, why in (
         (dict.popitem, "returned tuple"),
         (lambda stored: rename(stored) | {"c": stored["notes"]}, "self.notes and self.c are the same list"),
         (None, "looks like a rename, so define"),
     ):
-        await deploy.roll(version(migrate, b=Table(), notes=[]))
+        await world.deploy(program(version(migrate, b=Table(), notes=[])))
         text = f"it cannot be read: it has the attributes 'a', 'notes', and It has 'b', 'notes': .*{why}"
         for message in (TOUCH, STATE):
             with pytest.raises(ActorFailedError, match=text):
@@ -116,14 +106,13 @@ async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.Monk
         (True, 1, True),
         (True, 1, True),
     ]
-    await deploy.roll(version(rename, b=Table(), notes=[]), await follower(world))
+    await world.deploy(program(version(rename, b=Table(), notes=[])), (await followers(world.cluster))[0])
     await asyncio.sleep(5)
     state = await world.ask("it", STATE)
     assert (state["b"], [each for each in state["notes"] if each != "sent"]) == ({1: 2}, [0, 1])
     assert "sent" in state["notes"]
 
 
-@in_world
 async def test_no_except_hides_a_state_that_cannot_be_read(world: World) -> None:
     """[ACTOR-76], REPLICA-16: the caller would decide by a fault of the deploy."""
 
@@ -132,35 +121,36 @@ async def test_no_except_hides_a_state_that_cannot_be_read(world: World) -> None
             await ctx.ref("it").ask(TOUCH)
         self.notes.append("it has nothing")
 
-    await world.start((deploy := Deploy(world, version(a=1))).setup)
+    await world.start(program(version(a=1)))
     await world.ask("it", TOUCH)
-    await deploy.roll(version(b=1))
+    await world.deploy(program(version(b=1)))
     with pytest.raises(ActorFailedError, match="the state of it cannot be read"):
         await world.ask("other", do(careless))
     assert [key async for key in world.client.keys("other")] == []
 
 
-@in_world
 async def test_a_migration_that_would_repeat_fails(world: World) -> None:
     """[ACTOR-61]: without the check, each message would get the old value again."""
-    await world.start((deploy := Deploy(world, version(a=1))).setup)
+    await world.start(program(version(a=1)))
     await world.ask("it", TOUCH)
-    await deploy.roll(version(lambda stored: stored | {"b": stored["a"]}, b=0))
+    await world.deploy(program(version(lambda stored: stored | {"b": stored["a"]}, b=0)))
     await world.ask("it", do(lambda self, ctx: setattr(self, "b", 2)))
     with pytest.raises(ActorFailedError, match="remove the old name"):
         await world.ask("it", STATE)
-    await deploy.roll(version(a=1, rows=Table({1: 0})))
+    await world.deploy(program(version(a=1, rows=Table({1: 0}))))
     await world.ask("it/rows", TOUCH)
-    await deploy.roll(version(lambda stored: stored["rows"].update({1: stored["a"]}) or stored, rows=Table()))
+    await world.deploy(
+        program(version(lambda stored: stored["rows"].update({1: stored["a"]}) or stored, rows=Table()))
+    )
     with pytest.raises(ActorFailedError, match="remove the old name"):
         await world.ask("it/rows", TOUCH)
 
 
 async def after_deploy(world: World, old: Version, new: Version, change: Do = TOUCH) -> Any:
     """The state after a message for each version, or the error."""
-    await world.start((deploy := Deploy(world, old)).setup)
+    await world.start(program(old))
     await world.ask("it", change)
-    await deploy.roll(new)
+    await world.deploy(program(new))
     try:
         await world.ask("it", TOUCH)
     except ActorFailedError as error:
@@ -206,7 +196,6 @@ def assign(value: object) -> Do:
         ),
     ],
 )
-@in_world
 async def test_a_new_type_is_converted_or_refused(
     world: World, old: object, change: Do, new: object, expected: object
 ) -> None:
@@ -215,14 +204,12 @@ async def test_a_new_type_is_converted_or_refused(
     assert expected in state if isinstance(expected, str) else repr(state) == repr({"a": expected})
 
 
-@in_world
 async def test_migrate_converts_a_type_once(world: World) -> None:
     """[ACTOR-95]."""
     new = version(lambda stored: {"a": Money(stored["a"])}, a=Money(0))
     assert await after_deploy(world, version(a=7), new) == {"a": Money(7)}
 
 
-@in_world
 async def test_a_result_of_migrate_that_cannot_be_saved_is_unreadable(world: World) -> None:
     """[ACTOR-61]: so a timer would wait."""
     new = version(lambda stored: {"a": Money(stored["a"].bit_count)}, a=Money(0))
@@ -238,7 +225,6 @@ async def test_a_result_of_migrate_that_cannot_be_saved_is_unreadable(world: Wor
         (namedtuple("Key", "A B"), namedtuple("Key", "A B C", defaults=[0])),
     ],
 )
-@in_world
 async def test_a_table_whose_keys_have_moved_needs_migrate(world: World, old: Any, new: Any) -> None:
     """[ACTOR-95], REPLICA-6: also after a version without the table; and not if those rows are gone."""
     kind = old
@@ -246,31 +232,32 @@ async def test_a_table_whose_keys_have_moved_needs_migrate(world: World, old: An
     def key() -> object:
         return "x", kind.A if issubclass(kind, Enum) else kind(A=1, B=2)
 
-    def setup(system: DistributedActorSystem) -> None:
-        system.register_type(kind, "app:Key")
-        deploy.setup(system)
+    def with_key(actor: Version) -> Setup:
+        def setup(system: DistributedActorSystem) -> None:
+            system.register_type(kind, "app:Key")
+            program(actor)(system)
 
-    deploy = Deploy(world, version(rows=Table()))
-    await world.start(setup)
+        return setup
+
+    await world.start(with_key(version(rows=Table())))
     for name in "it", "it/empty":
         await world.ask(name, do(lambda self, ctx: self.rows.update({key(): 1})))
     await world.ask("it/empty", do(lambda self, ctx: self.rows.pop(key())))
     kind, find = new, do(lambda self, ctx: self.rows.get(key()))
-    await deploy.roll(version(dict))
+    await world.deploy(with_key(version(dict)))
     await world.ask("it", TOUCH)
     for migrate in None, dict:
-        await deploy.roll(version(migrate, rows=Table()))
+        await world.deploy(with_key(version(migrate, rows=Table())))
         assert await world.ask("it/empty", find) is None
         with pytest.raises(ActorFailedError, match=r"its keys contain Key, and .* changed; .* a new Table"):
             await world.ask("it", find)
-    await deploy.roll(version(lambda stored: {"rows": Table(stored["rows"].items())}, rows=Table()))
+    await world.deploy(with_key(version(lambda stored: {"rows": Table(stored["rows"].items())}, rows=Table())))
     assert [await world.ask("it", find) for _ in range(2)] == [1, 1]
     assert len(stored(world.cluster.systems[await world.cluster.leader()], b"r")) == 1
 
 
 @pytest.mark.parametrize("initial", [count().__next__, date.today])
 @pytest.mark.parametrize("migrate", [None, lambda stored: stored | {"id": 1}])
-@in_world
 async def test_an_initial_value_that_differs_needs_migrate(world: World, migrate: Any, initial: Any) -> None:
     """[ACTOR-61]: also one that stays the same until midnight."""
     new = type("It", (version(migrate),), {"__init__": lambda self: setattr(self, "id", initial())})
@@ -287,30 +274,27 @@ async def test_an_initial_value_that_differs_needs_migrate(world: World, migrate
         (lambda stored: ((copy := stored.copy()).pop("rows"), copy)[1], False),
     ],
 )
-@in_world
 async def test_migrate_keeps_what_it_has_not_read(world: World, migrate: Any, is_kept: bool) -> None:
     """[ACTOR-61]."""
-    await world.start((deploy := Deploy(world, new := version(b=1, rows=Table()))).setup)
+    await world.start(program(new := version(b=1, rows=Table())))
     await world.ask("it", do(lambda self, ctx: self.rows.update(x=1)))
-    await deploy.roll(version(migrate, b=0))
+    await world.deploy(program(version(migrate, b=0)))
     for _ in range(2):
         await world.ask("it", TOUCH)
-    await deploy.roll(new)
+    await world.deploy(program(new))
     assert await world.ask("it", STATE) == {"b": 1, "rows": {"x": 1} if is_kept else {}}
 
 
-@in_world
 async def test_a_timer_waits_without_work_for_a_conversion_that_is_too_large(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-61], [ACTOR-95]: it runs after a deploy, or after a change of its actor."""
-    deploy = Deploy(world, old := version(rows=Table(), notes=[]))
-    await world.start(deploy.setup, max_frame_size=1 << 20)
+    await world.start(program(old := version(rows=Table(), notes=[])), max_frame_size=1 << 20)
     for name in "it", "it/deleted":
         for _ in range(3):
             await world.ask(name, do(lambda self, ctx: self.rows.update({len(self.rows): bytes(400_000)})))
         await world.ask(name, do(lambda self, ctx: bool(ctx.send_after(100, note("rung")))))
-    await deploy.roll(version(rows={}, notes=[]))
+    await world.deploy(program(version(rows={}, notes=[])))
     with pytest.raises(ActorFailedError, match=r"cannot be read: its conversion writes 1,2.* another name"):
         await world.ask("it", TOUCH)
     await asyncio.sleep(100)
@@ -320,11 +304,10 @@ async def test_a_timer_waits_without_work_for_a_conversion_that_is_too_large(
     await world.operate("delete", actor="it/deleted", start=b"")
     await asyncio.sleep(3)
     assert len((await world.operate("outbox"))["channels"]) == 1
-    await deploy.roll(old)
+    await world.deploy(program(old))
     assert await world.ask("it", NOTES) == ["rung"]
 
 
-@in_world
 async def test_a_timer_waits_for_a_conversion_that_is_too_slow(world: World) -> None:
     """[ACTOR-95], [ACTOR-85]."""
 
@@ -334,17 +317,16 @@ async def test_a_timer_waits_for_a_conversion_that_is_too_slow(world: World) -> 
         next(limit for limit in limits if limit._is_running).place = "migrate"
         raise TimeLimitExceeded
 
-    await world.start((deploy := Deploy(world, old := version(a=1, notes=[]))).setup)
+    await world.start(program(old := version(a=1, notes=[])))
     await world.ask("it", do(lambda self, ctx: bool(ctx.send_after(100, note("rung")))))
-    await deploy.roll(version(spin, b=1, notes=[]))
+    await world.deploy(program(version(spin, b=1, notes=[])))
     await asyncio.sleep(120)
     (waiting,) = (await world.operate("outbox"))["channels"]
     assert "must convert the state of another version: TimeLimitExceeded" in waiting["problem"]
-    await deploy.roll(old)
+    await world.deploy(program(old))
     assert await world.ask("it", NOTES) == ["rung"]
 
 
-@in_world
 async def test_one_mutable_object_in_two_places_fails(world: World) -> None:
     """[ACTOR-95]: an immutable one may be shared."""
     await world.start()
@@ -353,19 +335,15 @@ async def test_one_mutable_object_in_two_places_fails(world: World) -> None:
         await world.ask("it", do(lambda self, ctx: self.rows.update(a=(self.notes,))))
 
 
-async def follower(world: World) -> str:
-    leader = await world.cluster.leader()
-    return next(node for node in NODES if node != leader)
-
-
-@in_world
 async def test_a_query_goes_to_a_member_that_can_run_it(world: World) -> None:
     """[ACTOR-62], [ACTOR-83], REPLICA-11, CHANGES-2: also that of a reader of changes. The leader stays."""
-    await world.start((deploy := Deploy(world, version(a=1), has_changes=True)).setup)
+    await world.start(program(version(a=1), has_changes=True))
     for address in ("it/first", "it"):
         await world.ask(address, TOUCH)
     leader = await world.cluster.leader()
-    await deploy.roll(version(rename, b=0), new := await follower(world))
+    await world.deploy(
+        program(version(rename, b=0), has_changes=True), new := (await followers(world.cluster))[0]
+    )
     await world.client.transfer_leadership(new)
     await world.ask("it", TOUCH)
     await world.client.transfer_leadership(leader)
@@ -382,17 +360,16 @@ async def test_a_query_goes_to_a_member_that_can_run_it(world: World) -> None:
 
 
 @pytest.mark.slow
-@in_world
 async def test_retired_actors_are_deleted_when_no_member_has_their_class(world: World) -> None:
     """[ACTOR-62]."""
-    await world.start((deploy := Deploy(world, Scripted)).setup)
+    await world.start(program(Scripted))
     await world.ask("it/a", do(lambda self, ctx: self.rows.update(a=ctx.send_every(500, NOTES))))
     it = await world.client.lookup("it/a")
-    await deploy.roll(None, "n1", "n2")
+    await world.deploy(program(None), "n1", "n2")
     await world.client.transfer_leadership("n1")
     await asyncio.sleep(5)
     assert await it.ask(read(lambda self, ctx: len(self.rows))) == 1
-    await deploy.roll(None, "n3")
+    await world.deploy(program(None), "n3")
     await asyncio.sleep(600)
     with pytest.raises(ActorNotFoundError, match="no replicated actors have the name 'it'"):
         await it.ask(TOUCH)

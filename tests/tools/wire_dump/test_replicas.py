@@ -14,13 +14,14 @@ import pytest
 
 from casty import ApplicationError, Job, JobContext
 from casty.replicated.store import Store
+from casty.testing import Cluster
 from conformance.wire.batch import Batch
 from conformance.wire.describe import details
 from conformance.wire.message import Entry, Message, encode, message
 from conformance.wire.replicas import batch_lines
 from conformance.wire.value import Dataclass, pack
 from tests.conformance.valid_messages import valid
-from tests.replicated.scripts import Context, Scripted, World, do, in_world
+from tests.replicated.scripts import Context, Scripted, World, do
 from tests.support import ROOT
 from tests.tools.wire_dump.running import Tool
 
@@ -104,8 +105,7 @@ PLACEHOLDERS = {
 }
 
 
-@in_world
-async def test_the_batches_of_a_leader_are_readable(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_batches_of_a_leader_are_readable(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """REPLICA-2, REPLICA-6, REPLICA-7, REPLICA-14, SESSION-10, JOB-3, CHANGES-1: no key is left undecoded."""
     batches: list[bytes] = []
     apply = Store.apply
@@ -121,6 +121,7 @@ async def test_the_batches_of_a_leader_are_readable(world: World, monkeypatch: p
         system.worker(Mail, send_mail)
 
     monkeypatch.setattr(Store, "apply", record)
+    world = World(cluster)
     await world.start(setup)
     await world.client.ref("it/a", Scripted).ask(do(reserve), idempotency_key="k")
     await asyncio.sleep(2)
