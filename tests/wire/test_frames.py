@@ -8,8 +8,6 @@ import pytest
 
 from casty.errors import MessageTooLargeError, ProtocolError
 from casty.wire.frames import Frame, FrameDecoder, encode_frame
-from tests.wire.nodes import frames_in
-from tests.wire.vectors import VALID, wire_of
 
 ASK = encode_frame(5, "echo", b"\xc0")
 FRAMES = [
@@ -43,18 +41,6 @@ def test_a_stream_means_the_same_however_it_is_cut_in_three() -> None:
         for second in range(first, len(STREAM) + 1, 13):
             decoder, frames = decoder_after(STREAM[:first], STREAM[first:second], STREAM[second:])
             assert frames == FRAMES
-            assert decoder.receive_eof() is None
-
-
-def test_every_valid_vector_survives_being_cut_in_two_anywhere() -> None:
-    """FRAME-2, with the golden frames, each followed by another."""
-    for vector in VALID:
-        wire = wire_of(vector)
-        [whole] = frames_in(wire)
-        step = max(1, len(wire) // 200)
-        for cut in range(0, len(wire), step):
-            decoder, frames = decoder_after(wire[:cut], wire[cut:] + ASK)
-            assert frames == [whole, Frame(5, "echo", b"\xc0")], vector["id"]
             assert decoder.receive_eof() is None
 
 

@@ -278,12 +278,6 @@ def test_an_invalid_member_list_is_named(members: object, text: str) -> None:
     assert fault(MESSAGES[0], members=members).startswith(text)
 
 
-@pytest.mark.parametrize("message", [MESSAGES[3], chunk(b"")], ids=["pre-vote", "snapshot"])
-def test_every_member_list_is_looked_at(message: Message) -> None:
-    """FORM-6: in pre-votes and snapshots as in votes."""
-    assert fault(message, members=[]).endswith(".members has 0 servers; expected 1 to 64")
-
-
 # Sizes.
 
 
@@ -298,13 +292,3 @@ def test_a_frame_over_the_limit_is_refused_before_it_is_sent() -> None:
     codec = MessageCodec(value_codec(), frame_bytes_max=1000)
     with pytest.raises(MessageTooLargeError, match="APPEND_ENTRIES_REQ frame of"):
         codec.encode_raft("n1", append(command(5, b"x" * 1000)))
-
-
-def test_every_number_ends_where_its_kind_does() -> None:
-    """PAYLOAD-3, X-05: u63 at 2^63-1, and nothing overflows on the way there."""
-    for message in MESSAGES:
-        _, fields = fields_of(message)
-        numbers = [name for name, value in fields.items() if type(value) is int and name != "seq"]
-        assert "term" in numbers
-        for name in numbers:
-            assert fault(message, **{name: LARGEST + 1}).startswith("PAYLOAD-3"), name

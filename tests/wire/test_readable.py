@@ -204,6 +204,8 @@ UNREADABLE: dict[str, tuple[Any, str]] = {
         "times in several time zones",
     ),
     "a ref to no node": (Ref("no node!", "a"), "'no node!' and 'a' are not a node id and an actor's address"),
+    "a ref to an empty node id": (Ref("", "a"), "are not a node id and an actor's address"),
+    "a ref to a long node id": (Ref("n" * 65, "a"), "are not a node id and an actor's address"),
     "a ref to no actor": (Ref("n1", ""), "are not a node id and an actor's address"),
 }
 
@@ -211,7 +213,7 @@ UNREADABLE: dict[str, tuple[Any, str]] = {
 @pytest.mark.parametrize("at", [0, 1, 2, 3], ids=["alone", "in a list", "in a dataclass", "in a tuple of maps"])
 @pytest.mark.parametrize("case", UNREADABLE.values(), ids=UNREADABLE.keys())
 def test_the_sender_is_refused_what_no_receiver_could_read(case: tuple[Any, str], at: int) -> None:
-    """VALUE-8: the text says where it is, and why; a codec is as before."""
+    """VALUE-7, VALUE-8: the text says where it is, and why; a codec is as before."""
     value, text = case
     whole, path = [
         (value, ""),

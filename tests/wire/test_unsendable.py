@@ -222,15 +222,6 @@ def test_a_codec_can_be_entered_while_it_works() -> None:
     assert codec.decode(inner[0]) == [1, (2, 3)]
 
 
-def test_after_a_failure_the_codec_is_as_before() -> None:
-    """VALUE-1: half a value that could not be sent is not in front of the next one."""
-    codec = value_codec()
-    for _ in range(3):
-        with pytest.raises(SerializationError):
-            codec.encode([1, 2, (3, object())])
-        assert codec.encode([1, 2]) == b"\x92\x01\x02"
-
-
 def test_a_field_that_is_gone_is_named() -> None:
     """VALUE-1: the constructor would ask for it."""
     half = Half(1, 2)

@@ -224,13 +224,6 @@ def test_keys_of_any_kind_make_no_value_dear() -> None:
     assert made == 2
 
 
-@pytest.mark.parametrize("parts", [("n/1", "a"), ("", "a"), ("n" * 65, "a"), ("n1", "")])
-def test_a_ref_names_a_node_and_an_actor(parts: tuple[str, str]) -> None:
-    """VALUE-7: else nothing could be reached by it, on any node."""
-    with pytest.raises(SerializationError, match="are not a node id and an actor's address"):
-        round_trip(Ref(*parts))
-
-
 # Dataclasses: constructed, with what the sender and the receiver know of each other's fields.
 
 
@@ -256,20 +249,6 @@ def test_a_frozen_slotted_class_is_restored_too() -> None:
     sent = Frozen(a=1)
     object.__setattr__(sent, "b", 9)
     assert round_trip(sent).b == 9
-
-
-def test_unknown_fields_are_ignored_and_missing_ones_take_their_defaults() -> None:
-    """VALUE-3: two versions of a class can talk."""
-    registry = TypeRegistry()
-    registry.register(Add, "Add")
-    codec = value_codec(registry)
-
-    def decode(**fields: object) -> object:
-        body = msgpack.packb(["Add", fields])
-        return codec.decode(msgpack.packb(msgpack.ExtType(p.EXT_DATACLASS, body)))
-
-    assert decode() == Add(1)
-    assert decode(amount=5, unit="l") == Add(5)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The library decodes every golden vector to the expected value (F-01, F-12 … F-15, M-10)."""
+"""The library decodes every golden vector to the expected value (F-01, F-12 … F-15, M-10, X-05)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from casty.wire.messages import (
     WireMessage,
 )
 from tests.support import for_each
-from tests.wire.nodes import Node, new_node
+from tests.wire.nodes import Node, frame_of, new_node
 from tests.wire.orders import orders_registry
 from tests.wire.vectors import INVALID, VALID, Vector, id_of, plain, unpacked, wire_of
 
@@ -98,11 +98,7 @@ def test_a_vector_that_is_not_canonical_means_what_its_canonical_form_means(vect
     message = decode(node, vector, frame)
     again = encode(node, message, frame.name)
     assert again.hex() != vector["wire"]
-    decoder = FrameDecoder()
-    decoder.receive_data(again)
-    other = decoder.next_frame()
-    assert other is not None
-    assert decode(node, vector, other) == message
+    assert decode(node, vector, frame_of(again)) == message
 
 
 @for_each("vector", INVALID, ids=id_of)
@@ -113,9 +109,7 @@ def test_an_invalid_vector_fails_at_its_stage_with_one_of_its_codes(vector: Vect
     if vector["stage"] == "frame" and "UNKNOWN_FRAME_TYPE" not in vector["error"]:
         fails_as_a_frame(vector, decoder)
         return
-    frame = decoder.next_frame()
-    assert frame is not None
-    code = what_is_wrong(node, vector, frame)
+    code = what_is_wrong(node, vector, whole_frame(vector))
     assert code is not None
     assert not vector["error"] or code in vector["error"]  # none where nothing is answered
     closes = p.ERROR_CLOSES.get(code, False) or vector.get("form") == "hello"
