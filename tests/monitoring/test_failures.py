@@ -96,6 +96,9 @@ class Watched:
                     total[name.partition(" ")[2]] += int(value)
         return total
 
+    async def overdue(self) -> int:
+        return (await self.counts("timer_overdue_seconds")).total()
+
 
 @pytest.fixture
 async def watched(cluster: Cluster) -> AsyncIterator[Watched]:
@@ -206,42 +209,34 @@ async def test_a_tracer_that_raises_costs_no_response(
 
 async def test_a_timer_that_waits_is_overdue_and_no_failure(watched: Watched) -> None:
     """[ACTOR-93], REPLICA-12: the figure is that of the oldest timer, and follows a drop and a repair."""
-
-    async def overdue() -> int:
-        return (await watched.counts("timer_overdue_seconds")).total()
-
     await watched.ask(do(lambda self, ctx: [ctx.send_after(each, ADD) for each in (200, 100, 9000)] and None))
     began = watched.cluster.now
     await watched.deploy(Renamed)
-    assert await overdue() == 0
+    assert await watched.overdue() == 0
     await asyncio.sleep(400 - (watched.cluster.now - began).total_seconds())
-    assert await overdue() == pytest.approx(300, abs=2)
+    assert await watched.overdue() == pytest.approx(300, abs=2)
     assert "A timer is 5 min overdue. It needs attention" in shown(await look(watched.system), "")
     oldest, _ = json.loads(await casty(watched.system, "casty actors outbox --json"))["channels"]
     await casty(watched.system, f"casty actors outbox --drop {oldest['id']}")
     await asyncio.sleep(2)
-    assert await overdue() == pytest.approx(203, abs=3)
+    assert await watched.overdue() == pytest.approx(203, abs=3)
     await watched.deploy(Scripted)
     await asyncio.sleep(2)
-    assert (await overdue(), await watched.counts("replicated_failures_total")) == (0, {})
+    assert (await watched.overdue(), await watched.counts("replicated_failures_total")) == (0, {})
 
 
 async def test_a_held_timer_is_not_overdue(watched: Watched) -> None:
     """REPAIR-2: a pause has its own alert. Some timers have waited before it, and some become due in it."""
-
-    async def overdue() -> int:
-        return (await watched.counts("timer_overdue_seconds")).total()
-
     await watched.ask(
         do(lambda self, ctx: [ctx.send_after(60 + 2 * each, ADD) for each in range(100)] and None)
     )
     await watched.deploy(Renamed)
     await asyncio.sleep(120)
-    assert await overdue() >= 60
+    assert await watched.overdue() >= 60
     await casty(watched.system, "casty actors pause it")
     for _ in range(10):
         await asyncio.sleep(17)
-        assert await overdue() == 0
+        assert await watched.overdue() == 0
     await casty(watched.system, "casty actors resume it")
     await asyncio.sleep(2)
-    assert await overdue() >= 230
+    assert await watched.overdue() >= 230

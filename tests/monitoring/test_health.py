@@ -10,58 +10,46 @@ from casty import DistributedActorSystem
 from casty.cluster.system import parts_of
 from casty.errors import StorageError
 from casty.metrics import Collector
-from casty.testing import Cluster, run
-from casty.types import NodeHealth
-from tests.log.members import commit
+from casty.testing import Cluster
+from casty.types import LogPosition, NodeHealth
+from tests.log.members import Values, commit
 from tests.monitoring.test_metrics import scrape
 
 
-class Slow:
+class Slow(Values):
     """A command takes as many seconds as it says, on n3."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
+        super().__init__(system)
         self.system = system
-        self.count = 0
-        system.set_apply_callback(self.apply)
-        system.set_snapshot_callbacks(self.snapshot, self.restore)
 
-    async def apply(self, command: float) -> None:
-        self.count += 1
+    async def apply(self, command: float, at: LogPosition) -> None:
+        await super().apply(command, at)
         await asyncio.sleep(command if self.system.node_id == "n3" else 0)
 
-    def snapshot(self) -> bytes:
-        return self.count.to_bytes(8)
 
-    def restore(self, data: bytes) -> None:
-        self.count = int.from_bytes(data)
-
-
-async def started() -> tuple[Cluster, DistributedActorSystem]:
-    cluster = Cluster()
+async def start(cluster: Cluster) -> DistributedActorSystem:
     test = await cluster.start(3, Slow)
     await test.transfer_leadership("n1")
     await asyncio.sleep(1)
     assert all(system.health() == NodeHealth(True, True) for system in [test, *cluster.systems.values()])
-    return cluster, test
+    return test
 
 
-def test_the_loss_of_other_nodes_changes_nothing_but_a_start_needs_a_leader() -> None:
-    async def main() -> None:
-        cluster, test = await started()
-        for name in ("n1", "n2"):
-            await cluster.kill(name)
-            for _ in range(100):
-                await asyncio.sleep(0.1)
-                assert cluster.systems["n3"].health().is_ready
-        restart = asyncio.create_task(cluster.restart("n3"))
-        await asyncio.sleep(20)
-        reason = "it has not caught up with a leader since its start"
-        assert cluster.systems["n3"].health() == NodeHealth(True, False, reason)
-        await asyncio.gather(restart, cluster.restart("n2"))
-        assert await cluster.run_on("n2", health_of) == NodeHealth(True, True)
-        assert test.health().is_ready
-
-    run(main)
+async def test_the_loss_of_other_nodes_changes_nothing_but_a_start_needs_a_leader(cluster: Cluster) -> None:
+    test = await start(cluster)
+    for name in ("n1", "n2"):
+        await cluster.kill(name)
+        for _ in range(100):
+            await asyncio.sleep(0.1)
+            assert cluster.systems["n3"].health().is_ready
+    restart = asyncio.create_task(cluster.restart("n3"))
+    await asyncio.sleep(20)
+    reason = "it has not caught up with a leader since its start"
+    assert cluster.systems["n3"].health() == NodeHealth(True, False, reason)
+    await asyncio.gather(restart, cluster.restart("n2"))
+    assert await cluster.run_on("n2", health_of) == NodeHealth(True, True)
+    assert test.health().is_ready
 
 
 async def scrape_here(system: DistributedActorSystem) -> dict[str, float]:
@@ -72,28 +60,25 @@ async def health_of(system: DistributedActorSystem) -> NodeHealth:
     return system.health()
 
 
-def test_a_member_is_not_ready_while_it_is_behind_or_replays_its_log() -> None:
-    async def main() -> None:
-        cluster, _ = await started()
-        await commit(cluster, 10.0)
-        await asyncio.sleep(5)
-        assert "it catches up" in cluster.systems["n3"].health().reason
-        now = await cluster.run_on("n3", scrape_here)
-        assert (now["node_ready"], now["raft_applied_index"] < now["raft_commit_index"]) == (0, True)
-        await asyncio.sleep(6)
-        assert cluster.systems["n3"].health().is_ready
-        await cluster.kill("n3")
-        restart = asyncio.create_task(cluster.restart("n3"))
-        for _ in range(90):
-            await asyncio.sleep(0.1)
-            assert "n3" not in cluster.systems or not (await cluster.run_on("n3", health_of)).is_ready
-        await restart
-        assert cluster.systems["n3"].health().is_ready
-
-    run(main)
+async def test_a_member_is_not_ready_while_it_is_behind_or_replays_its_log(cluster: Cluster) -> None:
+    await start(cluster)
+    await commit(cluster, 10.0)
+    await asyncio.sleep(5)
+    assert "it catches up" in cluster.systems["n3"].health().reason
+    now = await cluster.run_on("n3", scrape_here)
+    assert (now["node_ready"], now["raft_applied_index"] < now["raft_commit_index"]) == (0, True)
+    await asyncio.sleep(6)
+    assert cluster.systems["n3"].health().is_ready
+    await cluster.kill("n3")
+    restart = asyncio.create_task(cluster.restart("n3"))
+    for _ in range(90):
+        await asyncio.sleep(0.1)
+        assert "n3" not in cluster.systems or not (await cluster.run_on("n3", health_of)).is_ready
+    await restart
+    assert cluster.systems["n3"].health().is_ready
 
 
-def test_after_a_restart_of_all_a_member_waits_for_the_first_commit() -> None:
+async def test_after_a_restart_of_all_a_member_waits_for_the_first_commit(cluster: Cluster) -> None:
     """A new leader does not know at once what is committed."""
 
     async def applied_when_ready(system: DistributedActorSystem) -> float:
@@ -101,35 +86,29 @@ def test_after_a_restart_of_all_a_member_waits_for_the_first_commit() -> None:
             await asyncio.sleep(0.0005)
         return (await scrape_here(system))["raft_applied_index"]
 
-    async def main() -> None:
-        cluster, _ = await started()
-        await commit(cluster, 2.0)
-        committed = (await cluster.run_on("n1", scrape_here))["raft_commit_index"]
-        for name in ("n1", "n2", "n3"):
-            await cluster.kill(name)
-        restarts = asyncio.gather(*map(cluster.restart, ("n1", "n2", "n3")))
-        await asyncio.sleep(0.5)
-        assert await cluster.run_on("n3", applied_when_ready) >= committed
-        await restarts
-
-    run(main)
+    await start(cluster)
+    await commit(cluster, 2.0)
+    committed = (await cluster.run_on("n1", scrape_here))["raft_commit_index"]
+    for name in ("n1", "n2", "n3"):
+        await cluster.kill(name)
+    restarts = asyncio.gather(*map(cluster.restart, ("n1", "n2", "n3")))
+    await asyncio.sleep(0.5)
+    assert await cluster.run_on("n3", applied_when_ready) >= committed
+    await restarts
 
 
-def test_an_impaired_member_is_live_but_not_ready() -> None:
+async def test_an_impaired_member_is_live_but_not_ready(cluster: Cluster) -> None:
     async def impair(system: DistributedActorSystem) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(type(parts_of(system).raft_host.health), "impairment", "it needs a callback")
             assert system.health() == NodeHealth(True, False, "it is impaired: it needs a callback")
             assert (await scrape_here(system))["node_impaired"] == 1
 
-    async def main() -> None:
-        cluster, _ = await started()
-        await cluster.run_on("n2", impair)
-
-    run(main)
+    await start(cluster)
+    await cluster.run_on("n2", impair)
 
 
-def test_a_node_that_is_removed_leaves_or_has_failed_is_not_ready() -> None:
+async def test_a_node_that_is_removed_leaves_or_has_failed_is_not_ready(cluster: Cluster) -> None:
     async def leave(system: DistributedActorSystem) -> None:
         ending = asyncio.create_task(system.shutdown())
         for _ in range(2):
@@ -143,48 +122,40 @@ def test_a_node_that_is_removed_leaves_or_has_failed_is_not_ready() -> None:
         health, parts_of(system).node.failure.error = system.health(), None
         return health
 
-    async def main() -> None:
-        cluster, test = await started()
-        await test.change_members(remove=["n3"])
-        await asyncio.sleep(3)
-        assert cluster.systems["n3"].health().reason == "it is no member of a cluster"
-        assert await cluster.run_on("n2", fail) == NodeHealth(False, False, "Raft has ended on it: no disk")
-        await cluster.run_on("n1", leave)
-
-    run(main)
+    test = await start(cluster)
+    await test.change_members(remove=["n3"])
+    await asyncio.sleep(3)
+    assert cluster.systems["n3"].health().reason == "it is no member of a cluster"
+    assert await cluster.run_on("n2", fail) == NodeHealth(False, False, "Raft has ended on it: no disk")
+    await cluster.run_on("n1", leave)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_member_is_not_ready_while_it_gets_a_snapshot(
-    restarts: bool, monkeypatch: pytest.MonkeyPatch
+async def test_a_member_is_not_ready_while_it_gets_a_snapshot(
+    cluster: Cluster, restarts: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The transfer takes long, because the member drops its chunks."""
-
-    async def main() -> None:
-        cluster = Cluster()
-        test = await cluster.start(3, Slow, snapshot_every=10, kept_entries=0)
-        await test.transfer_leadership("n1")
-        for _ in range(30):
-            await commit(cluster, 0.0)
-        await asyncio.sleep(2)
-        if restarts:
-            await cluster.kill("n3")
-        else:
-            cluster.partition(["n1", "n2"], ["n3"])
-            await asyncio.sleep(30)  # the connections end, so no entry arrives late
-        for _ in range(50):
-            await commit(cluster, 0.0)
-        await asyncio.sleep(5)
-        with monkeypatch.context() as patch:
-            patch.setattr("casty.raft.install_snapshot._assemble", lambda *_: None)
-            cluster.heal()
-            restart = asyncio.create_task(cluster.restart("n3") if restarts else asyncio.sleep(0))
-            await asyncio.sleep(0 if restarts else 15)
-            for _ in range(100):
-                await asyncio.sleep(0.1)
-                assert "n3" not in cluster.systems or not (await cluster.run_on("n3", health_of)).is_ready
-        await restart
-        await asyncio.sleep(5)
-        assert cluster.systems["n3"].health().is_ready
-
-    run(main)
+    test = await cluster.start(3, Slow, snapshot_every=10, kept_entries=0)
+    await test.transfer_leadership("n1")
+    for _ in range(30):
+        await commit(cluster, 0.0)
+    await asyncio.sleep(2)
+    if restarts:
+        await cluster.kill("n3")
+    else:
+        cluster.partition(["n1", "n2"], ["n3"])
+        await asyncio.sleep(30)  # the connections end, so no entry arrives late
+    for _ in range(50):
+        await commit(cluster, 0.0)
+    await asyncio.sleep(5)
+    with monkeypatch.context() as patch:
+        patch.setattr("casty.raft.install_snapshot._assemble", lambda *_: None)
+        cluster.heal()
+        restart = asyncio.create_task(cluster.restart("n3") if restarts else asyncio.sleep(0))
+        await asyncio.sleep(0 if restarts else 15)
+        for _ in range(100):
+            await asyncio.sleep(0.1)
+            assert "n3" not in cluster.systems or not (await cluster.run_on("n3", health_of)).is_ready
+    await restart
+    await asyncio.sleep(5)
+    assert cluster.systems["n3"].health().is_ready

@@ -29,7 +29,7 @@ from casty import (
 )
 from casty.metrics import Collector
 from casty.monitoring.metrics import METRICS
-from casty.testing import Cluster, run
+from casty.testing import Cluster
 from tests.cluster.harness import until
 
 
@@ -148,40 +148,37 @@ class Account(ReplicatedActor[Add]):
         ctx.reply(self.total)
 
 
-def test_the_metrics_of_a_cluster_follow_its_faults() -> None:
-    async def main() -> None:
-        cluster, collectors = Cluster(), dict[object, Collector]()
+async def test_the_metrics_of_a_cluster_follow_its_faults(cluster: Cluster) -> None:
+    collectors: dict[object, Collector] = {}
 
-        def setup(system: DistributedActorSystem) -> None:
-            system.replicate("account", Account)
-            collectors[system.node_id] = Collector(system)
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("account", Account)
+        collectors[system.node_id] = Collector(system)
 
-        async def scrape_here(system: DistributedActorSystem) -> dict[str, float]:
-            return scrape(collectors[system.node_id])
+    async def scrape_here(system: DistributedActorSystem) -> dict[str, float]:
+        return scrape(collectors[system.node_id])
 
-        test = await cluster.start(3, setup)
-        await test.transfer_leadership("n1")
-        await cluster.kill("n3")
-        for key in "aab":
-            await (await test.lookup(f"account/{key}", Account)).ask(Add(1))
-        with pytest.raises(ActorFailedError):
-            await (await test.lookup("account/c", Account)).ask(Add(0))
-        async with cluster.connect() as client, client.lease("job"):
-            await asyncio.sleep(1)
-            leader, follower = [await cluster.run_on(name, scrape_here) for name in ("n1", "n2")]
-        absent = {name for name in METRICS if not any(key.startswith(name) for key in leader)}
-        assert absent == {name for name in METRICS if name.startswith(("certificate", "job"))}
-        assert leader["replicated_failures_total Account exception"] == 1
-        assert (leader["raft_role leader"], follower["raft_role leader"]) == (1, 0)
-        assert (leader["raft_peer_connected n2"], leader["raft_peer_connected n3"]) == (1, 0)
-        assert leader["raft_peer_lag_entries n2"] == 0 < leader["raft_peer_lag_entries n3"]
-        assert (leader["actor_messages_total Account"], leader["actor_failures_total Account"]) == (4, 1)
-        assert (follower["actors Account"], follower["actor_messages_total Account"]) == (2, 0)
-        assert (follower["sessions"], follower["leases"], follower["node_ready"]) == (2, 1, 1)
-        assert leader["commit_duration_seconds_count"] >= 5 <= follower["fsync_duration_seconds_count"]
-        assert leader["raft_elections_total"] >= 1 <= follower["raft_leader_changes_total"]
-        await cluster.kill("n1")
-        await asyncio.sleep(5)
-        assert (await cluster.run_on("n2", scrape_here))["raft_has_leader"] == 0
-
-    run(main)
+    test = await cluster.start(3, setup)
+    await test.transfer_leadership("n1")
+    await cluster.kill("n3")
+    for key in "aab":
+        await (await test.lookup(f"account/{key}", Account)).ask(Add(1))
+    with pytest.raises(ActorFailedError):
+        await (await test.lookup("account/c", Account)).ask(Add(0))
+    async with cluster.connect() as client, client.lease("job"):
+        await asyncio.sleep(1)
+        leader, follower = [await cluster.run_on(name, scrape_here) for name in ("n1", "n2")]
+    absent = {name for name in METRICS if not any(key.startswith(name) for key in leader)}
+    assert absent == {name for name in METRICS if name.startswith(("certificate", "job"))}
+    assert leader["replicated_failures_total Account exception"] == 1
+    assert (leader["raft_role leader"], follower["raft_role leader"]) == (1, 0)
+    assert (leader["raft_peer_connected n2"], leader["raft_peer_connected n3"]) == (1, 0)
+    assert leader["raft_peer_lag_entries n2"] == 0 < leader["raft_peer_lag_entries n3"]
+    assert (leader["actor_messages_total Account"], leader["actor_failures_total Account"]) == (4, 1)
+    assert (follower["actors Account"], follower["actor_messages_total Account"]) == (2, 0)
+    assert (follower["sessions"], follower["leases"], follower["node_ready"]) == (2, 1, 1)
+    assert leader["commit_duration_seconds_count"] >= 5 <= follower["fsync_duration_seconds_count"]
+    assert leader["raft_elections_total"] >= 1 <= follower["raft_leader_changes_total"]
+    await cluster.kill("n1")
+    await asyncio.sleep(5)
+    assert (await cluster.run_on("n2", scrape_here))["raft_has_leader"] == 0

@@ -89,20 +89,13 @@ def test_the_time_waits_for_to_thread() -> None:
     assert seconds < 0.01
 
 
-def test_real_io_is_refused_with_advice() -> None:
-    async def main() -> None:
-        with pytest.raises(
-            OSError, match=r"db\.example:5432 is not part of this test.* virtual time: replace it"
-        ):
-            await asyncio.open_connection("db.example", 5432)
-        with pytest.raises(
-            RuntimeError, match=r"create_server\(\) waits for the real system.* asyncio\.run\(\)"
-        ):
-            await asyncio.start_server(print, "127.0.0.1", 0)
-        with pytest.raises(RuntimeError, match=r"subprocess_exec\(\) waits"):
-            await asyncio.create_subprocess_exec("true")
-
-    run(main)
+async def test_real_io_is_refused_with_advice(virtual_time: None) -> None:
+    with pytest.raises(OSError, match=r"db\.example:5432 is not part of this test.* virtual time: replace it"):
+        await asyncio.open_connection("db.example", 5432)
+    with pytest.raises(RuntimeError, match=r"create_server\(\) waits for the real system.* asyncio\.run\(\)"):
+        await asyncio.start_server(print, "127.0.0.1", 0)
+    with pytest.raises(RuntimeError, match=r"subprocess_exec\(\) waits"):
+        await asyncio.create_subprocess_exec("true")
 
 
 def test_another_thread_is_refused() -> None:
@@ -186,33 +179,28 @@ async def test_run_needs_no_running_loop() -> None:
         run(lambda: asyncio.sleep(0))
 
 
-def test_a_probe_watches() -> None:
-    async def main() -> None:
-        async with ActorSystem() as system:
-            probe = Probe[str]()
-            ref = await system.spawn(lambda: probe)
-            silent = await system.spawn(Silent, name="silent")
-            probe.watch(silent)
-            await probe.expect_nothing(60)
-            with pytest.raises(
-                AssertionError, match=r"expected the end of .*silent.*, but it has not ended in 5 s"
-            ):
-                await probe.expect_terminated(silent, timeout=5)
-            await system.stop(silent)
-            assert (await probe.expect_terminated(silent)).reason == "stopped"
-            await ref.send("late")
-            with pytest.raises(AssertionError, match="expected no message, but 'late' came"):
-                await probe.expect_nothing()
-            assert probe.unread == 0
-            other = await system.spawn(Silent, name="other")
-            probe.watch(other)
-            await system.stop(other)
-            with pytest.raises(
-                AssertionError, match=r"the end of .*silent.*, but .*other.* has ended: stopped"
-            ):
-                await probe.expect_terminated(silent)
-
-    run(main)
+async def test_a_probe_watches(virtual_time: None) -> None:
+    async with ActorSystem() as system:
+        probe = Probe[str]()
+        ref = await system.spawn(lambda: probe)
+        silent = await system.spawn(Silent, name="silent")
+        probe.watch(silent)
+        await probe.expect_nothing(60)
+        with pytest.raises(
+            AssertionError, match=r"expected the end of .*silent.*, but it has not ended in 5 s"
+        ):
+            await probe.expect_terminated(silent, timeout=5)
+        await system.stop(silent)
+        assert (await probe.expect_terminated(silent)).reason == "stopped"
+        await ref.send("late")
+        with pytest.raises(AssertionError, match="expected no message, but 'late' came"):
+            await probe.expect_nothing()
+        assert probe.unread == 0
+        other = await system.spawn(Silent, name="other")
+        probe.watch(other)
+        await system.stop(other)
+        with pytest.raises(AssertionError, match=r"the end of .*silent.*, but .*other.* has ended: stopped"):
+            await probe.expect_terminated(silent)
 
 
 @pytest.mark.parametrize("is_kept", [False, True])
