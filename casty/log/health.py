@@ -93,7 +93,9 @@ class Health(MeshObserver):
 
     def note_check(self, code: int | None, *, is_ready: bool) -> None:
         """The others learn a change at once, because they choose the leader by it."""
-        is_changed, self.is_ready, self._code = is_ready != self.is_ready, is_ready, code
+        is_changed = is_ready != self.is_ready
+        self.is_ready = is_ready
+        self._code = code
         if is_changed and self._space is not None:
             self.report(*self._space)
 

@@ -189,7 +189,8 @@ class StoreReader:
 
     @needing_error_classes()
     def _read(self, invocation: Invocation, subject: Subject, at: bytes) -> tuple[bytes | None, Writes]:
-        data, key, writes = invocation.data, subject.key, invocation.writes
+        data, writes = invocation.data, invocation.writes
+        key = subject.key
         if key.startswith(ACTORS):
             rows = layout.prefix_of(ROWS, subject.actor)
             end_of_step = partial(_end_of_step, data, max(at, rows), rows)
