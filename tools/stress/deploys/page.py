@@ -7,7 +7,7 @@ from typing import Final, Literal, NamedTuple
 
 from stress.checkouts import EXAMPLES
 
-TEXT: Final = (EXAMPLES.parent / "guides" / "deploys.md").read_text()
+TEXT: Final = (EXAMPLES.parent / "guides" / "deploys.md").read_text(encoding="utf-8")
 
 type Deploy = Literal["works", "is refused", "does harm"]
 type Rollback = Literal["works", "needs more", "is refused"]

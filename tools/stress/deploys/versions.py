@@ -61,7 +61,7 @@ class Version:
         if not folder.exists():
             folder.mkdir()
             for name, text in self.sources.items():
-                (folder / f"{name}.py").write_text(text)
+                (folder / f"{name}.py").write_text(text, encoding="utf-8")
         return folder
 
     def enter(self, name: str = "shop") -> Any:
@@ -140,7 +140,7 @@ IMPORTS: Final = (
 )
 
 SHOP: Final = (
-    Version({name: (EXAMPLES / f"{name}.py").read_text() for name in ("shop", "shop_worker")})
+    Version({name: (EXAMPLES / f"{name}.py").read_text(encoding="utf-8") for name in ("shop", "shop_worker")})
     .after("from typing import", *IMPORTS)
     .edit("max_attempts = 4", "")
     .edit("type Outcome", "# ---- Unions\n\ntype Outcome")
