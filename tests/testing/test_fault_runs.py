@@ -26,6 +26,7 @@ from casty import (
 from casty.log.proposals import Proposals
 from casty.raft.types import Index
 from casty.replicated.requests import NIL, OK, Done, Response
+from casty.replicated.session_client import Call
 from casty.replicated.sessions import Session, Sessions
 from casty.testing import run_with_faults
 from casty.testing.fault_runs import Operation
@@ -126,8 +127,9 @@ def test_members_with_different_states_are_found() -> None:
 
 def answer_at_once(
     client: object, address: str, message: bytes, context: object, _: float, done: Done, key: object = None
-) -> Any:
+) -> Call:
     done(Response(OK, NIL))
+    return Call(address, message, None, 0.0, lambda outcome: None, None)  # its task may be cancelled
 
 
 def forget_last(sessions: Sessions, session: Session, serial: int, status: str, data: bytes) -> None:

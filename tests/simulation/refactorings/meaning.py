@@ -87,6 +87,10 @@ class Reading:
         self.is_promised &= not (unknown and mine.keys() - stored.keys())  # like a rename
         if self.kind != "reply" and any(stored[number] != theirs[number].default for number in unknown):
             return self._nothing()  # a client stores nothing, so it may ignore fields
+        for number in stored.keys() - mine.keys():  # `migrate` gets the value of a removed field, too
+            if stored[number] != theirs[number].default:
+                (removed := Reading(self.reader, self.kind)).of(Written(writer, stored[number]))
+                self.is_promised &= removed.is_promised
         fields: dict[int, object] = {}
         for number, part in sorted(mine.items()):
             if number in stored:
