@@ -237,10 +237,7 @@ class StoreReader:
 
         def again(stored: bytes) -> bytes:
             replies = invocation.environment.replies
-            try:
-                reply = self._states.decode(stored)
-            except SerializationError:  # an asker ignores the fields that it does not know
-                reply = replies.decode(stored)
+            reply = replies.decode(stored)  # as its asker does
             return stored if invocation.stamps is None else replies.encode(reply)
 
         if first.status == OK:
