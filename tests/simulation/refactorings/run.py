@@ -299,9 +299,9 @@ class World:
         for name in self.states:
             if not await self.look(name):
                 failed.add("actors")
-        for asked in self.asked:
-            if not await self.repeat(asked):
-                failed.add("idempotency keys")
+        repeated = [await self.repeat(asked) for asked in self.asked]
+        if False in repeated or (None in repeated and "idempotency keys" in reported):
+            failed.add("idempotency keys")
         if failed - reported:
             raise ViolationError(
                 "the check has missed something", f"{sorted(failed - reported)} cannot be read"
@@ -321,12 +321,16 @@ class World:
         error = await self.ask(program, name, Look(self.step(look)))
         return self.judge("actors", reading, expected, error or found)
 
-    async def repeat(self, asked: Asked) -> bool:
-        """Asks again with the same key, in the member's version. The first reply must come."""
+    async def repeat(self, asked: Asked) -> bool | None:
+        """Asks again with the same key, in the member's version. The first reply must come.
+
+        Returns None if that version has no equal message, because a new field differs each time.
+        """
         reading = Reading(self.member)
         message = reading.of(asked.message)
         if not reading.is_possible:
-            return False
+            (as_sent := Reading(self.member, "message")).of(asked.message)
+            return None if as_sent.is_possible else False
         reading.kind = "reply"
         expected = reading.of(asked.reply)
         found = await self.ask(self.member, "inbox", message, str(asked.n))
