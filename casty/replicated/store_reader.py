@@ -162,7 +162,7 @@ class StoreReader:
             raise UnreadableError("", NO_CLASS, actor)
         if (stop := self._stops.get(name)) is not None and view.data.get(stop.key) == stop.value:
             raise UnreadableError("", stop.text, actor)
-        number = crc32(key) << 32 | crc32(key[::-1], self._code) | 1
+        number = crc32(key) << 32 | crc32(key[::-1], self._code & 0xFFFF_FFFF) | 1
         if number in self._fatal:
             raise self._stop(view.data, subject, "has ended this process twice")
         self._notes[_RUNNING] = number
