@@ -70,7 +70,7 @@ class Version:
         if name not in modules:
             module = modules[name] = ModuleType(name)
             vars(module)["__builtins__"] = vars(builtins) | {"__import__": self._import}
-            exec(compile(self.sources[name], name, "exec", dont_inherit=True), vars(module))
+            exec(compile(self.sources[name], f"<{name}>", "exec", dont_inherit=True), vars(module))
         return modules[name]
 
     def _import(self, name: str, *arguments: Any) -> object:
