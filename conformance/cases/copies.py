@@ -292,7 +292,8 @@ async def revision_so_far(scripted: ScriptedCluster) -> int:
     """The highest revision that the node announced before it answers a ping on each connection."""
     connections = [connection for peer in scripted.peers for connection in peer.connections]
     for connection in connections:
-        await connection.ping()
+        if connection.hello is not None:  # the node may just be dialling, and a ping must not come first
+            await connection.ping()
     inboxes = [each.inbox for each in connections] + [peer.requests for peer in scripted.peers]
     received = [latest_hello(scripted), *(each for inbox in inboxes for each in inbox.all)]
     return max(int(each.get("revision") or 0) for each in received)
