@@ -213,6 +213,8 @@ async def echo_keeps_value_and_type(env: CaseEnv) -> None:
     client = await scripted.client()
     for vector in valid("values-plain", "values-extensions"):
         assert vector.frame is not None
+        if "VALUE-10" in vector.rules:  # only replicated actors get these values
+            continue
         client.connection.send(replace(vector.frame, name=b"$echo"))
         if "PAYLOAD-6" in vector.rules:  # in an ask it would have one level too many
             continue
