@@ -115,8 +115,8 @@ class Crashes(MeshObserver):
             }
 
     @property
-    def are_several(self) -> bool:
-        return len(self._all) > 1
+    def are_known(self) -> bool:
+        return bool(self._all)
 
     def delay(self, message_id: int, *, is_committed: bool) -> str | None:
         """Why a stored message must wait because of other messages for actors of its name; None if it may
@@ -126,7 +126,7 @@ class Crashes(MeshObserver):
             return None
         if sum(each & _NAME_BITS == name for each in self._set_aside) > 1:
             return f"several messages for actors of this name have ended processes within {CRASH_SECONDS} s"
-        if not is_committed and sum(each & _NAME_BITS == name for each, _ in self._all) > 1:
+        if not is_committed and any(each & _NAME_BITS == name for each, _ in self._all):
             return "it waits for its commit, so that it has the same id after a crash"
         return None
 

@@ -126,6 +126,12 @@ class StoredMessages(LeaderObserver, ABC):
             self._retries_left = min(RETRIES, len(self._to_retry))
             self._scheduler.add(Kind.BACKGROUND, self._retry_next)
 
+    def _retry_after_commit(self, error: CastyError | None) -> None:
+        """One `kill -9` makes messages wait for their commit. So they must not wait for a tick, too."""
+        if error is None:
+            self._retries_left += 1
+            self._scheduler.add(Kind.BACKGROUND, self._retry_next)
+
     def _retry_next(self) -> bool:
         """An attempt that succeeds does not count. So all go on at full speed when the cause is gone."""
         if not self._to_retry or self._retries_left <= 0:
@@ -156,9 +162,12 @@ class StoredMessages(LeaderObserver, ABC):
         leader = self._leader
         if self._slow and not self._is_retrying and _kind_of(address, stored) in self._slow:
             return "another message of its type has met the time limit"
-        if (crashes := self._executor.crashes).are_several:
+        if (crashes := self._executor.crashes).are_known:
             number = id_of(address.partition("/")[0], address, stored.cause)
-            if delay := crashes.delay(number, is_committed=leader.is_committed(next(iter(consume.keys)))):
+            is_committed = leader.is_committed(next(iter(consume.keys)))
+            if delay := crashes.delay(number, is_committed=is_committed):
+                if not is_committed:
+                    leader.when_applied(self._retry_after_commit)
                 return delay
         try:
             status, data, writes, sent, _, conversions = self._executor.run(
