@@ -30,6 +30,10 @@ entries."""
 MEMORY_TICKS: Final = 60
 """For so long, messages count for the choice, and hand-overs for the rate limit."""
 
+UNREADY_TICKS: Final = 2
+"""The check of a new member begins with the first commit of the term, and that of a small store ends at once.
+So a leader hands over only if it is unready at so many ticks after that commit."""
+
 
 class LeaderPolicy:
     """Ranks the voters by their condition, by the recent messages that they can run, and by their logs."""
@@ -44,17 +48,21 @@ class LeaderPolicy:
         self._hand_overs: deque[float] = deque()
         """When this member began its recent ones."""
         self._transfer: asyncio.Future[Outcome] | None = None
+        self._unready_ticks = 0
         node.on_tick(self._tick)
 
     def _tick(self) -> None:
         self._gains.append(Counter())
-        health, mine = self._health, self._health.condition
+        health, mine, raft = self._health, self._health.condition, self._loop.raft
+        has_committed = raft is not None and raft.log.term_at(raft.commit_index) == raft.term
+        self._unready_ticks = self._unready_ticks + 1 if mine.is_unready and has_committed else 0
 
         def is_better(server: ServerId) -> bool:
             has_callback = self._compatibility.has_callback(server)
             return health.condition_of(server) < mine and (has_callback or not mine.is_impaired)
 
-        if (mine.is_impaired or mine.is_unready) and (successor := self.successor(is_better)) is not None:
+        is_unfit = mine.is_impaired or self._unready_ticks >= UNREADY_TICKS
+        if is_unfit and (successor := self.successor(is_better)) is not None:
             self.transfer(successor, health.impairment or "it is not ready")
 
     def count(self, code: int, messages: int) -> None:

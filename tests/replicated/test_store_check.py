@@ -137,6 +137,19 @@ async def test_a_deploy_stops_at_the_first_member_that_cannot_read_the_store(clu
     assert not is_checking(cluster.systems["n1"], 0)
 
 
+async def test_a_leader_keeps_its_place_during_a_short_check(cluster: Cluster) -> None:
+    """REQUEST-11: a tick may come between an election and the end of the check."""
+    await Deploy(cluster, Cart).start()
+    await asyncio.sleep(3)
+    parts = parts_of(cluster.systems[leader := await cluster.leader()])
+    for seconds, stays in ((1, True), (2, False)):  # so many ticks meet it
+        parts.raft_host.health.is_ready = False
+        await asyncio.sleep(seconds)
+        parts.raft_host.health.is_ready = True
+        await asyncio.sleep(3)
+        assert (await cluster.leader() == leader) == stays
+
+
 async def test_what_no_member_can_read_stops_no_deploy(cluster: Cluster) -> None:
     deploy = await Deploy(cluster, Renamed).start(carts=1)
     await deploy.roll(Cart)
