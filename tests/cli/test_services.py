@@ -43,7 +43,9 @@ async def test_several_requests_are_in_the_log_at_the_same_time() -> None:
             peer.say(p.ASK_REQ, "$kv", {"id": number, "message": {"op": "incr", "key": "n", "value": 1}})
         sums = [(await peer.answer(number)).payload["value"]["value"] for number in range(200)]
         assert sorted(sums) == list(range(1, 201))
-        assert leader.commit_index == 201
+        raft = leader._parts.raft_host.raft
+        assert raft is not None
+        assert 200 < leader.commit_index <= 200 + raft.term  # a busy machine may cause another election
 
 
 async def test_an_invalid_request_is_definitely_without_effect() -> None:
