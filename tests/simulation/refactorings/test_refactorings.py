@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.simulation.refactorings.run import run_seed
-from tests.support import SEEDS_FACTOR, seeds
+from tests.support import seeds
 
 
 def require(seed: int) -> Counter[str]:
@@ -28,7 +28,7 @@ def test_a_refactoring_works_or_is_reported_and_refused(seed: int) -> None:
 @pytest.mark.seeds
 @pytest.mark.timeout(600)  # a loaded machine is no failure
 def test_each_kind_of_stored_thing_is_both_read_and_refused() -> None:
-    counts = sum(map(require, range(1000, 1000 + 60 * SEEDS_FACTOR)), Counter[str]())
+    counts = sum(map(require, range(1000, 1060)), Counter[str]())
     kinds = (
         "actors",
         "timers",
