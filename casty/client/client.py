@@ -169,7 +169,7 @@ class ClientParts(Endpoint):
         await self.workers.stop()
         self.leases.end(error)
         await self.leases.drain()
-        await self.replicas.sends.drain()
+        await self.replicas.drain()
         self.is_ending = True
         self.replicas.session.end(error)
         self.leader.end(error)

@@ -201,7 +201,7 @@ class Parts:
         """Fails open calls, ends Raft, sends what is queued, and closes the connections and the store."""
         self.leases.end(SystemStoppedError("this node has shut down"))
         await self.leases.drain()
-        await self.replica_client.sends.drain()
+        await self.replica_client.drain()
         self.node.begin_end()
         if self._watchdog is not None:
             self._watchdog.end()

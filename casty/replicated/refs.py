@@ -7,6 +7,7 @@ effect exactly once. A read waits for the earlier messages, so all calls of one 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import partial
 from typing import Any, NoReturn, cast
@@ -33,19 +34,18 @@ from casty.replicated.actor import ReplicatedRef, is_query
 from casty.replicated.context_variables import encode_context
 from casty.replicated.layout import address_of
 from casty.replicated.namesakes import AskedNamesakes
-from casty.replicated.replies import error_text, reply_in, with_actor
+from casty.replicated.replies import reply_in, with_actor
 from casty.replicated.requests import (
     ACTOR,
     LOST,
     OBSERVE,
-    OK,
     QUERY,
     UNCHANGED,
     Response,
 )
 from casty.replicated.route import Route
 from casty.replicated.sender import Request
-from casty.replicated.sends import SEND_SECONDS, End, Sends
+from casty.replicated.sends import SEND_SECONDS, Sends
 from casty.replicated.session_client import SessionClient
 from casty.runtime.tracing import Tracing
 from casty.values.moves import Moves
@@ -193,7 +193,7 @@ class ReplicaClient:
         """Sends a message in the order of the calls. Waits only while many others are on their way."""
         data, context = self._encode(message)
         if (end := await self.sends.begin(address, message)) is not None:
-            self.session.begin(address, data, context, SEND_SECONDS, partial(_end_send, end), key)
+            self.session.begin(address, data, context, SEND_SECONDS, end, key)
 
     async def send_and_wait(self, address: str, message: object) -> None:
         """Like `send`, but returns when the message has an outcome."""
@@ -203,10 +203,17 @@ class ReplicaClient:
 
             def done(outcome: Response | CastyError) -> None:
                 is_over.set()
-                _end_send(end, outcome)
+                end(outcome)
 
             self.session.begin(address, data, context, SEND_SECONDS, done)
             await is_over.wait()
+
+    async def drain(self) -> None:
+        """Waits until the open messages have ended; for an ask with a long timeout, as long as for a send."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SEND_SECONDS):
+                await self.sends.wait_for_senders()
+                await self.session.drain()
 
     # ------------------------------------------------------------------------------------------------ reads
 
@@ -267,13 +274,6 @@ class ReplicaClient:
 
 def _size_of(address: str, message: bytes, context: bytes | None) -> int:
     return 4 * len(address) + len(message) + len(context or b"")
-
-
-def _end_send(end: End, outcome: Response | CastyError) -> None:
-    if isinstance(outcome, Response):
-        end(None if outcome.status == OK else error_text(outcome), False)
-    else:
-        end(str(outcome), isinstance(outcome, CommitUncertainError))
 
 
 class Proxy:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Callable
 from functools import partial
 
-from casty.base.containers import OrderedSet
+from casty.base.logs import logger_of
 from casty.dead_letters import DeadLetter
+from casty.errors import CastyError, CommitUncertainError
 from casty.network.endpoint import Endpoint
+from casty.replicated.replies import error_text
+from casty.replicated.requests import OK, Done, Response
+
+logger = logger_of(__name__)
 
 SEND_SECONDS = 30.0
 """How long a message that was sent may take until it is a dead letter."""
@@ -17,46 +20,41 @@ SEND_SECONDS = 30.0
 SENDS_MAX = 1024
 """So many messages may be on their way. Further senders wait."""
 
-DRAIN_SECONDS = 1.0
-"""How long a node or a client that ends waits until the messages that were sent are handled."""
-
-type End = Callable[[str | None, bool], None]
-"""Takes the outcome: why the message is a dead letter or None, and whether it may be handled all the same."""
-
 
 class Sends:
     """Limits the messages on their way, and reports those that fail as dead letters."""
 
     def __init__(self, endpoint: Endpoint) -> None:
-        self._open: OrderedSet[asyncio.Event] = OrderedSet()
-        """Each is set when its message has an outcome."""
         self._endpoint = endpoint
         self._room = asyncio.Semaphore(SENDS_MAX)
 
-    async def begin(self, address: str, message: object) -> End | None:
-        """Waits until there is room, in the order of the calls. Returns None if the message is a dead
-        letter."""
+    async def begin(self, address: str, message: object) -> Done | None:
+        """Waits until there is room, in the order of the calls. Returns what takes the outcome, or None if the
+        message is a dead letter."""
         if not self._endpoint.is_started or self._endpoint.is_ending:
             why = "its sender has ended" if self._endpoint.is_ending else "this node has not started"
-            self._endpoint.dead_letters.add(DeadLetter(message, address, None, why))
+            self._lose(DeadLetter(message, address, None, why))
             return None
         await self._room.acquire()
-        is_over = asyncio.Event()
-        self._open.add(is_over)
-        return partial(self._end, is_over, address, message)
+        return partial(self._end, address, message)
 
-    def _end(
-        self, is_over: asyncio.Event, address: str, message: object, why: str | None, is_unsure: bool
-    ) -> None:
-        self._open.discard(is_over)
+    def _end(self, address: str, message: object, outcome: Response | CastyError) -> None:
         self._room.release()
-        is_over.set()
-        if why is not None:
-            self._endpoint.dead_letters.add(DeadLetter(message, address, None, why, is_unsure))
+        if not isinstance(outcome, Response):
+            self._lose(
+                DeadLetter(message, address, None, str(outcome), isinstance(outcome, CommitUncertainError))
+            )
+        elif outcome.status != OK:  # the actor has got it, and the leader logs a failure
+            self._endpoint.dead_letters.add(DeadLetter(message, address, None, error_text(outcome)))
 
-    async def drain(self) -> None:
-        """Waits until all messages are handled, but not for long."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(DRAIN_SECONDS):
-                for is_over in list(self._open):
-                    await is_over.wait()
+    def _lose(self, letter: DeadLetter) -> None:
+        """No member may know this message, so only this log can show it."""
+        kind, fate = type(letter.message).__qualname__, "may be" if letter.may_be_handled else "is"
+        fields = {"actor": letter.address, "node": self._endpoint.known_as}
+        logger.warning("a sent %s for %s %s lost: %s", kind, letter.address, fate, letter.reason, extra=fields)
+        self._endpoint.dead_letters.add(letter)
+
+    async def wait_for_senders(self) -> None:
+        """Waits until the senders that wait for room now have it."""
+        async with self._room:
+            pass

@@ -247,6 +247,14 @@ class SessionClient:
             self._finish(call, CommitUncertainError("the call was cancelled"))
             raise
 
+    async def drain(self) -> None:
+        """Waits until the calls have ended that are open now. Leases and jobs need none: they expire."""
+        for _, call in list(self._open.waiting.values()):
+            if call.done is not None and call.address[:1] not in ("", "$"):
+                ended = asyncio.Event()
+                call.done = partial(_and_set, call.done, ended)
+                await ended.wait()
+
     def end(self, error: CastyError) -> None:
         """Ends all open calls, with this error or with CommitUncertainError. Then it closes the session."""
         self._ended = error = self._ended or error
@@ -467,6 +475,11 @@ class SessionClient:
             else:
                 self._finish(call, NotExecutedError(f"no leader took the message {reason}"))
         self._deadline.set(loop, self._open.next_deadline())
+
+
+def _and_set(done: Done, ended: asyncio.Event, outcome: Response | CastyError) -> None:
+    ended.set()
+    done(outcome)
 
 
 def _ignore(outcome: object) -> None:

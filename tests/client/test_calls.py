@@ -14,6 +14,7 @@ import pytest
 import casty
 from casty import ActorRef, Client, DistributedActorSystem, ReplicatedActor
 from casty.replicated.executor import Executor
+from casty.replicated.sends import SENDS_MAX
 from casty.testing import Cluster, Probe
 from casty.types import DeadLetter
 from tests.client.actors import Add, Counter, Do, Get, Keep, Read, request_id
@@ -199,12 +200,12 @@ async def test_a_holder_that_is_cut_off_stops_before_the_next_begins(cluster: Cl
 
 CALLS: dict[str, tuple[Call, type[Exception]]] = {
     "ask": (lambda client: client.ref("counter/a", Counter).ask(Add()), casty.AskTimeoutError),
-    "query": (lambda client: client.ref("counter/a", Counter).ask(Get()), casty.SystemStoppedError),
+    "query": (lambda client: client.ref("counter/a", Counter).ask(Get(), timeout=60), casty.SystemStoppedError),
     "observe": (
         lambda client: anext(client.ref("counter/a", Counter).observe(Get())),
         casty.SystemStoppedError,
     ),
-    "keys": (lambda client: anext(client.keys("counter")), casty.SystemStoppedError),
+    "keys": (lambda client: anext(client.keys("counter", timeout=60)), casty.SystemStoppedError),
     "lease": (hold, casty.SystemStoppedError),
 }
 """Each with its error if the client is closed while the leader has the request."""
@@ -217,14 +218,14 @@ async def test_close_ends_all_open_calls(cluster: Cluster, client: Client, lette
     holding = asyncio.ensure_future(hold(client, "held"))
     await asyncio.sleep(1)
     for program in cluster.computers.programs.values():
-        program.process.pause(10)
+        program.process.pause(60)
     calls = {name: asyncio.ensure_future(call(client)) for name, (call, _) in CALLS.items()}
     await client.ref("counter/a", Counter).send(Add(5))
     await asyncio.sleep(0.1)
     began = loop.time()
     await asyncio.gather(client.close(), client.close())
     await asyncio.wait([holding, *calls.values()], timeout=0.1)
-    assert loop.time() - began < 4
+    assert 29 < loop.time() - began < 34
     assert {name: type(call.exception()) for name, call in calls.items()} == {
         name: error for name, (_, error) in CALLS.items()
     }
@@ -243,6 +244,29 @@ async def test_close_delivers_messages_and_frees_leases(cluster: Cluster, client
     assert {type(each.exception()) for each in holding} == {casty.LeaseLostError, casty.SystemStoppedError}
     async with cluster.connect() as other, other.lease("job", timeout=1):
         assert await other.ref("counter/a", Counter).ask(Get()) == 1
+
+
+@pytest.mark.parametrize("is_node", [False, True])
+@pytest.mark.parametrize("dead", [1, 2])
+async def test_close_waits_for_a_failover_or_warns(
+    cluster: Cluster, client: Client, caplog: pytest.LogCaptureFixture, dead: int, is_node: bool
+) -> None:
+    """[ACTOR-67] The last senders still wait for room when the end begins."""
+    leader, count = await cluster.leader(), SENDS_MAX + 5
+    for name in [leader, *(cluster.systems.keys() - {leader})][:dead]:
+        await cluster.kill(name)
+    seeds = cluster.computers.seeds
+    async with (
+        casty.DistributedActorSystem("127.0.0.1", 0, seeds, member=False) if is_node else cluster.connect()
+    ) as sender:
+        ref = sender.ref("counter/a", Counter)
+        calls = asyncio.gather(*(ref.send(Add()) for _ in range(count)))
+        await asyncio.sleep(0)
+    await calls
+    lost = [line for line in caplog.messages if line.startswith("a sent Add for counter/a is lost")]
+    assert len(lost) == (0 if dead == 1 else count)
+    if dead == 1:
+        assert await client.ref("counter/a", Counter).ask(Get()) == count
 
 
 async def test_a_lease_that_is_granted_during_close_begins_no_block(

@@ -40,7 +40,7 @@ spec:
       labels: {app.kubernetes.io/name: casty}
     spec:
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 60
       affinity:
         podAntiAffinity:
           # Two voters on one machine would fail together.
