@@ -69,7 +69,7 @@ def options() -> Iterator[str]:
     yield from _keywords(ActorSystem, ActorSystem)
     yield "\n## `DistributedActorSystem`\n\nIt also takes the options of `ActorSystem`.\n"
     yield from _keywords(DistributedActorSystem, DistributedActorSystem)
-    yield "\n## `connect` and `connect_blocking`\n"
+    yield "\n## `connect` and `connect_blocking`\n\nOnly `connect` has `on_dead_letter`.\n"
     yield from _keywords(ClientParts, connect)
     yield "\n## `casty node`\n"
     yield "A setting has one name and one unit: the keyword `persistence_dir` is the flag `--persistence-dir`,"

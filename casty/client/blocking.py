@@ -1,7 +1,7 @@
 """`connect_blocking` and `BlockingClient`: a light client for programs without an event loop.
 
-How it works. Each process that uses it gets a `Client` of its own, in a thread with an event loop. Each call is
-passed to that thread, and waits for the result.
+How it works. Each process that uses it gets a `Client` of its own, in a `ClientThread`. No call leaves work
+behind, so a process may end at any time between two calls.
 
 What must never happen:
 
@@ -12,152 +12,113 @@ What must never happen:
 from __future__ import annotations
 
 import asyncio
-import atexit
-import concurrent.futures
 import contextlib
 import os
-import sys
-import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
+import warnings
+import weakref
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable
 from contextlib import AbstractContextManager
+from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self, Unpack, cast, overload
-from weakref import WeakSet
+from typing import TYPE_CHECKING, Any, Self, Unpack, cast, overload
 
 from casty.actor import ActorRef
-from casty.client.client import Client, ClientOptions, parts_of
-from casty.errors import LeaseLostError, SystemStoppedError
+from casty.base.arguments import checked_timeout
+from casty.base.futures import fail, resolve
+from casty.client.client import BlockingOptions, Client, parts_of
+from casty.client.thread import ClientThread, LateError
+from casty.errors import (
+    AskTimeoutError,
+    CastyError,
+    LeaseLostError,
+    NotExecutedError,
+    NotSentError,
+    SystemStoppedError,
+)
 from casty.replicated.actor import Query, ReplicatedActor, ReplicatedRef
 from casty.replicated.changes.items import Change
-from casty.replicated.leases import Lease
+from casty.replicated.leases import DRAIN_SECONDS, Lease
 
 if TYPE_CHECKING:
     from casty.actor import Question
     from casty.replicated.actor import QueryOf
 
-CLOSE_SECONDS: Final = 5.0
-"""How long `close` and the exit of the interpreter wait at most."""
 
-_starters: WeakSet[_Starter] = WeakSet()
-_threads: set[_Thread] = set()
-"""Those of this process that run."""
-_inherited: list[_Thread] = []
-"""Those of the parent. They are never freed, because their finalizers would change the parent's event loop."""
+def connect_blocking(seeds: Iterable[str], **options: Unpack[BlockingOptions]) -> BlockingClient:
+    """Like `connect`, for Django, Flask, Celery, scripts and notebooks: the calls block.
 
+    Create one for the whole program, for example at import. All threads and greenlets may share it. After a
+    fork, each process has its own connection and session, and is another holder of leases. A client that is
+    dropped without `close` closes itself, with a ResourceWarning.
 
-def connect_blocking(seeds: Iterable[str], **options: Unpack[ClientOptions]) -> BlockingClient:
-    """Like `connect`, for Django, Flask, scripts and notebooks: the calls block.
-
-    Create one for the whole program, for example at import. All threads may share it. After a fork, each
-    process has its own connection and session, and is another holder of leases. The exit of the interpreter
-    closes it. `on_dead_letter` and `interceptor` run in its thread, and must not call it.
+    It has no `on_dead_letter`, because `send` raises. `interceptor` runs in its thread, and must not call it.
     """
     return BlockingClient(seeds, **options)
 
 
-class _Thread:
-    """Runs one `Client`."""
-
-    def __init__(self, client: Client) -> None:
-        self.client = client
-        self.loop = asyncio.new_event_loop()
-        self._lock = threading.RLock()
-        """Reentrant, because a signal handler may close the client."""
-        self._is_open = True
-        self._closing = asyncio.Event()
-        self._thread = threading.Thread(target=self._run, name="casty-client", daemon=True)
-        self._thread.start()
-        _threads.add(self)
-        if (util := sys.modules.get("multiprocessing.util")) is not None:  # its children skip `atexit`
-            util.Finalize(None, _close_all, exitpriority=0)
-
-    def _run(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
-            runner.run(self._serve())
-
-    async def _serve(self) -> None:
-        await self._closing.wait()
-        await self.client.close()
-        if calls := asyncio.all_tasks() - {asyncio.current_task()}:  # they are about to raise their own errors
-            await asyncio.wait(calls, timeout=0.1)
-
-    def begin[T](self, call: Callable[[Client], Awaitable[T]]) -> concurrent.futures.Future[T]:
-        """Starts a call in the event loop, with the caller's context variables."""
-
-        async def run() -> T:
-            return await call(self.client)
-
-        if threading.current_thread() is self._thread:
-            raise RuntimeError("on_dead_letter and the interceptor must not call their blocking client")
-        if self in _inherited:
-            raise RuntimeError("this call began before the fork, so it belongs to the parent process")
-        coroutine = run()
-        with self._lock, contextlib.suppress(RuntimeError):  # the loop is closed
-            if self._is_open:
-                return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
-        coroutine.close()
-        raise SystemStoppedError("this client is closed; nothing was done")
-
-    def wait[T](self, call: Callable[[Client], Awaitable[T]]) -> T:
-        """The result of a call. A KeyboardInterrupt cancels it."""
-        future = self.begin(call)
-        try:
-            return future.result()
-        except concurrent.futures.CancelledError:
-            raise SystemStoppedError("this client was closed during the call").with_effect("maybe") from None
-        finally:
-            future.cancel()
-
-    def close(self) -> None:
-        with self._lock, contextlib.suppress(RuntimeError):  # a hook has ended the loop with SystemExit
-            if self._is_open:
-                self._is_open = False
-                self.loop.call_soon_threadsafe(self._closing.set)
-        if threading.current_thread() is not self._thread:
-            self._thread.join(CLOSE_SECONDS)
-        _threads.discard(self)
-
-
 class _Starter:
-    """Starts the client and its thread, once in each process."""
+    """Starts the client and its thread, once in each process, and again if the thread has failed.
 
-    def __init__(self, seeds: Iterable[str], options: ClientOptions) -> None:
+    The client lives as long as this object. It goes by the process id and has no lock, because some servers
+    fork without the hooks of Python.
+    """
+
+    def __init__(self, seeds: Iterable[str], options: BlockingOptions) -> None:
+        if "on_dead_letter" in options:
+            raise TypeError("connect_blocking() takes no on_dead_letter, because its send() raises")
         self._seeds = _kept(seeds)
-        self._options = cast("ClientOptions", {name: _kept(value) for name, value in options.items()})
-        self.client = Client(self._seeds, **self._options)
+        self._options = cast("BlockingOptions", {name: _kept(value) for name, value in options.items()})
+        self._latest = Client(self._seeds, **self._options)
         self.types: list[Callable[[Client], None]] = []
         """What `register_type` was given, for the client of a child."""
-        self._thread: _Thread | None = None
-        self._lock = threading.RLock()
-        self._is_closed = False
-        _starters.add(self)
+        self._threads: dict[int, ClientThread] = {}
+        self._is_used = self._is_closed = False
+        weakref.finalize(self, _drop, self._threads, self._seeds).atexit = False
 
-    def thread(self) -> _Thread:
+    @property
+    def client(self) -> Client:
+        """That of this process. Until the first call, it starts no thread."""
+        return self.thread().client if self._is_used and not self._is_closed else self._latest
+
+    def thread(self) -> ClientThread:
         """The thread of this process."""
-        if (thread := self._thread) is not None:
+        if (thread := self._threads.get(os.getpid())) is not None:
             return thread
-        with self._lock:
-            if self._is_closed:
-                raise SystemStoppedError("this client is closed; nothing was done")
-            self._thread = self._thread or _Thread(self.client)
-            return self._thread
+        if self._is_closed:
+            raise SystemStoppedError("this client is closed; nothing was done")
+        return self._start()
 
-    def renew(self) -> None:
-        """Begins anew in a forked child."""
-        self._lock = threading.RLock()
-        if self._thread is not None:
-            actors = parts_of(self.client).actors
-            self._thread, self.client = None, Client(self._seeds, **self._options)
-            for register in self.types:
-                register(self.client)
-            for kind in actors.known:
-                parts_of(self.client).actors.add(kind)
+    def _start(self) -> ClientThread:
+        """Other threads may start or close it meanwhile."""
+        pid = os.getpid()
+        new = ClientThread(self._renewed() if self._is_used else self._latest, partial(self._threads.pop, pid))
+        if (thread := self._threads.setdefault(pid, new)) is not new:
+            return thread
+        self._latest, self._is_used = new.client, True
+        new.start()
+        if self._is_closed:
+            new.stop()
+        return new
+
+    def _renewed(self) -> Client:
+        client = Client(self._seeds, **self._options)
+        for register in self.types:
+            register(client)
+        for kind in list(parts_of(self._latest).actors.known):
+            parts_of(client).actors.add(kind)
+        return client
 
     def close(self) -> None:
-        with self._lock:
-            self._is_closed = True
-        if self._thread is not None:
-            self._thread.close()
+        self._is_closed = True
+        if (thread := self._threads.get(os.getpid())) is not None:
+            thread.close()
+
+
+def _drop(threads: dict[int, ClientThread], seeds: object) -> None:
+    if (thread := threads.get(os.getpid())) is not None and thread.is_open:
+        thread.stop()
+        text = f"the blocking client of {seeds} was not closed; create one for the whole program"
+        warnings.warn(text, ResourceWarning, stacklevel=3)
 
 
 class BlockingRef[M]:
@@ -181,9 +142,13 @@ class BlockingRef[M]:
     def _of(self, client: Client) -> ReplicatedRef[Any]:
         return parts_of(client).replicas.ref(self.address)
 
-    def send(self, msg: M, *, idempotency_key: str | None = None) -> None:
-        """See `ReplicatedRef.send`. It returns before the message has arrived."""
-        self._starter.thread().wait(lambda client: self._of(client).send(msg, idempotency_key=idempotency_key))
+    def send(self, msg: M, *, timeout: float | None = 5.0, idempotency_key: str | None = None) -> None:
+        """Returns when the message has taken effect. It is `ask` without the reply, and raises like that."""
+        try:
+            self.ask(msg, timeout=timeout, idempotency_key=idempotency_key)
+        except CastyError as error:
+            if error.effect != "yes":  # else only the reply is lost
+                raise
 
     @overload
     def ask[R](
@@ -197,14 +162,20 @@ class BlockingRef[M]:
     def ask(self, msg: M, *, timeout: float | None = 5.0, idempotency_key: str | None = None) -> Any: ...
     def ask(self, msg: Any, *, timeout: float | None = 5.0, idempotency_key: str | None = None) -> Any:
         """See `ReplicatedRef.ask`, also for the errors."""
-        return self._starter.thread().wait(
-            lambda client: self._of(client).ask(msg, timeout=timeout, idempotency_key=idempotency_key)
-        )
+        try:
+            return self._starter.thread().wait(
+                lambda client: self._of(client).ask(msg, timeout=timeout, idempotency_key=idempotency_key),
+                checked_timeout(timeout),
+            )
+        except LateError as late:
+            if late.has_begun:
+                raise AskTimeoutError(f"the message for {self.address} may take effect: {late}") from None
+            raise NotSentError(f"the message for {self.address} was not handled: {late}") from None
 
     def observe[R](self, query: QueryOf[M, R]) -> Generator[R]:
         """See `ReplicatedRef.observe`."""
         thread = self._starter.thread()
-        return _items(thread, self._of(thread.client).observe(query))
+        return _items(self._starter, thread, self._of(thread.client).observe(query))
 
     def __repr__(self) -> str:
         return f"<BlockingRef {self.address}>"
@@ -213,10 +184,11 @@ class BlockingRef[M]:
 class BlockingClient:
     """Like `Client`, but the calls block: see `connect_blocking`.
 
-    Ctrl-C ends a call like a cancellation: its message may take effect all the same.
+    Each call ends at most half a second after its timeout. Ctrl-C ends a call like a cancellation: its
+    message may take effect all the same.
     """
 
-    def __init__(self, seeds: Iterable[str], **options: Unpack[ClientOptions]) -> None:
+    def __init__(self, seeds: Iterable[str], **options: Unpack[BlockingOptions]) -> None:
         self._starter = _Starter(seeds, options)
 
     def __enter__(self) -> Self:
@@ -236,14 +208,9 @@ class BlockingClient:
         """See `Client.leader_id`."""
         return self._starter.client.leader_id
 
-    @property
-    def dead_letter_count(self) -> int:
-        """See `Client.dead_letter_count`."""
-        return self._starter.client.dead_letter_count
-
     def wait_ready(self, timeout: float | None = None) -> None:
         """See `Client.wait_ready`."""
-        self._starter.thread().wait(lambda client: client.wait_ready(timeout))
+        self._starter.thread().wait(lambda client: client.wait_ready(timeout), checked_timeout(timeout))
 
     def register_type[T](
         self,
@@ -274,12 +241,12 @@ class BlockingClient:
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> Generator[str]:
         """See `Client.keys`."""
         thread = self._starter.thread()
-        return _items(thread, thread.client.keys(name, prefix=prefix, timeout=timeout))
+        return _items(self._starter, thread, thread.client.keys(name, prefix=prefix, timeout=timeout), timeout)
 
     def changes[R](self, name: str, query: Query[R], *, after: str | None = None) -> Generator[Change[R]]:
         """See `Client.changes`."""
         thread = self._starter.thread()
-        return _items(thread, thread.client.changes(name, query, after=after))
+        return _items(self._starter, thread, thread.client.changes(name, query, after=after))
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None
@@ -290,79 +257,73 @@ class BlockingClient:
         on. If the lease is not held at the end of the block, and the block has not raised, LeaseLostError
         follows.
         """
-        return _hold(
-            self._starter.thread(), lambda client: client.lease(name, duration=duration, timeout=timeout)
-        )
+        return _hold(self._starter, name, duration, checked_timeout(timeout))
+
+
+class _Holder:
+    """Keeps a lease in a task, from `take` until `left` is set."""
+
+    def __init__(self, name: str, duration: float, timeout: float | None) -> None:
+        self.left = asyncio.Event()
+        self._name = name
+        self._duration = duration
+        self._timeout = timeout
+
+    async def take(self, client: Client) -> Lease:
+        self._granted: asyncio.Future[Lease] = asyncio.get_running_loop().create_future()
+        self._task = asyncio.create_task(self._hold(client))
+        try:
+            return await self._granted
+        except asyncio.CancelledError:
+            self._task.cancel()
+            raise
+
+    async def _hold(self, client: Client) -> None:
+        try:
+            async with client.lease(self._name, duration=self._duration, timeout=self._timeout) as lease:
+                resolve(self._granted, lease)
+                try:
+                    await self.left.wait()
+                except asyncio.CancelledError:  # the lease is lost, but the block may go on
+                    await self.left.wait()
+                    raise
+        except Exception as error:  # after the grant, `is_held` tells the block
+            fail(self._granted, error)
+
+    async def wait_for_release(self, client: Client) -> None:
+        await asyncio.wait([self._task])
+        await parts_of(client).leases.wait_for_release(self._granted.result())
 
 
 @contextlib.contextmanager
-def _hold(
-    thread: _Thread, lease_of: Callable[[Client], contextlib.AbstractAsyncContextManager[Lease]]
-) -> Generator[Lease]:
-    granted: concurrent.futures.Future[Lease] = concurrent.futures.Future()
-    left = asyncio.Event()
-
-    async def hold(client: Client) -> None:
-        async with lease_of(client) as lease:
-            granted.set_result(lease)
-            try:
-                await left.wait()
-            except asyncio.CancelledError:  # the lease is lost, but the block may go on
-                await left.wait()
-                raise
-
-    holder = thread.begin(hold)
+def _hold(starter: _Starter, name: str, duration: float, timeout: float | None) -> Generator[Lease]:
+    thread, holder, lease = starter.thread(), _Holder(name, duration, timeout), None
     try:
-        both: list[concurrent.futures.Future[Any]] = [granted, holder]
-        concurrent.futures.wait(both, return_when="FIRST_COMPLETED")
-        if not granted.done():
-            raise _error_of(holder) or SystemStoppedError("this client was closed during the call")
-        yield granted.result()
-        is_held = granted.result().is_held
+        yield (lease := thread.wait(holder.take, timeout))
+        is_held = lease.is_held
     finally:
-        with contextlib.suppress(RuntimeError, SystemStoppedError):  # after a fork, or after the end
-            if not granted.done():
-                holder.cancel()
-            thread.begin(lambda client: _set(left))
+        thread.post(holder.left.set)
+        if lease is not None and thread.is_open:  # the process may end next, and others would wait long
+            with contextlib.suppress(RuntimeError, SystemStoppedError, LateError):
+                thread.wait(holder.wait_for_release, DRAIN_SECONDS)
     if not is_held:
-        raise LeaseLostError(f"the lease {granted.result().name!r} has ended before its block")
+        raise LeaseLostError(f"the lease {name!r} has ended before its block")
 
 
-async def _set(event: asyncio.Event) -> None:
-    event.set()
-
-
-def _error_of(future: concurrent.futures.Future[Any]) -> BaseException | None:
-    return None if future.cancelled() else future.exception()
-
-
-def _items[T](thread: _Thread, source: AsyncGenerator[T]) -> Generator[T]:
-    """The items of an iterator. It holds nothing between two of them, so it needs no closing."""
+def _items[T](
+    owner: _Starter, thread: ClientThread, source: AsyncGenerator[T], timeout: float | None = None
+) -> Generator[T]:
+    """The items of an iterator. Between two of them it holds only the `owner`, so it needs no closing."""
     while True:
         try:
-            yield thread.wait(lambda client: anext(source))
+            item = thread.wait(lambda client: anext(source), timeout)
         except StopAsyncIteration:
             return
+        except LateError as late:
+            raise NotExecutedError(str(late)) from None
+        yield item
 
 
 def _kept(items: Any) -> Any:
     """The items of an iterator, so that they can be read again. Other values stay, for their errors."""
     return list(items) if hasattr(items, "__next__") else items
-
-
-def _after_fork() -> None:
-    for thread in _threads:
-        parts_of(thread.client).leases.disown()
-    _inherited.extend(_threads)
-    _threads.clear()
-    for starter in _starters:
-        starter.renew()
-
-
-@atexit.register
-def _close_all() -> None:
-    for thread in list(_threads):
-        thread.close()
-
-
-os.register_at_fork(after_in_child=_after_fork)

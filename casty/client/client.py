@@ -48,16 +48,21 @@ from casty.values.value_codec import ValueCodec
 from casty.wire.messages import MessageCodec
 
 
-class ClientOptions(TypedDict, total=False):
-    """The keywords of `connect`."""
+class BlockingOptions(TypedDict, total=False):
+    """The keywords of `connect_blocking`."""
 
     tls: TLS | None
     cluster: str
     name: str | None
     trusted_modules: Iterable[str] | None
-    on_dead_letter: Callable[[DeadLetter], object] | None
     context: Iterable[ContextVar[Any]]
     interceptor: Interceptor | None
+
+
+class ClientOptions(BlockingOptions, total=False):
+    """The keywords of `connect`."""
+
+    on_dead_letter: Callable[[DeadLetter], object] | None
 
 
 def connect(seeds: Iterable[str], **options: Unpack[ClientOptions]) -> Client:
@@ -199,8 +204,11 @@ class Client:
         await to_the_end(self.close)
 
     async def close(self) -> None:
-        """Stops its workers, gives its leases back and waits for sent messages, the last two for up to a second
-        each. Then it ends all open calls and its session, and disconnects. You may call this again."""
+        """Stops its workers, gives its leases back, and waits for each open message until its deadline, at most
+        30 s. Then it ends all other calls and its session, and disconnects. You may call this again.
+
+        A sent message that may be lost is a dead letter, and is logged as a warning (ACTOR-67).
+        """
         await self._parts.close()
 
     @property

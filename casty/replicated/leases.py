@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
 from collections.abc import AsyncGenerator, Callable
 from typing import Any, Final
 
@@ -48,7 +49,7 @@ DRAIN_SECONDS: Final = 1.0
 class Lease:
     """A lease that this node holds: `async with system.lease("reports") as lease:`."""
 
-    __slots__ = ("_deadlines", "_now", "name", "token")
+    __slots__ = ("_deadlines", "_now", "_pid", "name", "token")
 
     name: str
     """The name that `lease` got."""
@@ -62,16 +63,17 @@ class Lease:
         self.token = token
         self._deadlines = deadlines
         self._now = now
+        self._pid = os.getpid()
 
     @property
     def is_held(self) -> bool:
         """Whether it is certain that no other node has this lease now. Any thread may read it."""
-        return self._now() < self._deadlines.ends_at
+        return self.seconds_left > 0
 
     @property
     def seconds_left(self) -> float:
-        """How long it stays certain if the lease is not renewed; 0 if it has ended."""
-        return max(0.0, self._deadlines.ends_at - self._now())
+        """How long it stays certain if the lease is not renewed; 0 if it has ended, or in a forked child."""
+        return max(0.0, self._deadlines.ends_at - self._now()) if self._pid == os.getpid() else 0.0
 
     def __repr__(self) -> str:
         return f"<Lease {self.name!r}, token {self.token}>"
@@ -289,6 +291,11 @@ class LeaseClient:
             if not task.done():
                 self._in_use[name, token] = task
 
+    async def wait_for_release(self, lease: Lease) -> None:
+        """Waits until a lease whose block has ended is given back, but not for long."""
+        if (task := self._in_use.get((lease.name, lease.token))) is not None:
+            await asyncio.wait([task], timeout=DRAIN_SECONDS)
+
     async def _release(self, name: str, token: int, duration: float) -> None:
         try:
             await self._ask(name, lease_actor.release(token), free_at(duration, 0))
@@ -310,7 +317,7 @@ class LeaseClient:
         for task in filter(None, in_use.values()):
             task.cancel()
         self._unused.set()
-        self.disown()
+        self._disown()
         for renewer in self._renewers:
             renewer.lose("another cluster has replaced the one that granted it")
 
@@ -329,9 +336,9 @@ class LeaseClient:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_SECONDS):
                 await self._unused.wait()
-        self.disown()  # this node may start again, and take the lease at once
+        self._disown()  # this node may start again, and take the lease at once
 
-    def disown(self) -> None:
+    def _disown(self) -> None:
         """Lets `is_held` be false for all leases."""
         for renewer in self._renewers:
             renewer.deadlines.end()

@@ -5,14 +5,14 @@ python -m tests.client.programs PROGRAM SEED KEY
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import ctypes
 import gc
-import multiprocessing
 import os
 import signal
 import sys
 import threading
+import warnings
 from collections.abc import Callable
 from fractions import Fraction
 from functools import partial
@@ -45,26 +45,52 @@ def join(*children: int) -> None:
     assert [os.waitpid(child, 0)[1] for child in children] == [0] * len(children)
 
 
-def fork_with_multiprocessing() -> None:
-    """Such a child ends without `atexit`."""
-    child = multiprocessing.get_context("fork").Process(target=counter.send, args=(Add(),))
-    child.start()
-    child.join()
-    assert counter.ask(Get()) == 1
+def fork_without_hooks() -> None:
+    """As uWSGI forks. No other thread may want the GIL then, so the client's thread waits in C."""
+    thread, (reader, writer) = client._starter.thread(), os.pipe()
+    with client.lease(KEY, duration=3 * BOUND) as lease:
+        thread.post(partial(os.read, reader, 1))
+        raises(TimeoutError, partial(client.wait_ready, 0))
+        if not (child := ctypes.PyDLL(None).fork()):
+            os._exit(lease.is_held or counter.ask(Add(), timeout=BOUND) != 1)
+        os.write(writer, b"x")
+        join(child)
+        assert (lease.is_held, counter.ask(Add(), timeout=BOUND)) == (True, 2)
+
+
+def drop() -> None:
+    def used() -> tuple[int, int]:
+        return threading.active_count(), len(os.listdir("/dev/fd"))
+
+    before = used()
+    gc.disable()
+    with warnings.catch_warnings(record=True) as caught:
+        ref = casty.connect_blocking([SEED]).ref(counter.address, Counter)
+        ref.send(Add(), timeout=BOUND)
+        answers = ref.observe(Get())
+        del ref
+        with casty.connect_blocking([SEED]).lease(KEY) as lease:
+            assert (next(answers), lease.is_held, caught) == (1, True, [])
+        del answers
+        for thread in set(threading.enumerate()) - {threading.current_thread()}:
+            thread.join(BOUND)
+    assert ([each.category for each in caught], used()) == ([ResourceWarning] * 2, before)
 
 
 def close_in_a_signal_handler() -> None:
     """The signal comes while the client passes a call to its thread."""
     signal.signal(signal.SIGUSR1, lambda *_: client.close())
     counter.ask(Get())
-    original = asyncio.run_coroutine_threadsafe
+    loop: Any = client._starter.thread()._loop
+    original = loop.call_soon_threadsafe
 
     def interrupted(*arguments: Any) -> object:
+        patch.stop()
         signal.raise_signal(signal.SIGUSR1)
         return original(*arguments)
 
-    with mock.patch("asyncio.run_coroutine_threadsafe", interrupted):
-        raises(casty.SystemStoppedError, partial(counter.send, Add()))
+    (patch := mock.patch.object(loop, "call_soon_threadsafe", interrupted)).start()
+    raises(casty.SystemStoppedError, partial(counter.send, Add()))
 
 
 def fork_before_use() -> None:
@@ -120,7 +146,7 @@ def ctrl_c() -> None:
     counter.ask(Add(), timeout=BOUND)
     answers, lost = counter.observe(Get()), casty.connect_blocking(["127.0.0.1:9"])
     next(answers)
-    with client.lease(KEY, duration=3 * BOUND):
+    with lost, client.lease(KEY, duration=3 * BOUND):
         for call in (partial(lost.ref("a", Counter).ask, Add(), timeout=None), take, partial(next, answers)):
             threading.Thread(target=when_waiting, args=(PARENT_THREAD, interrupt)).start()
             raises(KeyboardInterrupt, call)
@@ -134,11 +160,7 @@ def interrupt() -> None:
 
 def when_waiting(thread: int | None, then: Callable[[], object] = lambda: None) -> None:
     """Waits until a thread waits for the result of a call."""
-    while True:
-        frame = sys._current_frames()[thread or 0]
-        caller = frame.f_back and frame.f_back.f_back
-        if frame.f_code.co_name == "wait" and caller and caller.f_code.co_name in ("wait", "_hold"):
-            break
+    while sys._current_frames()[thread or 0].f_code.co_qualname != "_Call.sleep":
         os.sched_yield()
     then()
 
@@ -153,10 +175,11 @@ def in_background(call: Callable[[], object]) -> None:
     when_waiting(thread.ident)
 
 
-def exit_with_unsent_messages() -> None:
-    client.wait_ready()
+def exit_without_hooks() -> None:
     for _ in range(20):
-        counter.send(Add())
+        counter.send(Add(), timeout=BOUND)
+    take()
+    os._exit(0)
 
 
 def exit_in_a_lease() -> None:
@@ -175,7 +198,7 @@ def exit_with_open_calls() -> None:
 
 
 def exit_without_a_cluster() -> None:
-    counter.send(Add())
+    raises(casty.NotSentError, partial(counter.send, Add(), timeout=0))
     in_background(take)
     in_background(partial(counter.ask, Add(), timeout=None))
 

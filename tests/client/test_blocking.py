@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 import subprocess
 import sys
@@ -10,12 +11,12 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import takewhile
-from queue import SimpleQueue
+from typing import Any
 
 import pytest
 
 import casty
-from casty.types import BlockingClient, DeadLetter
+from casty.types import BlockingClient
 from tests.client.actors import Add, Counter, Do, Get, request_id
 from tests.client.member import members
 from tests.cluster.harness import until
@@ -47,8 +48,11 @@ def run_program(name: str, seed: str) -> None:
 
 
 def test_it_has_the_calls_of_the_async_client(client: BlockingClient) -> None:
-    """[ACTOR-68] With their results and errors. Only the async client has workers."""
-    assert {name for name in vars(casty.Client) if not name.startswith("_")} - set(dir(client)) == {"worker"}
+    """[ACTOR-68] With their results and errors. Only the async client has workers and dead letters."""
+    assert {name for name in vars(casty.Client) if not name.startswith("_")} - set(dir(client)) == {
+        "worker",
+        "dead_letter_count",
+    }
     ref = client.ref("counter/calls", Counter)
     assert [ref.ask(Add(), idempotency_key="once") for _ in range(2)] == [1, 1]
     changes = takewhile(lambda item: not isinstance(item, casty.UpToDate), client.changes("counter", Get()))
@@ -60,13 +64,14 @@ def test_it_has_the_calls_of_the_async_client(client: BlockingClient) -> None:
     assert list(client.keys("counter", prefix="cal")) == ["calls"]
     assert client.blocking(ref.ask(Do("echo", ref.actor_ref))).ask(Add()) == 3
     assert next(client.blocking(ref.ask(Do("ref"))).observe(Get())) == 3
-    with pytest.raises(casty.ActorFailedError):
-        ref.ask(Do("fail"))
+    for call in (ref.ask, ref.send):
+        with pytest.raises(casty.ActorFailedError):
+            call(Do("fail"))
     with client.lease("calls") as lease, pytest.raises(TimeoutError, match="has it"):
         client.lease("calls", timeout=0.5).__enter__()
     with pytest.raises(KeyError), client.lease("calls", timeout=BOUND) as second:
         raise KeyError
-    assert (second.token > lease.token, client.leader_id, client.dead_letter_count) == (True, "n1", 0)
+    assert (second.token > lease.token, client.leader_id) == (True, "n1")
 
 
 def test_threads_share_a_new_client(seed: str) -> None:
@@ -99,17 +104,40 @@ async def test_it_works_in_a_running_event_loop(client: BlockingClient) -> None:
     assert asyncio.get_event_loop() is loop
 
 
-def test_a_hook_cannot_wait_for_its_own_client(seed: str) -> None:
-    errors: SimpleQueue[str] = SimpleQueue()
+def test_an_interceptor_cannot_wait_for_its_own_client(seed: str) -> None:
+    def interceptor(*_: object) -> Any:
+        hooked.wait_ready()
 
-    def hook(letter: DeadLetter) -> None:
-        with pytest.raises(RuntimeError) as raised:
-            hooked.wait_ready()
-        errors.put(str(raised.value))
+    hooked = casty.connect_blocking([seed], interceptor=interceptor)
+    with hooked, pytest.raises(RuntimeError, match="must not call"):
+        hooked.ref("counter/hook", Counter).send(Add())
 
-    with casty.connect_blocking([seed], on_dead_letter=hook) as hooked:
-        hooked.ref("counter/hook", Counter).send(Do("fail"))
-        assert "must not call" in errors.get(timeout=BOUND)
+
+def test_each_call_ends_although_the_thread_hangs(seed: str) -> None:
+    """[ACTOR-68] A call that has not begun by then never does."""
+    goes_on = threading.Event()
+
+    def interceptor(*_: object) -> Any:
+        goes_on.wait(BOUND)
+        return contextlib.nullcontext()
+
+    with casty.connect_blocking([seed], interceptor=interceptor) as client:
+        ref = client.ref("counter/hangs", Counter)
+        with pytest.raises(casty.AskTimeoutError, match="thread has not answered"):
+            ref.ask(Get(), timeout=1)
+        with pytest.raises(casty.NotSentError, match="thread has not taken"):
+            ref.send(Add(), timeout=0)
+        with pytest.raises(casty.NotExecutedError, match="thread"):
+            next(client.keys("counter", timeout=0.01))
+        with pytest.raises(TimeoutError, match="thread"):
+            client.lease("hangs", timeout=0).__enter__()
+        goes_on.set()
+        assert ref.ask(Add(), timeout=BOUND) == 1
+
+
+def test_a_dropped_client_frees_everything(seed: str) -> None:
+    """[ACTOR-68] Its refs, iterators and leases keep it."""
+    run_program("drop", seed)
 
 
 def test_close_ends_the_calls_of_other_threads(client: BlockingClient) -> None:
@@ -139,7 +167,7 @@ async def test_a_lost_lease_shows_in_is_held_and_at_the_end_of_the_block() -> No
 
 
 @pytest.mark.parametrize(
-    "program", ["fork_before_use", "fork_after_use", "fork_in_a_lease", "fork_with_multiprocessing"]
+    "program", ["fork_before_use", "fork_after_use", "fork_in_a_lease", "fork_without_hooks"]
 )
 def test_a_forked_child_is_another_client(program: str, seed: str) -> None:
     """[ACTOR-69]"""
@@ -152,17 +180,12 @@ def test_ctrl_c_ends_a_call(seed: str) -> None:
     run_program("close_in_a_signal_handler", seed)
 
 
-def test_the_exit_delivers_messages_and_frees_leases(seed: str, client: BlockingClient) -> None:
-    """[ACTOR-68]"""
-    run_program("exit_with_unsent_messages", seed)
-    assert (
-        next(
-            count
-            for count in client.ref("counter/exit_with_unsent_messages", Counter).observe(Get())
-            if count >= 20
-        )
-        == 20
-    )
+def test_the_exit_loses_no_message_and_frees_leases(seed: str, client: BlockingClient) -> None:
+    """[ACTOR-68] Also without the hooks of the exit."""
+    run_program("exit_without_hooks", seed)
+    assert client.ref("counter/exit_without_hooks", Counter).ask(Get(), timeout=BOUND) == 20
+    with client.lease("exit_without_hooks", timeout=BOUND):
+        pass
     run_program("exit_in_a_lease", seed)
     with client.lease("exit_in_a_lease", timeout=BOUND) as lease:
         assert lease.is_held
