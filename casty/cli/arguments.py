@@ -58,7 +58,7 @@ def _add_dev(dev: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="CMD",
-        help="also run this command, with the addresses in CASTY_SEEDS; the end of the last one ends all",
+        help="also run this command, with the addresses in CASTY_SEEDS; a failure or the last one ends all",
     )
     dev.add_argument(
         "--log-level", default="warning", choices=LOG_LEVELS, help="for Casty's own lines (warning)"

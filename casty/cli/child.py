@@ -7,17 +7,36 @@ import contextlib
 import json
 import os
 import signal
-from collections.abc import Callable, Mapping, Sequence
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Generator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 
-STOP_SECONDS: Final = 15.0
-"""Longer than the actors of a node have by default."""
+from casty.cli import supervisor
+
 PIPE_SECONDS: Final = 1.0
-"""How long the output is read after the end. A grandchild may keep the pipe open."""
+"""How long `ended` waits for the rest of the output. A grandchild may keep the pipe open."""
+
+
+@contextlib.contextmanager
+def temporary_folder(prefix: str) -> Generator[Path]:
+    """A folder for children. After `kill -9` of this process, it is deleted when they have ended."""
+    with tempfile.TemporaryDirectory(prefix=prefix) as folder:
+        command = ["/bin/sh", "-c", 'read -r _; command -p rm -rf -- "$0"', folder]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as cleaner:
+            assert cleaner.stdin is not None
+            os.set_inheritable(cleaner.stdin.fileno(), True)  # each supervisor keeps the pipe open
+            try:
+                yield Path(folder)
+            finally:
+                cleaner.kill()
 
 
 class Child(asyncio.SubprocessProtocol):
-    """One run of a program, in a session of its own. `show` gets each line of both outputs, except READY."""
+    """One run of a program under a supervisor, so neither it nor a descendant outlives this process. `show`
+    gets each line of both outputs, except READY."""
 
     _transport: asyncio.SubprocessTransport
 
@@ -26,47 +45,58 @@ class Child(asyncio.SubprocessProtocol):
         self.ready: asyncio.Future[dict[str, Any] | None] = loop.create_future()
         """The fields of the READY line; None if the process has ended without one."""
         self.ended: asyncio.Future[int] = loop.create_future()
-        """The exit status, after all output; the negative number of a signal that has ended it."""
+        """The exit status, after all output; the negative number of a signal that has ended it. Descendants
+        may run on until `end`."""
+        self.pid = 0
         self._show = show
         self._rest = b""
+        self._reports: list[str] = []
+        self._has_reported = asyncio.Event()
+        self._is_gone = asyncio.Event()
 
     @classmethod
     async def start(
         cls, command: Sequence[str], environment: Mapping[str, str], show: Callable[[str], None]
     ) -> Child:
-        """Raises OSError. A node ends with its standard input, so it never outlives this process."""
+        """Raises OSError."""
+        own = {supervisor.COMMAND: json.dumps(command), "CASTY_EXIT_ON_EOF": "1", "PYTHONUNBUFFERED": "1"}
         _, child = await asyncio.get_running_loop().subprocess_exec(
             lambda: cls(show),
-            *command,
-            stderr=asyncio.subprocess.STDOUT,
-            env={**os.environ, "CASTY_EXIT_ON_EOF": "1", "PYTHONUNBUFFERED": "1", **environment},
+            *(sys.executable, "-I", "-S", supervisor.__file__),
+            env={**os.environ, **own, **environment},
             start_new_session=True,
+            close_fds=False,  # for `temporary_folder`
         )
+        try:
+            await child._has_reported.wait()
+            if not child.pid:
+                raise OSError(f"{command[0]} has not started: {' '.join(child._reports)}")
+        except BaseException:
+            await child.end()
+            raise
         return child
 
-    @property
-    def pid(self) -> int:
-        return self._transport.get_pid()
-
     async def end(self, number: signal.Signals = signal.SIGTERM) -> None:
-        """Sends the signal, and kills the process and its group if it does not end in time."""
-        if not self.ended.done():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, number)
-            await asyncio.wait([self.ended], timeout=STOP_SECONDS)
-            self.kill()
-            await asyncio.wait([self.ended])
+        """Sends SIGTERM or SIGKILL to the process and its descendants, and waits until all have ended. It kills
+        those that do not end in time."""
+        self.send(number)
+        await self._is_gone.wait()
 
-    def kill(self) -> None:
-        """Kills the process and its group."""
-        with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS raises the second one
-            os.killpg(self.pid, signal.SIGKILL)
+    def send(self, number: signal.Signals) -> None:
+        """As `end`, but does not wait."""
+        pipe = self._transport.get_pipe_transport(0)
+        assert isinstance(pipe, asyncio.WriteTransport)
+        if not pipe.is_closing():
+            pipe.write(bytes([number]))
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.SubprocessTransport)
         self._transport = transport
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
+        if fd == 2:
+            self._note_reports(data)
+            return
         *lines, self._rest = (self._rest + data).split(b"\n")
         for line in lines:
             if line.startswith(b'READY {"listen"') and not self.ready.done():
@@ -74,13 +104,39 @@ class Child(asyncio.SubprocessProtocol):
             else:
                 self._show(line.decode(errors="replace"))
 
+    def _note_reports(self, data: bytes) -> None:
+        self._reports += data.decode(errors="replace").splitlines()
+        if self._reports[0].isdecimal():
+            self.pid = int(self._reports[0])
+        self._has_reported.set()
+        if self._status is not None:
+            asyncio.get_running_loop().call_later(PIPE_SECONDS, self._note_end)
+
+    @property
+    def _status(self) -> int | None:
+        match self._reports:
+            case [_, status, *_] if status.removeprefix("-").isdecimal():
+                return int(status)
+            case _:
+                return None
+
+    def _note_end(self) -> None:
+        if self._rest:
+            self._show(self._rest.decode(errors="replace"))
+            self._rest = b""
+        if not self.ready.done():
+            self.ready.set_result(None)
+        if not self.ended.done():
+            self.ended.set_result(-signal.SIGKILL if self._status is None else self._status)
+
     def process_exited(self) -> None:
+        if self.pid and self._transport.get_returncode():  # the supervisor itself was killed
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(self.pid, signal.SIGKILL)
         asyncio.get_running_loop().call_later(PIPE_SECONDS, self._transport.close)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._rest:
-            self._show(self._rest.decode(errors="replace"))
         self._transport.close()
-        if not self.ready.done():
-            self.ready.set_result(None)
-        self.ended.set_result(self._transport.get_returncode() or 0)
+        self._note_end()
+        self._has_reported.set()
+        self._is_gone.set()

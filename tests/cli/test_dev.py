@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
+from typing import IO, Any
 
 import pytest
 
-from casty.cli.child import STOP_SECONDS
 from casty.cli.dev.cluster import LocalCluster
 from casty.cli.main import main
-from tests.conformance.nodes import marked, strays_of, until
+from casty.cli.supervisor import STOP_SECONDS
+from tests.conformance.nodes import Mark, marked, strays_of, until
 from tests.support import DOCS
 
 [SHOP] = re.findall(r"```python\n(.*?)```", (DOCS / "guides" / "application.md").read_text(), re.DOTALL)
@@ -24,6 +28,33 @@ ASK = """
 import casty, os, shop, sys
 with casty.connect_blocking(os.environ["CASTY_SEEDS"].split(",")) as client:
     sys.exit(6 + client.ref("cart/ann", shop.Cart).ask("tea", timeout=60))
+"""
+DEV = [sys.executable, "-m", "casty", "dev", "shop:setup", "--port=0", "--http=0"]
+STAY = """
+import os, signal, time
+signal.signal(15, lambda *_: print("not now"))
+print("working")
+time.sleep(600)
+"""
+FAMILY = """
+import contextlib, os, signal, sys, time
+def end(*_):
+    open(f"{name}.ended", "w").close()
+    os._exit(0)
+signal.signal(15, end)
+name = "program"
+if not os.fork():
+    name = "daemon"
+    if sys.platform == "linux":
+        os.setsid()
+    if os.fork():
+        os._exit(0)
+else:
+    os.wait()
+while True:
+    with contextlib.suppress(OSError):
+        print("working" if name == "program" else "")
+    time.sleep(0.1)
 """
 MISTAKES = [
     ("shop.py", "", 64, "an application is module:function"),
@@ -81,35 +112,38 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     sys.modules.pop("shop", None)
 
 
+@dataclass
 class Dev:
-    def __init__(self, process: subprocess.Popen[str]) -> None:
-        self.process = process
+    process: subprocess.Popen[Any]
+    mark: Mark
+    keys: IO[str]
+    screen: IO[str]
 
     def say(self, line: str, *expected: str) -> None:
         """Types the line, and reads until each of the texts has come."""
-        assert self.process.stdin is not None and self.process.stdout is not None
-        print(line, file=self.process.stdin, flush=True)
+        print(line, file=self.keys, flush=True)
         seen = ""
         while not all(text in seen for text in expected):
-            seen += (got := self.process.stdout.readline())
+            seen += (got := self.screen.read(1))
             assert got, seen
 
 
 @contextmanager
-def dev(*options: str) -> Iterator[Dev]:
-    command, pipe = (
-        [sys.executable, "-m", "casty", "dev", "shop:setup", "--port=0", "--http=0"],
-        subprocess.PIPE,
-    )
+def dev(*options: str) -> Generator[Dev]:
+    """Kills it at the end, and expects that no process and no data stays."""
+    pipe = subprocess.PIPE
     with marked() as mark:
+        environment = {**mark.environment, "TMPDIR": os.getcwd()}
         with subprocess.Popen(
-            [*command, *options], env=mark.environment, stdin=pipe, stdout=pipe, text=True
+            [*DEV, *options], env=environment, stdin=pipe, stdout=pipe, text=True, start_new_session=True
         ) as run:
+            assert run.stdin is not None and run.stdout is not None
             try:
-                yield Dev(run)
+                yield Dev(run, mark, run.stdin, run.stdout)
             finally:
                 run.kill()
-        until(lambda: not strays_of(mark), "all nodes have ended")
+        until(lambda: not strays_of(mark), "all descendants have ended")
+        until(lambda: not list(Path().glob("casty-dev-*")), "the data is deleted")
 
 
 @pytest.mark.slow
@@ -139,11 +173,14 @@ def test_the_commands_stop_start_and_deploy_nodes(shop: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_the_last_command_ends_the_run_with_its_status(shop: Path) -> None:
+def test_the_last_command_or_a_failed_one_ends_the_run_with_its_status(shop: Path) -> None:
     shop.with_name("ask.py").write_text(ASK)
-    with dev("--run", "sleep 600", "--run", "python ask.py") as run:
-        assert "dev | run2 has ended with status 7" in run.process.communicate()[0]
+    with dev("--run", "sh -c 'sleep 600 &'", "--run", "sleep 600", "--run", "python ask.py") as run:
+        assert "dev | run3 has ended with status 7" in run.process.communicate()[0]
         assert run.process.returncode == 7
+        assert not strays_of(run.mark)
+    with dev("--run", "sh -c 'exit 3'", "--run", "sleep 600") as run:
+        assert run.process.wait(60) == 3
     with dev("--port=65533", "--http=65533") as run:
         assert "n1 has not started" in run.process.communicate()[0]
         assert run.process.returncode == 1
@@ -180,16 +217,72 @@ def test_dev_reports_a_slow_start(shop: Path, monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_second_interrupt_kills_a_command_that_does_not_end(shop: Path) -> None:
-    shop.with_name("stay.py").write_text(
-        "import os, signal, time\n"
-        "signal.signal(15, lambda *_: os.write(1, b'not now\\n'))\n"
-        "os.write(1, b'working\\n'); time.sleep(600)"
-    )
+    shop.with_name("stay.py").write_text(STAY)
     with dev("--run", "python stay.py") as run:
         for line in ("working", "not now"):
             run.say("", line)
             run.process.send_signal(signal.SIGINT)
-        assert run.process.wait(STOP_SECONDS - 1) == 0
+        assert run.process.wait(STOP_SECONDS - 1) == 130
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE, signal.SIGKILL])
+def test_an_aborted_run_fails_and_leaves_nothing(number: signal.Signals, shop: Path) -> None:
+    shop.with_name("family.py").write_text(FAMILY)
+    with dev("--run", "python family.py") as run:
+        run.say("", "working")
+        if number == signal.SIGPIPE:
+            assert run.process.stdout is not None
+            run.process.stdout.close()
+        else:
+            os.killpg(run.process.pid, number)
+        assert run.process.wait(60) == (-number if number == signal.SIGKILL else 128 + number)
+        assert number == signal.SIGKILL or not strays_of(run.mark)
+    assert {path.name for path in shop.parent.glob("*.ended")} == {"program.ended", "daemon.ended"}
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_node_that_hangs_at_import_is_killed_after_dev(shop: Path) -> None:
+    """It ignores SIGTERM, and holds the interpreter's lock, so it cannot see the end of its input."""
+    shop.write_text(
+        "import ctypes, signal\nsignal.signal(15, signal.SIG_IGN)\n"
+        "ctypes.PyDLL(None).system(b'echo working; sleep 600; sleep 600')"
+    )
+    with dev() as run:
+        run.say("", "working")
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_dev_is_a_background_job_of_a_terminal(shop: Path) -> None:
+    login = "import os; os.login_tty(0); os.execvp('sh', ['sh', '-i'])"
+    keyboard, tty = os.openpty()
+    with marked() as mark, open(keyboard, "w", buffering=1) as keys, open(os.dup(keyboard)) as screen:
+        shell = subprocess.Popen([sys.executable, "-c", login], stdin=tty, env=mark.environment)
+        os.close(tty)
+        run = Dev(shell, mark, keys, screen)
+        run.say(f"stty tostop; {shlex.join(DEV)} --run 'sh -c \"sleep 1; echo $((6*7)); sleep 600\"' &", " 42")
+        run.say("fg\ndance", "is no command")
+        run.say("quit\necho status $?", "status 130")
+        shell.kill()
+        shell.wait()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_dev_runs_in_a_script_that_is_piped_to_a_shell(shop: Path) -> None:
+    script = f"""
+        {shlex.join(DEV)} --run 'sleep 1'
+        {"#" * 20_000}
+        echo first $?
+        {shlex.join(DEV)} --run 'sh -c "kill -INT $$; sleep 1"' &
+        wait $!
+        echo second $?
+    """
+    said = subprocess.run(["sh"], input=script, capture_output=True, text=True, timeout=100).stdout
+    assert "first 0" in said and "second 130" in said
 
 
 @pytest.mark.slow

@@ -24,13 +24,13 @@ FREE_PORTS = "--port=0", "--http=0"
 
 
 class Terminal:
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: Process, keyboard: int) -> None:
         self.process = process
+        self._keyboard = keyboard
         self.output = ""
 
     def type(self, line: str) -> None:
-        assert self.process.stdin is not None
-        self.process.stdin.write(f"{line}\n".encode())
+        os.write(self._keyboard, f"{line}\n".encode())
 
     async def shows(self, pattern: str) -> re.Match[str]:
         """Reads on until a line matches."""
@@ -42,12 +42,12 @@ class Terminal:
                     return found
         raise AssertionError(f"the program ended without {pattern!r}")
 
-    async def ends(self) -> None:
+    async def ends(self, status: int = 0) -> None:
         """Reads the rest, and expects an end without errors."""
         assert self.process.stdout is not None
         async with asyncio.timeout(2 * BOUND):
             self.output += (await self.process.stdout.read()).decode()
-            assert await self.process.wait() == 0
+            assert await self.process.wait() == status
         assert "Traceback" not in self.output
 
 
@@ -73,14 +73,17 @@ async def started(name: str, folder: Path, command: list[str] | None = None) -> 
         shutil.copy(EXAMPLES / file, folder)
     if command is None:
         command = [*commands_of(name)[0], *FREE_PORTS]
+    keyboard, tty = os.openpty()
     process = await asyncio.create_subprocess_exec(
-        *command, cwd=folder, env=_environment(), stdin=PIPE, stdout=PIPE, stderr=STDOUT, start_new_session=True
+        *command, cwd=folder, env=_environment(), stdin=tty, stdout=PIPE, stderr=STDOUT, start_new_session=True
     )
-    terminal = Terminal(process)
+    os.close(tty)
+    terminal = Terminal(process, keyboard)
     try:
         yield terminal
     finally:
         with suppress(ProcessLookupError):
             process.send_signal(signal.SIGINT)  # `casty dev` then ends its children
-        rest, _ = await process.communicate(b"")
+        rest, _ = await process.communicate()
+        os.close(keyboard)
         print(terminal.output + rest.decode())  # pytest shows it after a failure

@@ -42,7 +42,7 @@ async def test_each_seat_is_sold_once_while_the_leader_is_killed(tmp_path: Path)
             owners: list[str] = await seats.evaluate_all("seats => seats.map(seat => seat.title)")
             dev.type("quit")
             await dev.shows("Application shutdown complete")  # although the page is open
-            await dev.ends()
+            await dev.ends(130)
     assert owners[40] == "you"
     assert sorted(line for line in log if "too late" not in line) == sorted(
         f"{owner} {verb} seat {seat}" for seat, owner in enumerate(owners, 1) for verb in ("holds", "pays")

@@ -57,5 +57,5 @@ async def test_each_visit_counts_once_while_the_leader_is_killed(tmp_path: Path)
             load.is_over = True
         dev.type("quit")
         await dev.shows("Shutting down: Master")
-        await dev.ends()
+        await dev.ends(130)
     assert sorted(each["visit"] for each in load.answers) == list(range(1, len(load.answers) + 1))

@@ -42,7 +42,7 @@ LAYERS = (
     {"casty.types"},
     {"casty"},
     {"casty.otel"},
-    {"casty.cli.exit_status", "casty.cli.console"},
+    {"casty.cli.exit_status", "casty.cli.console", "casty.cli.supervisor"},
     {"casty.cli.child", "casty.cli.node"},
     {"casty.cli.arguments"},
     {"casty.cli.admin", "casty.cli.dev"},

@@ -29,6 +29,7 @@ OUR_OWN = {
     "conformance/store/seccomp.py": "writes nothing, and imports nothing of this project",
     "conformance/fake_nodes.py": "its nodes break the rules on purpose",
     "casty/__main__.py": "calls casty.cli.main",
+    "casty/cli/supervisor.py": "only its parent reads its output",
     "casty/docs/examples/chat.py": "is a program of a user",
     "casty/docs/examples/shop_copy.py": "is a program of a user",
     "conformance/minimal/node.py": "uses nothing of this project",

@@ -9,7 +9,6 @@ import hashlib
 import logging
 import shutil
 import signal
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from casty.base.platform import absolute
+from casty.cli.child import temporary_folder
 from casty.cli.console import complain
 from casty.cli.demo.bank import ACCOUNTS, OPENING_BALANCE, Audit, Auditor, Compact, Statement
 from casty.cli.demo.load import MAIL_FAILURES, Load
@@ -54,7 +54,7 @@ def run_demo(arguments: argparse.Namespace) -> int:
     view = open_view(plain=arguments.plain)
     with contextlib.ExitStack() as stack:
         if arguments.keep is None:
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="casty-demo-")))
+            folder = stack.enter_context(temporary_folder("casty-demo-"))
         else:
             try:
                 folder = absolute(arguments.keep, "--keep")

@@ -148,6 +148,8 @@ class LocalCluster:
         command += [f"--seeds={self.seeds}", f"--expected-cluster-size={SIZE}"]
         if node.join_only:
             command.append("--join-only")
+        if node.child is not None:
+            await node.child.end()  # a node that has crashed may have left descendants
         child = await Child.start(command, {}, partial(self._show, node.name))
         node.child = child
         await asyncio.wait([child.ready], timeout=SLOW_START_SECONDS)

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
 import os
 import re
 import shlex
 import shutil
 import signal
 import sys
-import tempfile
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -19,9 +17,9 @@ from typing import Final
 
 from casty.base.platform import absolute
 from casty.base.threads import run_in_thread
-from casty.cli.child import Child
+from casty.cli.child import Child, temporary_folder
 from casty.cli.console import complain, is_coloured
-from casty.cli.dev.cluster import HELP, CommandError, LocalCluster
+from casty.cli.dev.cluster import HELP, POLL_SECONDS, CommandError, LocalCluster
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_USAGE
 from casty.cli.node.application import checked_name
 from casty.cli.node.settings import SETTINGS
@@ -44,8 +42,8 @@ _DATE: Final = re.compile(r"^\d{4}-\d\d-\d\d (?=\d\d:)")
 
 
 def run_dev(arguments: argparse.Namespace) -> int:
-    """Returns the exit status of the last `--run` command if that has ended the run; else 0, or 1 if the
-    cluster has not started."""
+    """Returns the exit status of the `--run` command that has ended the run, or 1 if the cluster has not
+    started. Any other end gives 128 and a signal with `--run`, and 0 without it."""
     try:
         checked_name(arguments.app)
         commands = [_words(text) for text in arguments.run]
@@ -60,8 +58,10 @@ def run_dev(arguments: argparse.Namespace) -> int:
     except ValueError as error:
         complain(f"casty dev: {error}")
         return EXIT_USAGE
-    with tempfile.TemporaryDirectory(prefix="casty-dev-") as folder:
-        return asyncio.run(_Run(arguments, given or Path(folder)).main(commands))
+    for number in (signal.SIGTTIN, signal.SIGTTOU):  # they would stop a background job
+        signal.signal(number, signal.SIG_IGN)
+    with temporary_folder("casty-dev-") as folder:
+        return asyncio.run(_Run(arguments, given or folder).main(commands))
 
 
 def _words(text: str) -> list[str]:
@@ -85,6 +85,7 @@ class _Run:
         self._children: list[Child] = []
         self._status: asyncio.Future[int] | None = None
         self._is_ending = False
+        self._has_commands = bool(arguments.run)
 
     def _show(self, name: str, line: str) -> None:
         if self._is_ending and name == "dev":
@@ -93,7 +94,11 @@ class _Run:
         try:
             print(label, _DATE.sub("", line), flush=True)
         except OSError:  # the reader has gone
-            self._finish(0)
+            self._abort(signal.SIGPIPE)
+
+    def _abort(self, number: signal.Signals) -> None:
+        """A script must not take an aborted command for one that has succeeded."""
+        self._finish(128 + number if self._has_commands else 0)
 
     def _finish(self, status: int) -> None:
         if self._status is not None and not self._status.done():
@@ -103,17 +108,18 @@ class _Run:
         """The first Ctrl-C ends the run in order. One during that end kills all processes."""
         if self._is_ending:
             for child in (*self._children, *(node.child for node in self._cluster.nodes)):
-                if child is not None and not child.ended.done():
-                    child.kill()
-        self._finish(0)
+                if child is not None:
+                    child.send(signal.SIGKILL)
+        self._abort(signal.SIGINT)
 
     async def main(self, commands: list[list[str]]) -> int:
         loop = asyncio.get_running_loop()
         status: asyncio.Future[int] = loop.create_future()
         self._status = status
         loop.add_signal_handler(signal.SIGINT, self._interrupt)
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            loop.add_signal_handler(number, self._finish, 0)
+        loop.add_signal_handler(signal.SIGTERM, self._abort, signal.SIGTERM)
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under `nohup`
+            loop.add_signal_handler(signal.SIGHUP, self._abort, signal.SIGHUP)
         work = asyncio.create_task(self._work(commands))
         work.add_done_callback(lambda _: self._finish(EXIT_REFUSED))
         try:
@@ -129,6 +135,8 @@ class _Run:
 
     async def _work(self, commands: list[list[str]]) -> None:
         cluster = self._cluster
+        # With `--run`, a pipe or a file may be the rest of the script that has started this process.
+        takes_input = not commands or os.isatty(0)
         others = [SETTINGS[name] for name in SETTINGS.keys() - _OWN_SETTINGS]
         variables = [name for each in others for name in (each.variable, each.suite_variable)]
         if inherited := sorted(filter(os.environ.get, variables)):
@@ -137,7 +145,8 @@ class _Run:
             await cluster.start(cluster.nodes)
             leader = await cluster.leader()
             self._show("dev", f"the cluster is ready, and {leader.name} leads. CASTY_SEEDS={cluster.seeds}")
-            self._show("dev", HELP)
+            if takes_input:
+                self._show("dev", HELP)
             for number, words in enumerate(commands, 1):
                 child = await Child.start(
                     words, {"CASTY_SEEDS": cluster.seeds}, partial(self._show, f"run{number}")
@@ -149,9 +158,11 @@ class _Run:
             return
         async with asyncio.TaskGroup() as group:
             group.create_task(cluster.announce_leaders(leader))
+            if not takes_input:
+                return
             async for words in _typed():
                 if words in (["quit"], ["exit"]):
-                    self._finish(0)
+                    self._abort(signal.SIGINT)
                     break
                 try:
                     await cluster.obey(words)
@@ -161,15 +172,25 @@ class _Run:
     def _note_end(self, number: int, is_last: bool, ended: asyncio.Future[int]) -> None:
         status = ended.result() if ended.result() >= 0 else 128 - ended.result()  # as a shell reports a signal
         self._show("dev", f"run{number} has ended with status {status}")
-        if is_last:
+        if is_last or status:
             self._finish(status)
 
 
 async def _typed() -> AsyncIterator[list[str]]:
     """The words of each line of the standard input that is not empty."""
     rest = b""
-    with contextlib.suppress(OSError):
-        while data := await run_in_thread(os.read, 0, 4096):
-            *lines, rest = (rest + data).split(b"\n")
-            for line in filter(bytes.strip, lines):
-                yield line.decode(errors="replace").split()
+    while data := await _read():
+        *lines, rest = (rest + data).split(b"\n")
+        for line in filter(bytes.strip, lines):
+            yield line.decode(errors="replace").split()
+
+
+async def _read() -> bytes:
+    """Empty at the end of the standard input."""
+    while True:
+        try:
+            return await run_in_thread(os.read, 0, 4096)
+        except OSError:
+            if not os.isatty(0):
+                return b""
+        await asyncio.sleep(POLL_SECONDS)  # a terminal refuses a background job until `fg`
