@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import os
 import warnings
-import weakref
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -64,6 +63,7 @@ class _Starter:
     """
 
     def __init__(self, seeds: Iterable[str], options: BlockingOptions) -> None:
+        self._threads: dict[int, ClientThread] = {}
         if "on_dead_letter" in options:
             raise TypeError("connect_blocking() takes no on_dead_letter, because its send() raises")
         self._seeds = _kept(seeds)
@@ -71,9 +71,13 @@ class _Starter:
         self._latest = Client(self._seeds, **self._options)
         self.types: list[Callable[[Client], None]] = []
         """What `register_type` was given, for the client of a child."""
-        self._threads: dict[int, ClientThread] = {}
         self._is_used = self._is_closed = False
-        weakref.finalize(self, _drop, self._threads, self._seeds).atexit = False
+
+    def __del__(self) -> None:
+        for thread in [thread for thread in self._threads.copy().values() if thread.is_open]:
+            thread.stop()
+            text = f"the blocking client of {self._seeds} was not closed; create one for the whole program"
+            warnings.warn(text, ResourceWarning, stacklevel=2)
 
     @property
     def client(self) -> Client:
@@ -112,13 +116,6 @@ class _Starter:
         self._is_closed = True
         if (thread := self._threads.get(os.getpid())) is not None:
             thread.close()
-
-
-def _drop(threads: dict[int, ClientThread], seeds: object) -> None:
-    if (thread := threads.get(os.getpid())) is not None and thread.is_open:
-        thread.stop()
-        text = f"the blocking client of {seeds} was not closed; create one for the whole program"
-        warnings.warn(text, ResourceWarning, stacklevel=3)
 
 
 class BlockingRef[M]:

@@ -65,15 +65,14 @@ def _exchange(state: _State) -> _State:
 
 def _new_loop() -> asyncio.AbstractEventLoop:
     """A greenlet survives a fork. There this loop stops for ever, before it uses a connection of the parent."""
-    selector: Any = selectors.DefaultSelector()
-    select, pid = selector.select, os.getpid()
+    pid = os.getpid()
 
-    def select_in_parent(timeout: float | None) -> object:
-        events = select(timeout)
-        if os.getpid() != pid:
-            selector.close()
-            threading.Event().wait()
-        return events
+    class Selector(selectors.DefaultSelector):  # gevent may replace the base after the import of this module
+        def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+            events = super().select(timeout)
+            if os.getpid() != pid:
+                self.close()
+                threading.Event().wait()
+            return events
 
-    selector.select = select_in_parent
-    return asyncio.SelectorEventLoop(selector)
+    return asyncio.SelectorEventLoop(Selector())
