@@ -5,6 +5,7 @@
     tools/dev run python tools/stress transfers --help        what the workload does and checks
     tools/dev run python tools/stress checkouts               another workload: the example `shop`
     tools/dev run python tools/stress deploys                 the manual's table of changes, on that shop
+    tools/dev hosts                                           the blocking client in Django, Celery and others
 
 The exit status is 1 if a check fails. The nodes' data and logs are then kept, and the output ends with the
 command that repeats the faults. The timing of real processes differs between runs, so you may need several.
@@ -27,11 +28,12 @@ from pathlib import Path
 from casty.cli.console import program
 from stress.checkouts import run as checkouts
 from stress.deploys import run as deploys
+from stress.hosts import run as hosts
 from stress.nodes import CheckError
 from stress.rounds import Rounds
 from stress.transfers import run as transfers
 
-WORKLOADS = {"transfers": transfers, "checkouts": checkouts, "deploys": deploys}
+WORKLOADS = {"transfers": transfers, "checkouts": checkouts, "deploys": deploys, "hosts": hosts}
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
@@ -45,7 +47,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
             name, help=text.partition("\n")[0], description=text, formatter_class=raw, allow_abbrev=False
         )
         add = own.add_argument
-        if workload is not deploys:  # it has no faults
+        if workload not in (deploys, hosts):  # they have no random faults
             add("--seconds", type=float, default=60, help="begin no round after this (%(default)s)")
             add("--rounds", type=int, help="run this many rounds of faults, however long they take")
             add("--seed", type=int, default=random.randrange(1 << 30), help="of the faults (random)")

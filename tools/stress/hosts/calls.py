@@ -1,0 +1,66 @@
+"""The calls that each host makes. The host's working directory has the files `seeds`, `records` and `stop`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import time
+import uuid
+from collections.abc import Callable
+from pathlib import Path
+
+import casty
+from stress.hosts.node import Notes, Read
+from stress.hosts.records import TIMEOUTS
+
+client = casty.connect_blocking(Path("seeds").read_text().split(), cluster=Path.cwd().name)
+notes = client.ref("notes/all", Notes)
+notes.ask(Read(), timeout=TIMEOUTS["query"])  # so the client runs when the host forks
+
+
+def record(kind: str, **fields: object) -> None:
+    """Appends a line with one system call, so that those of all processes stay whole."""
+    with open("records", "ab", buffering=0) as file:
+        file.write(
+            json.dumps({"kind": kind, "pid": os.getpid(), "at": time.monotonic(), **fields}).encode() + b"\n"
+        )
+
+
+def is_over() -> bool:
+    return Path("stop").exists()
+
+
+def call(kind: str, note: str, before: str) -> None:
+    """Makes one call. `before` is the note of an `ask` that has returned."""
+    timeout = TIMEOUTS[kind]
+    match kind:
+        case "send":
+            notes.send(note, timeout=timeout)
+        case "ask":
+            assert note in notes.ask(note, timeout=timeout)
+        case "query":
+            assert before in notes.ask(Read(), timeout=timeout)
+        case "observe":
+            assert before in next(notes.observe(Read()))
+        case "lease":
+            with client.lease("shared", timeout=timeout) as lease:
+                record("enter", token=lease.token)
+                time.sleep(0.01)
+                record("leave", token=lease.token)
+        case "timeout":
+            try:
+                with client.lease("taken", timeout=timeout):
+                    raise AssertionError("the test holds this lease")
+            except TimeoutError:
+                pass
+
+
+def visit(after_each: Callable[[], object] = tuple) -> None:
+    """Makes each kind of call. `send` is the last, because some hosts end the process right after it."""
+    name = uuid.uuid4().hex[:12]
+    for kind in TIMEOUTS:
+        record("begin", call=kind, id=f"{kind} {name}")
+        call(kind, f"{kind} {name}", f"ask {name}")
+        record("end", id=f"{kind} {name}", sees_loop=asyncio._get_running_loop() is not None)
+        after_each()

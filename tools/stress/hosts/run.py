@@ -1,0 +1,181 @@
+"""Runs the blocking client in the hosts of Python programs. Start it with `tools/dev hosts`, which installs
+them.
+
+Each host has a cluster of three members. It uses the client at import, and then makes the same calls again and
+again. The leader is killed while calls wait for it. The test fails if
+
+- a call fails, or ends after its timeout;
+- a `send` or an `ask` has not taken effect exactly once, or a later read does not see an `ask`;
+- two blocks of a lease overlap;
+- the caller sees an event loop that is not its own, or a call stops other greenlets;
+- the host logs a warning or a traceback, or does not end when it is told to;
+- the manual's page on clients shows a command that does not run here.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import re
+import signal
+import socket
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from casty import connect
+from stress.hosts.node import Notes, Read
+from stress.hosts.records import Records
+from stress.nodes import CheckError, Nodes, polls
+
+GUNICORN: Final = "gunicorn --workers 2 mysite.wsgi"
+UWSGI: Final = "uwsgi --master --processes 2 --die-on-term --module mysite.wsgi"
+HOSTS: Final = {
+    "sync": GUNICORN,
+    "sync-preload": f"{GUNICORN} --preload",
+    "gthread": f"{GUNICORN} --threads 4",
+    "gthread-preload": f"{GUNICORN} --threads 4 --preload",
+    "gevent": f"{GUNICORN} --worker-class gevent",
+    "gevent-preload": f"python -m gevent.monkey --module {GUNICORN} --worker-class gevent --preload",
+    "uwsgi": UWSGI,
+    "uwsgi-hooks": f"{UWSGI} --py-call-uwsgi-fork-hooks",
+    "uwsgi-lazy": f"{UWSGI} --lazy-apps",
+    "celery": "celery --app mysite worker --concurrency 2 --max-tasks-per-child 1",
+    **{name: f"python -m stress.hosts.scripts {name}" for name in ("fork", "spawn", "jupyter")},
+}
+MODULES: Final = {"mysite.wsgi": "stress.hosts.web", "mysite": "stress.hosts.tasks"}
+"""What the names in the manual stand for."""
+
+GUIDE: Final = Path(__file__).parents[3] / "casty/docs/guides/clients.md"
+COMPLAINT: Final = re.compile("warning|traceback|error|exception", re.IGNORECASE)
+HARMLESS: Final = re.compile(r"uWSGI as root|SecurityWarning|_security_error")
+"""CI runs as root."""
+
+VISITS: Final = 6
+"""Before the leader dies, and again after that."""
+
+CALLERS: Final = 4
+"""Of a web server."""
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options of this workload."""
+    parser.add_argument("--only", nargs="+", choices=HOSTS, default=HOSTS, metavar="HOST", help="%(choices)s")
+
+
+async def stress(options: argparse.Namespace, folder: Path) -> None:
+    """Tries each host, two at a time."""
+    shown = set(re.findall(r"^\$ (.*)", GUIDE.read_text(), re.MULTILINE))
+    if not shown or not shown <= set(HOSTS.values()):
+        raise CheckError(f"{GUIDE} shows {shown}; expected some of {list(HOSTS.values())}")
+    turns = asyncio.Semaphore(2)
+    failed: list[str] = []
+
+    async def report(host: str) -> None:
+        async with turns:
+            try:
+                result = await try_host(host, folder / host)
+            except CheckError as error:
+                failed.append(host)
+                result = f"FAILED: {error}"
+            print(f"{host:16}{result}", flush=True)
+
+    await asyncio.gather(*map(report, options.only))
+    if failed:
+        raise CheckError(f"to repeat what has failed: tools/dev hosts --only {' '.join(failed)}")
+
+
+async def try_host(host: str, folder: Path) -> str:
+    """Kills the leader under one host. Returns a summary, or raises CheckError."""
+    (folder / "queue").mkdir(parents=True)
+    (path := folder / "records").touch()
+
+    def check_log() -> None:
+        for line in (folder / "host.log").read_text().splitlines():
+            if COMPLAINT.search(line) and not HARMLESS.search(line):
+                raise CheckError(f"its log has {line!r}")
+
+    async def until(what: str, condition: Callable[[Records], object]) -> None:
+        async for _ in polls(lambda: f"waited in vain for {what}; the open calls are {Records(path).open}"):
+            check_log()
+            if condition(Records(path)):
+                return
+
+    def has_stuck_call(records: Records) -> bool:
+        return any(line["call"] != "timeout" and line["at"] < time.monotonic() - 0.3 for line in records.open)
+
+    async with Nodes("hosts", folder) as nodes:
+        for name in "abc":
+            await nodes.start(name, {}, expected_cluster_size=3)
+        seeds = " ".join(nodes.addresses).replace("127.0.0.1", "localhost")  # a lookup needs a further thread
+        (folder / "seeds").write_text(seeds)
+        client = connect(nodes.addresses, cluster=host)
+        async with client, client.lease("taken", duration=60, timeout=60):
+            async with running(HOSTS[host], folder):
+                await until("visits", lambda records: records.visits(since=0) >= VISITS)
+                await client.wait_ready()
+                leader = str(client.leader_id)
+                nodes.running[leader].signal(signal.SIGSTOP)  # so it dies with unanswered calls
+                await until("a call that waits for the leader", has_stuck_call)
+                killed = time.monotonic()
+                await nodes.end([leader])
+                await until("visits after the kill", lambda records: records.visits(since=killed) >= VISITS)
+                (folder / "stop").touch()
+                await until("the last calls", lambda records: not records.open)
+            notes = await client.ref("notes/all", Notes).ask(Read(), timeout=20)
+    check_log()
+    records = Records(path)
+    if faults := list(records.faults(host, notes, killed)):
+        raise CheckError(f"{faults[0]} ({len(faults)} faults)")
+    return f"{len(records.ends)} calls in {len({end['pid'] for end in records.ends.values()})} processes"
+
+
+@asynccontextmanager
+async def running(command: str, folder: Path) -> AsyncIterator[None]:
+    """Runs a host, and sends requests to it if it is a web server. The block ends with the file `stop`."""
+    with socket.create_server(("127.0.0.1", 0)) as listener, (folder / "host.log").open("ab") as log:
+        port = listener.getsockname()[1]
+        settings = {
+            "GUNICORN_CMD_ARGS": f"--bind fd://{listener.fileno()} --no-control-socket",
+            "UWSGI_HTTP_SOCKET": f"fd://{listener.fileno()}",
+        }
+        process = await asyncio.create_subprocess_exec(
+            *(MODULES.get(word, word) for word in command.split()),
+            cwd=folder,
+            env=os.environ | settings,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            pass_fds=[listener.fileno()],
+            start_new_session=True,
+        )
+    callers = [asyncio.create_task(request(port, folder)) for _ in range(CALLERS) if "mysite.wsgi" in command]
+    try:
+        yield
+        async with asyncio.timeout(20):
+            await asyncio.gather(*callers)
+            if "mysite" in command:
+                process.terminate()
+            if await process.wait() != 0:
+                raise CheckError(f"it has ended with status {process.returncode}")
+    except TimeoutError:
+        raise CheckError("it does not end") from None
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
+        await asyncio.gather(*callers, return_exceptions=True)
+
+
+async def request(port: int, folder: Path) -> None:
+    """Sends one request after the other."""
+    while not (folder / "stop").exists():
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(b"GET / HTTP/1.0\r\n\r\n")
+        response = await reader.read()
+        writer.close()
+        if b" 200 OK" not in response:
+            raise CheckError(f"a request got {response[:80]!r}")

@@ -1,0 +1,33 @@
+"""The hosts that are no servers. The argument is `jupyter`, or a start method of `multiprocessing`."""
+
+import multiprocessing
+import sys
+
+from stress.hosts import calls
+
+
+def in_pool(method: str) -> None:
+    while not calls.is_over():
+        with multiprocessing.get_context(method).Pool(2) as pool:  # its end kills the workers
+            pool.starmap(calls.visit, [()] * 4)
+
+
+def in_kernel() -> None:
+    from jupyter_client.manager import KernelManager
+
+    manager = KernelManager(transport="ipc", ip="kernel")
+    manager.start_kernel()
+    kernel = manager.client()
+    kernel.start_channels()
+    kernel.wait_for_ready()
+    while not calls.is_over():
+        kernel.execute_interactive("from stress.hosts import calls\ncalls.visit()")  # prints errors
+    kernel.stop_channels()
+    manager.shutdown_kernel()
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "jupyter":
+        in_kernel()
+    else:
+        in_pool(sys.argv[1])

@@ -1,0 +1,45 @@
+"""A Django project. Its view uses the database after each call, which Django refuses in an event loop."""
+
+import sys
+import time
+
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.http import HttpResponse
+from django.urls import path
+
+from stress.hosts import calls
+
+settings.configure(
+    ROOT_URLCONF=__name__,
+    DEBUG_PROPAGATE_EXCEPTIONS=True,  # so the server logs them
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+)
+application = get_wsgi_application()
+
+
+def query() -> None:
+    from django.db import connection
+    from django.db.migrations.recorder import MigrationRecorder
+
+    recorder = MigrationRecorder(connection)  # it has a model that needs no installed application
+    recorder.ensure_schema()
+    assert recorder.migration_qs.count() == 0
+
+
+def tick() -> None:
+    while True:
+        time.sleep(0.05)
+        calls.record("tick")
+
+
+def view(request: object) -> object:
+    gevent = sys.modules.get("gevent")
+    other = gevent.spawn(tick) if gevent else None
+    calls.visit(query)
+    if other is not None:
+        other.kill()
+    return HttpResponse()
+
+
+urlpatterns = [path("", view)]
