@@ -14,6 +14,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import sys
+import threading
 import warnings
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable
 from contextlib import AbstractContextManager
@@ -25,7 +27,7 @@ from casty.actor import ActorRef
 from casty.base.arguments import checked_timeout
 from casty.base.futures import fail, resolve
 from casty.client.client import BlockingOptions, Client, parts_of
-from casty.client.thread import ClientThread, LateError
+from casty.client.thread import CHECK_SECONDS, ClientThread, NoAnswerError
 from casty.errors import (
     AskTimeoutError,
     CastyError,
@@ -73,7 +75,9 @@ class _Starter:
         """What `register_type` was given, for the client of a child."""
         self._is_used = self._is_closed = False
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():  # the globals of modules may be gone
+            return
         for thread in [thread for thread in self._threads.copy().values() if thread.is_open]:
             thread.stop()
             text = f"the blocking client of {self._seeds} was not closed; create one for the whole program"
@@ -81,7 +85,7 @@ class _Starter:
 
     @property
     def client(self) -> Client:
-        """That of this process. Until the first call, it starts no thread."""
+        """That of this process."""
         return self.thread().client if self._is_used and not self._is_closed else self._latest
 
     def thread(self) -> ClientThread:
@@ -90,19 +94,16 @@ class _Starter:
             return thread
         if self._is_closed:
             raise SystemStoppedError("this client is closed; nothing was done")
-        return self._start()
-
-    def _start(self) -> ClientThread:
-        """Other threads may start or close it meanwhile."""
         pid = os.getpid()
-        new = ClientThread(self._renewed() if self._is_used else self._latest, partial(self._threads.pop, pid))
-        if (thread := self._threads.setdefault(pid, new)) is not new:
-            return thread
-        self._latest, self._is_used = new.client, True
-        new.start()
-        if self._is_closed:
-            new.stop()
-        return new
+        new = ClientThread(
+            self._renewed() if self._is_used else self._latest, partial(self._threads.pop, pid, None)
+        )
+        self._is_used = True
+        thread = self._threads.setdefault(pid, new)  # another caller may be faster
+        self._latest = thread.client
+        if self.is_closed():
+            thread.stop()
+        return thread
 
     def _renewed(self) -> Client:
         client = Client(self._seeds, **self._options)
@@ -111,6 +112,10 @@ class _Starter:
         for kind in list(parts_of(self._latest).actors.known):
             parts_of(client).actors.add(kind)
         return client
+
+    def is_closed(self) -> bool:
+        """Another thread may change the answer at any time."""
+        return self._is_closed
 
     def close(self) -> None:
         self._is_closed = True
@@ -164,7 +169,7 @@ class BlockingRef[M]:
                 lambda client: self._of(client).ask(msg, timeout=timeout, idempotency_key=idempotency_key),
                 checked_timeout(timeout),
             )
-        except LateError as late:
+        except NoAnswerError as late:
             if late.has_begun:
                 raise AskTimeoutError(f"the message for {self.address} may take effect: {late}") from None
             raise NotSentError(f"the message for {self.address} was not handled: {late}") from None
@@ -258,10 +263,12 @@ class BlockingClient:
 
 
 class _Holder:
-    """Keeps a lease in a task, from `take` until `left` is set."""
+    """Keeps a lease in a task, from `take` until `block` is released."""
 
     def __init__(self, name: str, duration: float, timeout: float | None) -> None:
-        self.left = asyncio.Event()
+        self.block = threading.Lock()
+        """The caller has it during the block. A signal may skip each line of Python, but not its release."""
+        self._left = asyncio.Event()
         self._name = name
         self._duration = duration
         self._timeout = timeout
@@ -280,14 +287,20 @@ class _Holder:
             async with client.lease(self._name, duration=self._duration, timeout=self._timeout) as lease:
                 resolve(self._granted, lease)
                 try:
-                    await self.left.wait()
+                    await self._wait_for_block()
                 except asyncio.CancelledError:  # the lease is lost, but the block may go on
-                    await self.left.wait()
+                    await self._wait_for_block()
                     raise
         except Exception as error:  # after the grant, `is_held` tells the block
             fail(self._granted, error)
 
+    async def _wait_for_block(self) -> None:
+        while self.block.locked():
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._left.wait(), CHECK_SECONDS)
+
     async def wait_for_release(self, client: Client) -> None:
+        self._left.set()
         await asyncio.wait([self._task])
         await parts_of(client).leases.wait_for_release(self._granted.result())
 
@@ -296,12 +309,12 @@ class _Holder:
 def _hold(starter: _Starter, name: str, duration: float, timeout: float | None) -> Generator[Lease]:
     thread, holder, lease = starter.thread(), _Holder(name, duration, timeout), None
     try:
-        yield (lease := thread.wait(holder.take, timeout))
-        is_held = lease.is_held
+        with holder.block:
+            yield (lease := thread.wait(holder.take, timeout))
+            is_held = lease.is_held
     finally:
-        thread.post(holder.left.set)
         if lease is not None and thread.is_open:  # the process may end next, and others would wait long
-            with contextlib.suppress(RuntimeError, SystemStoppedError, LateError):
+            with contextlib.suppress(RuntimeError, SystemStoppedError, NoAnswerError):
                 thread.wait(holder.wait_for_release, DRAIN_SECONDS)
     if not is_held:
         raise LeaseLostError(f"the lease {name!r} has ended before its block")
@@ -316,7 +329,7 @@ def _items[T](
             item = thread.wait(lambda client: anext(source), timeout)
         except StopAsyncIteration:
             return
-        except LateError as late:
+        except NoAnswerError as late:
             raise NotExecutedError(str(late)) from None
         yield item
 

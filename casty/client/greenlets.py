@@ -17,6 +17,8 @@ from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
+from casty.runtime.host import running_loop
+
 
 class _State(NamedTuple):
     """What asyncio keeps for each real thread."""
@@ -25,9 +27,77 @@ class _State(NamedTuple):
     generator_hooks: tuple[Any, Any] = (None, None)
 
 
-_saved: dict[object, _State] = {}
-"""For each greenlet of a client: its state while it waits, and that of the others while it runs."""
+def _exchange(state: _State) -> _State:
+    before = _State(running_loop(), sys.get_asyncgen_hooks())
+    asyncio._set_running_loop(state.loop)  # pyright: ignore[reportPrivateUsage] (it is for event loops)
+    sys.set_asyncgen_hooks(*state.generator_hooks)
+    return before
+
+
+class _GreenLoop:
+    """Shows its loop only while its greenlet runs. `enter` and `leave` may be repeated."""
+
+    def __init__(self, greenlet: Any) -> None:
+        self._greenlet = greenlet
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._inner: _State | None = None
+        self._outer = _exchange(_State())
+        self._pid = os.getpid()
+
+    def enter(self) -> None:
+        if self._inner is not None and running_loop() is not self._loop:
+            self._outer = _exchange(self._inner)
+        self._inner = None
+
+    def leave(self) -> None:
+        if self._loop is not None and running_loop() is self._loop:
+            self._inner = _exchange(self._outer)
+
+    def end(self) -> None:
+        _exchange(self._outer)
+
+    def create(self) -> asyncio.AbstractEventLoop:
+        wait = self._wait
+
+        class Selector(selectors.DefaultSelector):  # gevent may replace the base after this module's import
+            def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+                return wait(self, partial(super().select, timeout))
+
+        self._loop = asyncio.SelectorEventLoop(Selector())
+        return self._loop
+
+    def _wait[T](self, selector: selectors.BaseSelector, select: Callable[[], T]) -> T:
+        """The trace function covers all other waits, such as that of a log handler. Greenlet removes it if a
+        signal raises there."""
+        hub, previous = self._greenlet.getcurrent().parent, self._greenlet.gettrace()
+        if previous is None or hub not in _traced_hubs:
+            _traced_hubs.add(hub)
+            self._greenlet.settrace(partial(_note_switch, previous))
+        self.leave()
+        try:
+            events = select()
+            if os.getpid() != self._pid:  # a greenlet survives a fork, but the connections are the parent's
+                selector.close()
+                self.leave()
+                threading.Event().wait()
+            return events
+        finally:
+            self.enter()
+
+
+_loops: dict[object, _GreenLoop] = {}
+"""By their greenlets."""
 _traced_hubs: WeakSet[object] = WeakSet()
+
+
+def _note_switch(previous: Callable[..., object] | None, event: str, greenlets: tuple[object, object]) -> None:
+    origin, target = greenlets
+    if origin in _loops:
+        _loops[origin].leave()
+    if target in _loops:
+        _loops[target].enter()
+    if previous is not None:
+        previous(event, greenlets)
 
 
 @contextlib.contextmanager
@@ -37,42 +107,9 @@ def loop_factory() -> Generator[Callable[[], asyncio.AbstractEventLoop]]:
     if greenlet is None or (current := greenlet.getcurrent()).parent is None:
         yield asyncio.new_event_loop
         return
-    if current.parent not in _traced_hubs:
-        _traced_hubs.add(current.parent)
-        greenlet.settrace(partial(_note_switch, greenlet.gettrace()))
-    _saved[current] = _exchange(_State())
+    green = _loops[current] = _GreenLoop(greenlet)
     try:
-        yield _new_loop
+        yield green.create
     finally:
-        _exchange(_saved.pop(current))
-
-
-def _note_switch(previous: Callable[..., object] | None, event: str, greenlets: tuple[object, object]) -> None:
-    """A client's greenlet may wait anywhere, also in a handler of the log. So each switch counts."""
-    for each in greenlets:
-        if each in _saved:
-            _saved[each] = _exchange(_saved[each])
-    if previous is not None:
-        previous(event, greenlets)
-
-
-def _exchange(state: _State) -> _State:
-    before = _State(asyncio._get_running_loop(), sys.get_asyncgen_hooks())  # pyright: ignore[reportPrivateUsage]
-    asyncio._set_running_loop(state.loop)  # pyright: ignore[reportPrivateUsage] (both are for event loops)
-    sys.set_asyncgen_hooks(*state.generator_hooks)
-    return before
-
-
-def _new_loop() -> asyncio.AbstractEventLoop:
-    """A greenlet survives a fork. There this loop stops for ever, before it uses a connection of the parent."""
-    pid = os.getpid()
-
-    class Selector(selectors.DefaultSelector):  # gevent may replace the base after the import of this module
-        def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-            events = super().select(timeout)
-            if os.getpid() != pid:
-                self.close()
-                threading.Event().wait()
-            return events
-
-    return asyncio.SelectorEventLoop(Selector())
+        del _loops[current]
+        green.end()

@@ -44,12 +44,15 @@ _running: set[ClientThread] = set()
 """A child never frees those of its parent, because their finalizers would change the parent's event loop."""
 
 
-class LateError(TimeoutError):
-    """The thread has not ended a call by its timeout."""
+class NoAnswerError(TimeoutError):
+    """The thread has not ended a call by its timeout, or has failed."""
 
-    def __init__(self, seconds: float, has_begun: bool) -> None:
+    def __init__(self, seconds: float, has_begun: bool, failure: BaseException | None) -> None:
         what = "answered" if has_begun else "taken the call"
-        super().__init__(f"the client's thread has not {what} within {seconds:g} s; it is blocked or starved")
+        why = (
+            f"failed: {failure!r}" if failure else f"not {what} within {seconds:g} s; it is blocked or starved"
+        )
+        super().__init__(f"the client's thread has {why}")
         self.has_begun = has_begun
 
 
@@ -91,38 +94,40 @@ class _Call[T]:
 class ClientThread:
     """Belongs to the process that has created it. Any thread or greenlet may call it."""
 
-    def __init__(self, client: Client, on_failure: Callable[[], object]) -> None:
-        """`on_failure` is called if the thread cannot start, or ends without `stop`."""
+    def __init__(self, client: Client, retire: Callable[[], object]) -> None:
+        """The first call starts the thread. `retire` is called if later calls need another one."""
         self.client = client
-        self._on_failure = on_failure
+        self._retire = retire
+        self._failure: BaseException | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._posted = deque[tuple[Context, Callable[[], object]]]()
         self._pid = os.getpid()
         self._is_stopped = self._has_ended = False
         self._closing = asyncio.Event()
         self._calls: set[_Call[Any]] = set()
-        self._thread = threading.Thread(target=self._run, name="casty-client", daemon=True)
+        self._thread: threading.Thread | None = None
+        self._claims = iter([True])
 
     @property
     def is_open(self) -> bool:
         """Whether it takes calls of this process."""
         return not self._is_stopped and self._pid == os.getpid()
 
-    def start(self) -> None:
-        """Raises RuntimeError if the process can start no thread."""
-        _running.add(self)
-        try:
-            self._thread.start()
-        except RuntimeError:
-            self._end()
-            raise
-
     def _run(self) -> None:
+        """Each caller starts a thread until one runs, because a signal may interrupt a start at any line."""
+        if not next(self._claims, False):
+            return
+        self._thread = threading.current_thread()
+        _running.add(self)
         with contextlib.ExitStack() as stack:
             try:
                 factory = stack.enter_context(loop_factory())
                 runner = stack.enter_context(asyncio.Runner(loop_factory=factory))
                 runner.run(self._serve(), context=Context())  # its timers keep no values of a caller
+            except BaseException as error:
+                self._failure = error
+                if not isinstance(error, Exception):  # gevent passes Ctrl-C on to the main greenlet
+                    raise
             finally:
                 self._end()
 
@@ -137,7 +142,7 @@ class ClientThread:
 
     def _end(self) -> None:
         if not self._is_stopped:
-            self._on_failure()
+            self._retire()
         self._is_stopped = self._has_ended = True
         for call in list(self._calls):
             call.wake()
@@ -163,10 +168,12 @@ class ClientThread:
     def wait[T](self, work: Work[T], timeout: float | None) -> T:
         """The result of the work. `timeout` is that of the work itself. An exception in the caller cancels it.
 
-        Raises LateError, SystemStoppedError, and RuntimeError in the thread itself and in a forked child.
+        Raises NoAnswerError, SystemStoppedError, and RuntimeError in the thread itself and in a forked child.
         """
         if self._is_current:
-            raise RuntimeError("the interceptor must not call its blocking client")
+            raise RuntimeError(
+                "an interceptor or a finalizer must not call the client, because it runs in its thread"
+            )
         call, seconds = _Call[T](), inf if timeout is None else timeout
         try:
             if self.is_open:
@@ -182,7 +189,9 @@ class ClientThread:
         try:
             if outcome is not None:
                 raise outcome
-            raise _closed(has_begun=has_begun) if self._is_stopped else LateError(seconds, has_begun)
+            if self._is_stopped and self._failure is None:
+                raise _closed(has_begun=has_begun)
+            raise NoAnswerError(seconds, has_begun, self._failure)
         finally:
             call.outcome = outcome = None  # a cycle with the traceback would keep the client
 
@@ -192,6 +201,8 @@ class ClientThread:
         try:
             self._calls.add(call)
             self.post(callback)
+            if self._thread is None:
+                threading.Thread(target=self._run, name="casty-client", daemon=True).start()
             while call.outcome is None and not self._has_ended and self._pid == os.getpid():
                 if (left := deadline - time.monotonic()) <= 0:
                     break
@@ -211,14 +222,18 @@ class ClientThread:
     def close(self, seconds: float = SEND_SECONDS + CLOSE_SECONDS) -> None:
         """Closes the client, and waits at most so long for the end of the thread."""
         self.stop()
-        if not self._is_current:
+        if self._pid == os.getpid() and not self._is_current:
             self._await(_Call(), self._closing.set, seconds)
-            if self._has_ended and self._thread.is_alive():
+            if self._has_ended and self._thread is not None:
                 self._thread.join(CHECK_SECONDS)
 
-    def cancel_calls(self) -> None:
+    def close_at_exit(self) -> None:
+        """Waits for no open call. A later handler of `atexit` gets another thread."""
+        if self.is_open:
+            self._retire()
         for call in list(self._calls):
             self.post(call.cancel)
+        self.close(CLOSE_SECONDS)
 
 
 def _closed(*, has_begun: bool) -> SystemStoppedError:
@@ -231,5 +246,4 @@ def _closed(*, has_begun: bool) -> SystemStoppedError:
 def _close_all() -> None:
     """Ends the sessions, which would otherwise stay for an hour. No message depends on this."""
     for thread in list(_running):
-        thread.cancel_calls()
-        thread.close(CLOSE_SECONDS)
+        thread.close_at_exit()

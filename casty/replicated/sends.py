@@ -27,6 +27,8 @@ class Sends:
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
         self._room = asyncio.Semaphore(SENDS_MAX)
+        self._open: dict[object, tuple[str, object]] = {}
+        self._watcher: asyncio.Task[None] | None = None
 
     async def begin(self, address: str, message: object) -> Done | None:
         """Waits until there is room, in the order of the calls. Returns what takes the outcome, or None if the
@@ -36,9 +38,21 @@ class Sends:
             self._lose(DeadLetter(message, address, None, why))
             return None
         await self._room.acquire()
-        return partial(self._end, address, message)
+        self._watcher = self._watcher or self._endpoint.create_task(self._watch_loop(), eager=True)
+        self._open[key := object()] = address, message
+        return partial(self._end, key)
 
-    def _end(self, address: str, message: object, outcome: Response | CastyError) -> None:
+    async def _watch_loop(self) -> None:
+        """`asyncio.run` cancels this task if the program ends without `close`, or does not wait for it."""
+        try:
+            await self._endpoint.loop.create_future()
+        except asyncio.CancelledError:
+            for address, message in self._open.values():
+                self._warn(DeadLetter(message, address, None, "the event loop ends before its reply", True))
+            raise
+
+    def _end(self, key: object, outcome: Response | CastyError) -> None:
+        address, message = self._open.pop(key)
         self._room.release()
         if not isinstance(outcome, Response):
             self._lose(
@@ -48,11 +62,14 @@ class Sends:
             self._endpoint.dead_letters.add(DeadLetter(message, address, None, error_text(outcome)))
 
     def _lose(self, letter: DeadLetter) -> None:
+        self._warn(letter)
+        self._endpoint.dead_letters.add(letter)
+
+    def _warn(self, letter: DeadLetter) -> None:
         """No member may know this message, so only this log can show it."""
         kind, fate = type(letter.message).__qualname__, "may be" if letter.may_be_handled else "is"
         fields = {"actor": letter.address, "node": self._endpoint.known_as}
         logger.warning("a sent %s for %s %s lost: %s", kind, letter.address, fate, letter.reason, extra=fields)
-        self._endpoint.dead_letters.add(letter)
 
     async def wait_for_senders(self) -> None:
         """Waits until the senders that wait for room now have it."""

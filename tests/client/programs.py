@@ -8,6 +8,8 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import gc
+import itertools
+import linecache
 import os
 import signal
 import sys
@@ -16,6 +18,7 @@ import warnings
 from collections.abc import Callable
 from fractions import Fraction
 from functools import partial
+from types import FrameType
 from typing import Any
 from unittest import mock
 
@@ -152,6 +155,30 @@ def ctrl_c() -> None:
             raises(KeyboardInterrupt, call)
     assert counter.ask(Add(), timeout=BOUND) == 2
     take(BOUND)
+
+
+def exception_at_each_line() -> None:
+    """As a signal raises it: in the first call of a client, and around the block of a lease."""
+
+    def trace(frame: FrameType, event: str, argument: object) -> Any:
+        is_ours = "/casty/client/" in frame.f_code.co_filename and frame.f_code.co_name != "__del__"
+        text = linecache.getline(frame.f_code.co_filename, frame.f_lineno).lstrip()
+        may_strike = event == "line" and not text.startswith("with ")  # no signal comes before `__exit__`
+        if may_strike and next(left, None) is None:
+            raise KeyboardInterrupt
+        return trace if is_ours else None
+
+    for number in itertools.count():
+        with casty.connect_blocking([SEED]) as new:
+            left = iter(range(number))
+            sys.settrace(trace)
+            with contextlib.suppress(KeyboardInterrupt), new.lease(f"{KEY}-{number}", duration=3 * BOUND):
+                pass
+            sys.settrace(None)
+            with new.lease(f"{KEY}-{number}", timeout=BOUND):
+                pass
+        if next(left, None) is not None:
+            break
 
 
 def interrupt() -> None:

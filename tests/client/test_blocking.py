@@ -180,6 +180,12 @@ def test_ctrl_c_ends_a_call(seed: str) -> None:
     run_program("close_in_a_signal_handler", seed)
 
 
+@pytest.mark.slow
+def test_an_exception_at_any_line_leaves_the_client_whole(seed: str) -> None:
+    """[ACTOR-68]"""
+    run_program("exception_at_each_line", seed)
+
+
 def test_the_exit_loses_no_message_and_frees_leases(seed: str, client: BlockingClient) -> None:
     """[ACTOR-68] Also without the hooks of the exit."""
     run_program("exit_without_hooks", seed)
