@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import sys
+from collections.abc import Mapping
 from typing import IO, Any
 
 
@@ -56,9 +58,16 @@ class Child:
 
 
 async def start(
-    script: str, *arguments: str, python: str = sys.executable, errors: IO[bytes] | None = None
+    script: str,
+    *arguments: str,
+    python: str = sys.executable,
+    errors: IO[bytes] | None = None,
+    variables: Mapping[str, str] = {},
 ) -> Child:
-    """Starts a script and waits until it has printed its address. `errors` gets its standard error."""
+    """Starts a script and waits until it has printed its address. `errors` gets its standard error.
+
+    The `variables` are added to its environment.
+    """
     process = await asyncio.create_subprocess_exec(
         python,
         script,
@@ -66,6 +75,7 @@ async def start(
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=errors,
+        env={**os.environ, **variables},
         start_new_session=True,  # Linux shares the processors among sessions
     )
     assert process.stdout is not None

@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from bench import compare, counters, systems, targets
+from bench import compare, counters, shop, systems, targets
 from bench.chart import chart_of, sections_in, sections_of
 from bench.cli import Run, main, parse
 from bench.results import Quartiles, Result
@@ -27,7 +27,12 @@ COMMAND = [sys.executable, str(ROOT / "tools" / "bench")]
 
 def sample(rate: float, **cpu: float) -> Sample:
     """What a system did in two seconds."""
-    return {"count": int(rate * 2), "seconds": 2.0, "median": 1 / rate, "cpu": cpu}
+    count = int(rate * 2)
+    return {"count": count, "seconds": 2.0, "median": 1 / rate, "durations": {str(1 / rate): count}, "cpu": cpu}
+
+
+async def servers() -> Roles:
+    return {}
 
 
 RESULT = Result(
@@ -55,6 +60,15 @@ def test_ratios_compare_samples_of_the_same_round() -> None:
     assert RESULT.duration("etcd & co") == 0.01
 
 
+def test_a_percentile_is_that_of_all_rounds_together() -> None:
+    """So a pause in one round counts."""
+    rounds: list[Sample] = [sample(1), sample(1), sample(1)]
+    for each, durations in zip(rounds, ({"2": 49}, {"2": 49}, {"10": 1, "3": 1}), strict=True):
+        each["durations"] = durations
+    result = Result("log", "append", 1, {"Casty": rounds})
+    assert [result.percentile("Casty", percent) for percent in (50, 98, 99, 100)] == [2, 2, 3, 10]
+
+
 def test_cpu_time_is_that_of_one_operation() -> None:
     """A role that some samples lack is left out."""
     assert RESULT.cpu("Casty") == {"leader": 0.005}
@@ -64,7 +78,7 @@ def test_cpu_time_is_that_of_one_operation() -> None:
 def test_the_table_has_a_line_for_each_system() -> None:
     title, ours, other = table_of(RESULT).strip().splitlines()
     assert title.startswith("append_command, 64 at a time")
-    assert ours.split() == ["Casty", "200", "5", "ms", "leader", "5", "ms"]
+    assert ours.split() == ["Casty", "200", "5", "ms", "10", "ms", "leader", "5", "ms"]
     assert "2.00 × (1.50 to 3.00)" in other
     assert [shown(seconds) for seconds in (2, 0.0123, 1.2e-5, 3e-8)] == ["2 s", "12.3 ms", "12 µs", "30 ns"]
     assert [factor(ratio) for ratio in (0.5, 12.3)] == ["0.50", "12"]
@@ -91,13 +105,16 @@ def test_a_run_of_one_group_keeps_the_others_in_the_chart(tmp_path: Path) -> Non
 
 
 def test_a_target_is_met_missed_or_not_measured() -> None:
-    samples = {"Casty": [sample(400)], "PostgreSQL": [sample(100)], "least work": [sample(2000)]}
-    figures = list(targets.ratios_of([Result("client", "add", 64, samples)]))
-    assert [figure.value for figure in figures] == [4, 0.2, None, None]
-    assert [str(figure).rpartition(": ")[2] for figure in figures[:3]] == ["met", "MISSED", "not measured"]
+    counted = Result("client", "add", 64, {"Casty": [sample(400)], "PostgreSQL": [sample(100)]})
+    observed = Result(
+        "client", "observe", 1, {"Casty": [sample(2, leader=1)], "baseline": [sample(1, leader=1)]}
+    )
+    figures = list(targets.ratios_of([counted, observed]))
+    assert [figure.value for figure in figures] == [None, None, 4, None, 0.5]
+    assert [str(figure).rpartition(": ")[2] for figure in figures[2:]] == ["met", "not measured", "MISSED"]
 
 
-@pytest.mark.parametrize("work", ["add", "add_to_one", "query"])
+@pytest.mark.parametrize("work", ["add", "add_by_clients", "query"])
 @pytest.mark.parametrize("amount", [0, 2])
 def test_a_lost_or_repeated_increment_fails_the_measurement(work: str, amount: int) -> None:
     totals = [0] * counters.KEYS
@@ -107,9 +124,6 @@ def test_a_lost_or_repeated_increment_fails_the_measurement(work: str, amount: i
 
     async def read(key: int) -> int:
         return totals[key]
-
-    async def servers() -> Roles:
-        return {}
 
     async def measure() -> None:
         measured = counters.Counters(add, read, servers)
@@ -124,11 +138,60 @@ def test_a_lost_or_repeated_increment_fails_the_measurement(work: str, amount: i
     asyncio.run(measure())
 
 
+@pytest.mark.parametrize("work", ["transfer", "transfer_among_ten"])
+@pytest.mark.parametrize("column", [0, 1])
+def test_lost_money_or_a_lost_posting_fails_the_measurement(work: str, column: int) -> None:
+    accounts = [[shop.BALANCE, 0] for _ in range(counters.KEYS)]
+
+    async def transfer(name: str, source: int, target: int, cents: int) -> None:
+        accounts[source][0] -= cents
+        accounts[source][1] += 1
+        accounts[target][0] += cents
+
+    async def audit(key: int) -> list[int]:
+        return accounts[key]
+
+    measured, request = (
+        shop.Transfers(transfer, audit, servers),
+        Request(work=work, batch=5, in_flight=1, seconds=0),
+    )
+    asyncio.run(measured.measure(request))
+    accounts[-1][column] -= 1
+    with pytest.raises(RuntimeError, match="account 999 has the balance and the postings"):
+        asyncio.run(measured.measure(request))
+
+
+@pytest.mark.parametrize(("fault", "message"), [("stock", "has the stock"), ("job", "has the receipt None")])
+def test_a_wrong_stock_or_a_lost_job_fails_the_measurement(fault: str, message: str) -> None:
+    stocks, receipts, faults = [shop.STOCK] * counters.KEYS, dict[str, str](), set[str]()
+
+    async def checkout(order: str, products: list[int]) -> None:
+        for product in products[1:] if "stock" in faults else products:
+            stocks[product] -= 1
+        if "job" not in faults:
+            receipts[order] = shop.receipt_of(order)
+
+    async def receipt(order: str) -> str | None:
+        return receipts.get(order)
+
+    async def stock(product: int) -> int:
+        return stocks[product]
+
+    measured = shop.Checkouts(checkout, receipt, stock, servers)
+    request = Request(work="checkout", batch=5, in_flight=1, seconds=0)
+    asyncio.run(measured.measure(request))
+    faults.add(fault)
+    with pytest.raises(RuntimeError, match=message):
+        asyncio.run(measured.measure(request))
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
         (["nothing"], "no group 'nothing'; expected client, local, remote, log"),
         (["--peers=pykka,nobody"], "no peer 'nobody'; expected some of pykka"),
+        (["--only=transfer,nothing"], "no work 'nothing'; expected some of transfer"),
+        (["--baseline", "nowhere"], "nowhere has no package casty"),
         (["--rounds", "0"], "0 is not positive"),
         (["--peers", "--tls"], "leave out --peers"),
         (["replicated", "--tls"], "the groups replicated, check and jobs have no --tls"),
@@ -148,19 +211,17 @@ def test_peers_are_chosen_by_name() -> None:
     assert parse(["local", "--peers"]).peers == systems.PEERS
 
 
-def test_each_system_has_a_module_with_its_groups() -> None:
+def test_each_system_has_a_module_with_its_setups() -> None:
     """Their packages are not installed here, so their text is read."""
-    for system in (systems.CASTY, systems.LEAST, *systems.PEERS):
+    setups = {each.setup or group for group, operations in compare.GROUPS.items() for each in operations}
+    assert setups == {*systems.SHOP.setups, *systems.CASTY.setups}
+    for system in (systems.SHOP, systems.CASTY, systems.LEAST, *systems.PEERS):
         text = (ROOT / "tools" / "bench" / "peers" / f"{system.module}.py").read_text(encoding="utf-8")
-        assert system.groups
-        for group in system.groups:
-            assert f"async def {group}(options: Options)" in text
-            works = Path(counters.__file__).read_text(encoding="utf-8") if group == "client" else text
-            for operation in compare.GROUPS[group]:
-                assert (f'"{operation.name}"' in works) != (operation.name in system.unsupported), (
-                    system,
-                    operation,
-                )
+        assert system.setups and set(system.setups) <= setups
+        for setup in system.setups:
+            assert f"async def {setup}(options: Options)" in text
+            for operation in compare.GROUPS[setup] if setup in ("local", "remote", "log") else ():
+                assert (f'"{operation.name}"' in text) != (operation.name in system.unsupported), operation
 
 
 @pytest.mark.slow
@@ -171,22 +232,22 @@ def test_a_short_run_measures_everything(
     """One round, with TLS. The file has the samples, and the processor time of each process."""
     for name, operations in compare.GROUPS.items():
         monkeypatch.setitem(compare.GROUPS, name, tuple(each._replace(seconds=0.01) for each in operations))
-    for variable in ("PYTHONPATH", "PYTHONSAFEPATH", "TMPDIR"):
-        monkeypatch.setenv(variable, os.environ.get(variable, ""))  # `main` sets them for its processes
+    monkeypatch.setenv("TMPDIR", os.environ.get("TMPDIR", ""))  # `main` sets it for its processes
     arguments = ["--rounds", "1", "--tls", "--json", str(tmp_path / "a.json"), "--svg", str(tmp_path / "a.svg")]
     assert (main([*arguments, "--clients", "3"]), capfd.readouterr().err) == (0, "")
     told: dict[str, Any] = json.loads((tmp_path / "a.json").read_text(encoding="utf-8"))
     measured = {(each["group"], each["work"], each["in_flight"]) for each in told["results"]}
     assert measured == {(g, each.name, each.in_flight) for g, all_ in compare.GROUPS.items() for each in all_}
     for each in told["results"]:
-        assert set(each["systems"]) == {"Casty", "least work"}
+        has_least = each["group"] != "client" or each["work"] in ("add", "query")
+        assert list(each["systems"]) == (["Casty", "least work"] if has_least else ["Casty"])
         assert all(one["operations_per_second"]["median"] > 0 for one in each["systems"].values())
         roles = (
             {"client": 3, "local": 1, "remote": 2, "log": 2}[each["group"]] if sys.platform == "linux" else 1
         )
         assert all(len(one["cpu_seconds"]) == roles for one in each["systems"].values())
     known = [each["value"] is not None for each in told["targets"]]
-    assert known == [False, True, False, False, sys.platform == "linux"]
+    assert known == [False, False, False, False, False, sys.platform == "linux"]
     ElementTree.parse(tmp_path / "a.svg")
 
 

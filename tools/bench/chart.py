@@ -25,7 +25,18 @@ VALUES: Final = 62
 """The width of the figures on the right of the longest bar."""
 ROW: Final = 19
 TITLE: Final = 26
-SHOWN: Final = ("add", "add_to_one", "query", "send", "ask", "spawn", "append")
+SHOWN: Final = (
+    "transfer",
+    "transfer_among_ten",
+    "checkout",
+    "add",
+    "add_by_clients",
+    "query",
+    "send",
+    "ask",
+    "spawn",
+    "append",
+)
 """The operations that other projects have, too."""
 
 STYLE: Final = """\

@@ -18,7 +18,7 @@ from bench import replicated, targets
 from bench.chart import chart_of, sections_in, sections_of
 from bench.compare import GROUPS, Comparison
 from bench.results import Figure, Result
-from bench.systems import CASTY, LEAST, PEERS, ROOT, MissingError, System, version_of
+from bench.systems import BASELINE, CASTY, LEAST, PEERS, ROOT, SHOP, MissingError, System, version_of
 from bench.table import table_of
 from bench.worker import Options
 from casty.cli.console import complain, program
@@ -30,13 +30,14 @@ NAMES: Final = (*GROUPS, *replicated.GROUPS)
 DESCRIPTION: Final = """\
 Measures the speed of Casty, beside the least work that each operation needs and other projects (--peers).
 
-  client   increments and queries of counters, from one client process to a durable cluster
+  client   transfers, checkouts, counters and observers, from one client process to a durable cluster
   local    send, ask and spawn in one process
   remote   ask between two processes
   log      append_command and read_barrier on the leader of a cluster
 
-The group `client` checks all counters after each measurement. It ends with its targets, for which it also
-measures idle clients (one second a round). Add --peers=postgres,etcd for all targets.
+The group `client` checks the stored results after each measurement. It ends with its targets, for which it also
+measures idle clients (one second a round). All targets need --peers=postgres,dbos, and version 0.2 as the
+--baseline.
 
 Three groups run only if you name them, and take some minutes. They compare their figures with targets.
 
@@ -66,6 +67,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help=f"also measure other projects, such as --peers=etcd,pykka; all without names "
         f"({', '.join(peer.module for peer in PEERS)}). Installs them under .bench",
     )
+    add("--only", type=works, metavar="WORKS", help="measure only these, such as --only=transfer,checkout")
+    add("--baseline", type=Path, metavar="FOLDER", help="also measure the Casty of this checkout")
     add("--rounds", type=positive, default=10, metavar="N", help="how often to measure each (default: 10)")
     add("--nodes", type=int, choices=NODES, default=3, help="the size of the cluster (default: 3)")
     add("--command", type=positive, default=16, metavar="BYTES", help="the size of a command (default: 16)")
@@ -100,6 +103,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error("--tls: the peers are measured without TLS, so leave out --peers")
     if parsed.uvloop and find_spec("uvloop") is None:
         parser.error("--uvloop: the package uvloop is not installed (pip install uvloop)")
+    if parsed.baseline and not (parsed.baseline / "casty" / "__init__.py").is_file():
+        parser.error(f"--baseline: {parsed.baseline} has no package casty")
     for file in (parsed.json, parsed.svg):
         if file and not file.parent.is_dir():
             parser.error(f"{file}: there is no folder {file.parent}")
@@ -111,6 +116,14 @@ def positive(text: str) -> int:
     if number < 1:
         raise argparse.ArgumentTypeError(f"{text} is not positive")
     return number
+
+
+def works(text: str) -> list[str]:
+    known = dict.fromkeys(operation.name for operations in GROUPS.values() for operation in operations)
+    for name in text.split(","):
+        if name not in known:
+            raise argparse.ArgumentTypeError(f"there is no work {name!r}; expected some of {','.join(known)}")
+    return text.split(",")
 
 
 def peers(text: str) -> tuple[System, ...]:
@@ -128,7 +141,8 @@ class Run:
 
     def __init__(self, parsed: argparse.Namespace) -> None:
         self.parsed = parsed
-        self.systems = (CASTY, LEAST, *parsed.peers)
+        baseline = [BASELINE._replace(checkout=str(parsed.baseline.resolve()))] if parsed.baseline else []
+        self.systems = (SHOP, CASTY, *baseline, LEAST, *parsed.peers)
         self.results: list[Result] = []
         self.figures: list[Figure] = []
         self.targets: list[Figure] = []
@@ -140,9 +154,11 @@ class Run:
         options = Options(
             nodes=nodes, command=command, tls=folder, uvloop=self.parsed.uvloop, clients=self.parsed.clients
         )
+        only = self.parsed.only
         for group in groups:
             if group in GROUPS:
-                await Comparison(group, GROUPS[group], rounds, complain).run(self.systems, options, self.show)
+                operations = [each for each in GROUPS[group] if not only or each.name in only]
+                await Comparison(group, operations, rounds, complain).run(self.systems, options, self.show)
             else:
                 await replicated.measure(group, self.parsed.actors, nodes, rounds, self.note)
         if "client" in groups:
@@ -151,6 +167,8 @@ class Run:
     async def _measure_targets(self, options: Options) -> None:
         self.targets += targets.ratios_of(self.results)
         print("", *self.targets, sep="\n", flush=True)
+        if self.parsed.only:
+            return
         try:
             self.targets.append(await targets.idle_clients(options, min(self.parsed.rounds, 30)))
         except MissingError as error:
@@ -223,8 +241,6 @@ class Run:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs the command line and returns its exit status."""
     run = Run(parse(arguments))
-    # The processes of the systems find this package, and never the packages of the directory they start in.
-    os.environ |= {"PYTHONPATH": str(ROOT / "tools"), "PYTHONSAFEPATH": "1"}
     status = 0
     reaper = ProcessReaper.start()
     with tempfile.TemporaryDirectory(prefix="casty-bench-") as folder:

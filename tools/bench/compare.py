@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import groupby
 from typing import IO, Final, NamedTuple, cast
 
 from child import Child, start
 
-from bench.counters import IN_FLIGHT
+from bench.counters import CLIENTS, IN_FLIGHT
 from bench.results import Result
-from bench.systems import MissingError, System, python_of
+from bench.systems import MissingError, System, python_of, variables_of
 from bench.worker import TIMEOUT_SECONDS, Options, Request, Sample, ask
 
 
@@ -24,12 +25,22 @@ class Operation(NamedTuple):
     in_flight: int = 1
     batch: int = 1
     seconds: float = 0.1
+    setup: str = ""
+    """The function that starts a system for it, if that is not named after the group."""
 
 
 GROUPS: Final = {
     "client": (
+        Operation("transfer", IN_FLIGHT, seconds=1, setup="transfers"),
+        Operation("transfer_among_ten", IN_FLIGHT, seconds=1, setup="transfers"),
+        Operation("transfer", seconds=0.5, setup="transfers"),
+        Operation("checkout", IN_FLIGHT, seconds=1, setup="checkouts"),
+        Operation("checkout", seconds=0.5, setup="checkouts"),
+        Operation("add", IN_FLIGHT, seconds=0.5),
         Operation("add", seconds=0.5),
-        *(Operation(name, IN_FLIGHT, seconds=0.5) for name in ("add", "add_to_one", "query")),
+        Operation("add_by_clients", CLIENTS, seconds=0.5),
+        Operation("query", IN_FLIGHT, seconds=0.5),
+        Operation("observe", seconds=1, setup="observers"),
     ),
     "local": (Operation("send", batch=1000), Operation("ask", batch=100), Operation("spawn", batch=20)),
     "remote": (Operation("ask"), Operation("ask", 64)),
@@ -48,7 +59,7 @@ class Running(NamedTuple):
 
     async def measure(self, operation: Operation) -> Sample:
         """Raises MissingError if the process fails."""
-        name, in_flight, batch, seconds = operation
+        name, in_flight, batch, seconds, _ = operation
         request = Request(work=name, in_flight=in_flight, batch=batch, seconds=seconds)
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS + 5):
@@ -66,14 +77,14 @@ class Running(NamedTuple):
 
 
 @asynccontextmanager
-async def running(system: System, group: str, options: Options) -> AsyncIterator[Running]:
+async def running(system: System, setup: str, options: Options) -> AsyncIterator[Running]:
     """Runs a system until the end of the block. Raises MissingError if it does not start."""
     python = await asyncio.to_thread(python_of, system)
     can_choose = not system.package or "uvloop" in system.package.split()
     settings = options if can_choose else {**options, "uvloop": False}
     with tempfile.TemporaryFile() as errors:
-        arguments = ("-m", "bench.peers", system.module, group, json.dumps({"options": settings}))
-        child = await start(*arguments, python=python, errors=errors)
+        arguments = ("-m", "bench.peers", system.module, setup, json.dumps({"options": settings}))
+        child = await start(*arguments, python=python, errors=errors, variables=variables_of(system))
         found = Running(system, child, errors)
         try:
             if not child.listen:
@@ -99,24 +110,26 @@ class Comparison:
         self._complain = complain
         self._running: list[Running] = []
 
-    async def run(self, systems: Iterable[System], options: Options, show: Callable[[Result], None]) -> None:
+    async def run(self, systems: Sequence[System], options: Options, show: Callable[[Result], None]) -> None:
         """Calls `show` after each operation, also after one that was interrupted."""
-        async with AsyncExitStack() as stack:
-            for system in systems:
-                if self._group in system.groups:
+        for setup, operations in groupby(self._operations, lambda operation: operation.setup or self._group):
+            async with AsyncExitStack() as stack:
+                self._running.clear()
+                for system in systems:
+                    if setup in system.setups:
+                        try:
+                            self._running.append(
+                                await stack.enter_async_context(running(system, setup, options))
+                            )
+                        except MissingError as error:
+                            self._complain(f"{system.name} is left out: {error}")
+                for operation in operations:
+                    samples: dict[str, list[Sample]] = {each.system.name: [] for each in self._running}
                     try:
-                        found = await stack.enter_async_context(running(system, self._group, options))
-                    except MissingError as error:
-                        self._complain(f"{system.name} is left out: {error}")
-                    else:
-                        self._running.append(found)
-            for operation in self._operations:
-                samples: dict[str, list[Sample]] = {each.system.name: [] for each in self._running}
-                try:
-                    await self._measure(operation, samples)
-                finally:
-                    if measured := {name: each for name, each in samples.items() if each}:
-                        show(Result(self._group, operation.name, operation.in_flight, measured))
+                        await self._measure(operation, samples)
+                    finally:
+                        if measured := {name: each for name, each in samples.items() if each}:
+                            show(Result(self._group, operation.name, operation.in_flight, measured))
 
     async def _measure(self, operation: Operation, samples: dict[str, list[Sample]]) -> None:
         for number in range(-1, self._rounds):

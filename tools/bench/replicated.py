@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 from child import Child, read_line, start
 
 from bench.results import Figure
+from bench.systems import CASTY, variables_of
 from casty import (
     DistributedActorSystem,
     Done,
@@ -154,7 +155,11 @@ async def cluster_of(nodes: int) -> AsyncIterator[Cluster]:
         members: list[Child] = []
         for _ in range(nodes):
             child = await start(
-                "-c", f"from {__name__} import main; main()", str(nodes), *(each.listen for each in members)
+                "-c",
+                f"from {__name__} import main; main()",
+                str(nodes),
+                *(each.listen for each in members),
+                variables=variables_of(CASTY),
             )
             members.append(await stack.enter_async_context(child))
         client = DistributedActorSystem("127.0.0.1", 0, [each.listen for each in members], member=False)

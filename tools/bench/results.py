@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import statistics
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 from bench.worker import Sample
@@ -65,6 +67,13 @@ class Result:
         """The median seconds of one operation."""
         return statistics.median(sample["median"] for sample in self.samples[name])
 
+    def percentile(self, name: str, percent: float) -> float:
+        """So many percent of the operations of all rounds took at most these seconds."""
+        counts = sum((Counter(sample["durations"]) for sample in self.samples[name]), Counter[str]())
+        durations = sorted(counts, key=float)
+        ranks = zip(durations, accumulate(counts[each] for each in durations), strict=True)
+        return next(float(duration) for duration, rank in ranks if 100 * rank >= percent * counts.total())
+
     def cpu(self, name: str) -> dict[str, float]:
         """The median processor seconds of one operation, by the role of the process."""
         samples = self.samples[name]
@@ -89,6 +98,7 @@ class Result:
                 name: {
                     "operations_per_second": self.rate(name)._asdict(),
                     "seconds": self.duration(name),
+                    "seconds_p99": self.percentile(name, 99),
                     "cpu_seconds": self.cpu(name),
                     "samples": self.samples[name],
                 }

@@ -5,6 +5,7 @@ Each peer has an environment of its own, because one of them is named `casty`, t
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -28,45 +29,62 @@ class System(NamedTuple):
 
     name: str
     module: str
-    """In `bench/peers/`. It has a function for each group."""
-    groups: tuple[str, ...]
+    """In `bench/peers/`. It has a function for each setup."""
+    setups: tuple[str, ...]
     package: str = ""
     """What pip installs, separated by spaces; empty if the environment of this tool has it."""
     program: str = ""
     """A program that must be installed."""
     unsupported: tuple[str, ...] = ()
-    """Operations of its groups that it does not have."""
+    """Operations of its setups that it does not have."""
     note: str = ""
     """What differs from Casty."""
     client_note: str = ""
     """How it does the work of the group `client`."""
+    checkout: str = ""
+    """The folder with the package `casty`, if it is not that of this tool."""
 
 
-CASTY: Final = System("Casty", "casty", ("client", "local", "remote", "log"))
-LEAST: Final = System("least work", "least_work", ("client", "local", "remote", "log"))
+CASTY: Final = System("Casty", "casty", ("client", "observers", "local", "remote", "log"))
+SHOP: Final = System(CASTY.name, "casty_shop", ("transfers", "checkouts"))
+BASELINE: Final = CASTY._replace(name="baseline")
+LEAST: Final = System(
+    "least work", "least_work", ("client", "local", "remote", "log"), unsupported=("add_by_clients",)
+)
 ETCD: Final = System(
     "etcd",
     "etcd",
     ("client", "log"),
     "grpcio uvloop",
     "etcd",
+    unsupported=("add_by_clients",),
     note="in Go; syncs each commit, as Casty does; its client talks gRPC with the leader",
     client_note="a put stands for an increment; a query is a linearizable range",
 )
 POSTGRES: Final = System(
     "PostgreSQL",
     "postgres",
-    ("client",),
+    ("transfers", "client"),
     "asyncpg uvloop",
     "postgres",
     note="a commit waits for a majority; its client is asyncpg",
-    client_note="an UPDATE waits for a majority; a query is a SELECT on the primary, which asks no standby",
+    client_note="a transfer is BEGIN, three prepared statements and COMMIT; a query asks no standby",
+)
+DBOS: Final = System(
+    "DBOS",
+    "dbos",
+    ("checkouts",),
+    "dbos asyncpg",
+    "postgres",
+    note="a library; it stores its workflows in that PostgreSQL",
+    client_note="a checkout is a workflow of two transactions and one step, on that PostgreSQL",
 )
 PEERS: Final = (
     System("Pykka", "pykka", ("local",), "pykka", note="runs each actor in a thread"),
     System("casty 0.30", "casty_0_30", ("local", "remote"), "casty==0.30.*", note="another project, in Rust"),
     ETCD,
     POSTGRES,
+    DBOS,
     System(
         "PySyncObj",
         "pysyncobj",
@@ -99,15 +117,21 @@ def python_of(system: System) -> str:
     return str(folder / "bin/python")
 
 
+def variables_of(system: System) -> dict[str, str]:
+    """With these, its processes find this package, and never the packages of the directory they start in."""
+    path = os.pathsep.join(filter(None, (str(ROOT / "tools"), system.checkout)))
+    return {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
+
+
 def version_of(system: System) -> str:
     """As the package or the program tells it; empty if it has none."""
-    if system.program:
+    if system.program == system.module:
         command = [find_program(system.program) or system.program, "--version"]
         told = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
         return next(iter(re.findall(r"\d+\.[\d.]+", told.stdout)), "")
     if not system.package:
         return __version__ if system == CASTY else ""
-    name = system.package.partition("=")[0]
+    name = re.split("[= ]", system.package)[0]
     site = next((_folder(system) / "lib").glob("python3*/site-packages"))
     return next(found.version for found in distributions(name=name, path=[str(site)]))
 

@@ -8,9 +8,13 @@ from bench.results import Result
 from bench.systems import CASTY
 
 TITLES: Final = {
-    ("client", "add"): "client: add to 1,000 keys",
-    ("client", "add_to_one"): "client: add to one key",
-    ("client", "query"): "client: query 1,000 keys",
+    ("client", "transfer"): "transfer, 1,000 accounts",
+    ("client", "transfer_among_ten"): "transfer, 10 accounts",
+    ("client", "checkout"): "checkout with a job",
+    ("client", "add"): "add to 1,000 counters",
+    ("client", "add_by_clients"): "add, a client for each call",
+    ("client", "query"): "query 1,000 counters",
+    ("client", "observe"): "a change for 1,000 observers",
     ("local", "send"): "local send",
     ("local", "ask"): "local ask",
     ("local", "spawn"): "spawn, ask, stop",
@@ -27,7 +31,7 @@ def title_of(result: Result) -> str:
 
 def table_of(result: Result) -> str:
     """A line for each system."""
-    lines = [f"\n{title_of(result):<40}{'a second':>10}{'one takes':>11}   {'Casty is':<25}CPU time of one"]
+    lines = [f"\n{title_of(result):<44}{'a second':>10}{'median':>11}{'99 %':>11}   {'Casty is':<25}CPU time"]
     for name in result.samples:
         cpu = ", ".join(f"{role} {shown(seconds)}" for role, seconds in result.cpu(name).items())
         ratio = ""
@@ -35,7 +39,8 @@ def table_of(result: Result) -> str:
             low, middle, high = map(factor, result.ratio(CASTY.name, name))
             ratio = f"{middle} × ({low} to {high})"
         rate, duration = result.rate(name).median, shown(result.duration(name))
-        lines.append(f"  {name:<38}{rate:>10,.0f}{duration:>11}   {ratio:<25}{cpu}")
+        slow = shown(result.percentile(name, 99))
+        lines.append(f"  {name:<42}{rate:>10,.0f}{duration:>11}{slow:>11}   {ratio:<25}{cpu}")
     return "\n".join(lines)
 
 

@@ -16,6 +16,7 @@ import socket
 import statistics
 import sys
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, suppress
 from dataclasses import dataclass, field
@@ -64,6 +65,8 @@ class Sample(TypedDict):
     seconds: float
     median: float
     """The median duration of one operation, in seconds."""
+    durations: dict[str, int]
+    """How many batches had which duration for one operation: seconds, with two digits."""
     cpu: dict[str, float]
     """The processor time that they took, in seconds, by the role of the process. Of several processes with the
     same role it is the mean.
@@ -112,9 +115,18 @@ class Worker:
         return {
             "count": batch * len(times),
             "seconds": time.perf_counter() - began,
-            "median": statistics.median(times) / batch,
             "cpu": {self.role: time.process_time() - own} | cpu.spent(),
+            "median": statistics.median(times) / batch,
+            "durations": Counter(f"{seconds / batch:.2g}" for seconds in times),
         }
+
+
+def repeated(call: Callable[[], Awaitable[object]]) -> Work:
+    async def work(count: int) -> None:
+        for _ in range(count):
+            await call()
+
+    return work
 
 
 class Cluster:

@@ -1,18 +1,18 @@
-"""Casty itself, from this checkout."""
+"""Casty itself, from this checkout or from that of `--baseline`."""
 
 from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
 from child import Child
 
-from bench.counters import KEYS, Counters
-from bench.worker import Cluster, Options, Roles, Worker, ask, colleague
+from bench.counters import CLIENTS, KEYS, OBSERVERS, Counters
+from bench.worker import Cluster, Options, Roles, Worker, ask, colleague, repeated
 from casty import (
     TLS,
     Actor,
@@ -75,12 +75,49 @@ async def connected(members: list[Child], keys: int, options: Options) -> AsyncI
 
 @asynccontextmanager
 async def client(options: Options) -> AsyncIterator[Counters]:
-    async with cluster("host", options) as members:
+    async with cluster("host", options) as members, AsyncExitStack() as stack:
         await roles_of(members)
-        async with connected(members, KEYS, options) as refs:
-            yield Counters(
-                lambda key: refs[key].ask(Add(1)), lambda key: refs[key].ask(Total()), lambda: roles_of(members)
-            )
+        refs, *free = [
+            await stack.enter_async_context(connected(members, KEYS, options)) for _ in range(1 + CLIENTS)
+        ]
+
+        async def add_alone(key: int) -> None:
+            own = free.pop()
+            await own[key].ask(Add(1))
+            free.append(own)
+
+        yield Counters(
+            lambda key: refs[key].ask(Add(1)),
+            lambda key: refs[key].ask(Total()),
+            lambda: roles_of(members),
+            add_alone,
+        )
+
+
+@asynccontextmanager
+async def observers(options: Options) -> AsyncIterator[Worker]:
+    """One operation is a change of a counter that all observers have seen. They are spread over CLIENTS."""
+    async with cluster("host", options) as members, AsyncExitStack() as stack:
+        await roles_of(members)
+        refs = [(await stack.enter_async_context(connected(members, 1, options)))[0] for _ in range(CLIENTS)]
+        seen: asyncio.Queue[int] = asyncio.Queue()
+
+        async def observe(number: int) -> None:
+            async for total in refs[number % CLIENTS].observe(Total()):
+                seen.put_nowait(total)
+
+        async def expect(total: int) -> None:
+            for _ in range(OBSERVERS):
+                if (found := await seen.get()) != total:
+                    raise RuntimeError(f"an observer has seen {found}; expected {total}")
+
+        async def change() -> None:
+            await expect(await refs[0].ask(Add(1)))
+
+        for number in range(OBSERVERS):
+            stack.callback(asyncio.create_task(observe(number)).cancel)
+        await expect(0)
+        yield Worker({"observe": repeated(change)}, others=await roles_of(members), role="client")
 
 
 @asynccontextmanager
@@ -94,12 +131,19 @@ async def idle(options: Options) -> AsyncIterator[Worker]:
         yield Worker({"idle": lambda _: asyncio.sleep(0.5)}, others=await roles_of(members))
 
 
+def host(options: Options, number: int, seeds: list[str]) -> AbstractAsyncContextManager[Worker]:
+    return hosting({"c": KeyedCounter}, options, number, seeds)
+
+
 @asynccontextmanager
-async def host(options: Options, number: int, seeds: list[str]) -> AsyncIterator[Worker]:
-    """A member with counters. Its only work tells whether it leads."""
+async def hosting(
+    kinds: Mapping[str, type[ReplicatedActor[Any]]], options: Options, number: int, seeds: list[str]
+) -> AsyncIterator[Worker]:
+    """A member with replicated actors. Its only work tells whether it leads."""
     with tempfile.TemporaryDirectory() as folder:
         node = node_of(options, number, seeds, folder)
-        node.replicate("c", KeyedCounter)
+        for name, kind in kinds.items():
+            node.replicate(name, kind)
         async with node:
             yield Worker({"lead": lambda _: asyncio.sleep(0)}, str(node.listen), leads=lambda: node.is_leader)
 
@@ -172,12 +216,12 @@ async def log(options: Options) -> AsyncIterator[Cluster]:
 
 
 @asynccontextmanager
-async def cluster(role: str, options: Options) -> AsyncIterator[list[Child]]:
+async def cluster(role: str, options: Options, module: str = "casty") -> AsyncIterator[list[Child]]:
     async with AsyncExitStack() as stack:
         seeds: list[str] = []
         members = []
         for number in range(options["nodes"]):
-            member = await colleague("casty", role, options, number=number, seeds=seeds[:1])
+            member = await colleague(module, role, options, number=number, seeds=seeds[:1])
             members.append(await stack.enter_async_context(member))
             seeds.append(member.listen)
         yield members

@@ -11,45 +11,109 @@ import subprocess
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
 import asyncpg
 
 from bench.counters import IN_FLIGHT, KEYS, Counters
+from bench.shop import BALANCE, Transfers
 from bench.worker import TIMEOUT_SECONDS, Options, Roles, find_program, free_ports
 
-TABLE: Final = f"""
+COUNTERS: Final = f"""
     create table counters (key int primary key, total bigint not null);
     insert into counters select generate_series(0, {KEYS - 1}), 0;
     analyze counters
 """
 ADD: Final = "update counters set total = total + 1 where key = $1 returning total"
 READ: Final = "select total from counters where key = $1"
+ACCOUNTS: Final = f"""
+    create table accounts (
+        key int primary key, name text default 'Ada Example', email text default 'ada@example.org',
+        street text default '1 Long Street', city text default 'Town', code text default '12345',
+        tier text default 'basic', currency text default 'EUR', balance bigint default {BALANCE},
+        rate numeric default 0.015, daily bigint default 1e12, used bigint default 0, single bigint default 1e6,
+        recent jsonb[] default '{{}}', opened timestamptz default '2026-01-01', credits bigint default 0,
+        review text, review_at timestamptz
+    );
+    create table postings (
+        account int, id text, other int, cents int, at timestamptz, primary key (account, id)
+    );
+    insert into accounts select generate_series(0, {KEYS - 1});
+    analyze accounts
+"""
+RECENT: Final = """recent[cardinality(recent) - 1:]
+    || jsonb_build_object('id', $2::text, 'other', $3::int, 'cents', $4::int, 'at', $5::timestamptz)"""
+DEBIT: Final = f"""
+    update accounts set recent = {RECENT}, balance = balance + $4, used = used - $4,
+        review = $2, review_at = $5 + interval '1 hour'
+    where key = $1 and -$4 <= least(balance, single) returning balance
+"""
+CREDIT: Final = (
+    f"update accounts set recent = {RECENT}, balance = balance + $4, credits = credits + 1 where key = $1"
+)
+POST: Final = "insert into postings values ($1, $2, $3, $4, $5)"
+AUDIT: Final = "select balance, (select count(*) from postings where account = $1) from accounts where key = $1"
 STANDBYS: Final = "select count(*) from pg_stat_replication where sync_state = 'quorum'"
 
 
 @asynccontextmanager
 async def client(options: Options) -> AsyncIterator[Counters]:
-    """Each call in flight has a connection with prepared statements. That is cheaper than asyncpg's pool."""
-    async with AsyncExitStack() as stack:
-        servers = Servers(Path(stack.enter_context(tempfile.TemporaryDirectory())), options["nodes"])
-        stack.callback(servers.stop)
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            await servers.start()
-        free = []
-        for _ in range(IN_FLIGHT):
-            connection = await servers.connect()
-            stack.callback(connection.terminate)
-            free.append({text: await connection.prepare(text) for text in (ADD, READ)})
+    async with running(COUNTERS, options) as servers, connections(servers) as free:
 
         async def call(text: str, key: int) -> int:
-            statements = free.pop()
-            total: int = await statements[text].fetchval(key)
-            free.append(statements)
+            connection = free.pop()
+            total: int = await connection.fetchval(text, key)
+            free.append(connection)
             return total
 
         yield Counters(lambda key: call(ADD, key), lambda key: call(READ, key), servers.roles)
+
+
+@asynccontextmanager
+async def transfers(options: Options) -> AsyncIterator[Transfers]:
+    """It locks the accounts last, and in the order of their keys. So locks are short, and never deadlock."""
+    async with running(ACCOUNTS, options) as servers, connections(servers) as free:
+
+        async def transfer(name: str, source: int, target: int, cents: int) -> None:
+            connection, now = free.pop(), datetime.now(UTC)
+            sides = [(source, DEBIT, target, -cents), (target, CREDIT, source, cents)]
+            async with connection.transaction():
+                await connection.execute(POST, source, name, target, -cents, now)
+                for key, text, other, amount in sorted(sides):
+                    await connection.fetchval(text, key, name, other, amount, now)
+            free.append(connection)
+
+        async def audit(key: int) -> Any:
+            connection = free.pop()
+            row = await connection.fetchrow(AUDIT, key)
+            free.append(connection)
+            return row
+
+        yield Transfers(transfer, audit, servers.roles)
+
+
+@asynccontextmanager
+async def connections(servers: Servers) -> AsyncIterator[list[Any]]:
+    """One for each call in flight. That is cheaper than asyncpg's pool. Each prepares a statement once."""
+    async with AsyncExitStack() as stack:
+        opened = [await servers.connect() for _ in range(IN_FLIGHT)]
+        for connection in opened:
+            stack.callback(connection.terminate)
+        yield opened
+
+
+@asynccontextmanager
+async def running(tables: str, options: Options) -> AsyncIterator[Servers]:
+    with tempfile.TemporaryDirectory() as folder:
+        servers = Servers(Path(folder), options["nodes"])
+        try:
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                await servers.start(tables)
+            yield servers
+        finally:
+            servers.stop()
 
 
 class Servers:
@@ -66,12 +130,19 @@ class Servers:
             self._account = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
             os.chown(folder, user.pw_uid, user.pw_gid)
 
-    async def start(self) -> None:
-        """Returns when the table exists and all standbys follow. Raises RuntimeError if a program fails."""
+    async def start(self, tables: str) -> None:
+        """Returns when the tables exist and all standbys follow. Raises RuntimeError if a program fails."""
         primary, *standbys = self._ports
         (self._folder / "password").write_text(self._password, encoding="utf-8")
         (self._folder / "password").chmod(0o644)  # the folder is private
-        self._run("initdb", f"--pgdata={primary}", "--auth=scram-sha-256", "--pwfile=password", "--locale=C")
+        self._run(
+            "initdb",
+            f"--pgdata={primary}",
+            "--auth=scram-sha-256",
+            "--pwfile=password",
+            "--locale=C",
+            "--encoding=UTF8",
+        )
         quorum = [f"--synchronous_standby_names=ANY {len(self._ports) // 2} (*)"] if standbys else []
         self._serve(primary, *quorum)
         connection = await self.connect()
@@ -80,17 +151,20 @@ class Servers:
             self._serve(port)
         while await connection.fetchval(STANDBYS) < len(standbys):
             await self._pause()
-        await connection.execute(TABLE)
+        await connection.execute(tables)
         await connection.close()
+
+    @property
+    def url(self) -> str:
+        """Of the primary."""
+        user = pwd.getpwuid(self._account.get("user", os.geteuid())).pw_name
+        return f"postgresql://{user}:{self._password}@127.0.0.1:{self._ports[0]}/postgres?sslmode=disable"
 
     async def connect(self) -> Any:
         """Waits until the primary accepts a connection."""
-        user = pwd.getpwuid(self._account.get("user", os.geteuid())).pw_name
         while True:
             with suppress(OSError, asyncpg.CannotConnectNowError):
-                return await asyncpg.connect(
-                    f"postgresql://{user}:{self._password}@127.0.0.1:{self._ports[0]}/postgres?sslmode=disable"
-                )
+                return await asyncpg.connect(self.url)
             await self._pause()
 
     async def roles(self) -> Roles:

@@ -1,0 +1,264 @@
+"""Casty's transfers and checkouts. They are apart from `casty.py`, which also runs with older versions."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import Enum
+
+import pydantic
+
+from bench.counters import IN_FLIGHT, KEYS
+from bench.peers.casty import certificates, cluster, hosting, roles_of
+from bench.shop import BALANCE, STOCK, Checkouts, Transfers, receipt_of
+from bench.worker import Options, Worker
+from casty import (
+    ApplicationError,
+    Done,
+    Job,
+    JobContext,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    Request,
+    Table,
+    Timer,
+    connect,
+)
+
+
+class Tier(Enum):
+    """Of an account."""
+
+    BASIC = "basic"
+    GOLD = "gold"
+
+
+@dataclass(frozen=True)
+class Address:
+    """Of an owner."""
+
+    street: str
+    city: str
+    code: str
+
+
+@dataclass(frozen=True)
+class Owner:
+    """Of an account."""
+
+    name: str
+    email: str
+    address: Address
+
+
+@dataclass
+class Limits:
+    """In cents."""
+
+    daily: int
+    used: int
+    single: int
+
+
+@dataclass(frozen=True)
+class Posting:
+    """One side of a transfer."""
+
+    id: str
+    other: str
+    cents: int
+    at: float
+
+
+class Transfer(pydantic.BaseModel):
+    """Replies with a `Receipt`."""
+
+    id: str
+    to: str
+    cents: int
+    memo: str = ""
+    at: datetime
+
+
+@dataclass(frozen=True)
+class Receipt:
+    """With the balance after the transfer."""
+
+    id: str
+    balance: int
+
+
+@dataclass(frozen=True)
+class Credit(Request[None]):
+    """The other side of a transfer."""
+
+    id: str
+    source: str
+    cents: int
+
+
+@dataclass(frozen=True)
+class Review:
+    """Comes an hour after the last transfer."""
+
+    id: str
+
+
+@dataclass(frozen=True)
+class Audit(Query[tuple[int, int]]):
+    """Replies with the balance and the number of postings."""
+
+
+type AccountMessage = Transfer | Credit | Review | Audit
+
+
+class Account(ReplicatedActor[AccountMessage]):
+    """Ten attributes and a table. A transfer asks the other account, adds a row and replaces a timer."""
+
+    def __init__(self) -> None:
+        self.owner = Owner("Ada Example", "ada@example.org", Address("1 Long Street", "Town", "12345"))
+        self.tier = Tier.BASIC
+        self.currency = "EUR"
+        self.balance = BALANCE
+        self.rate = Decimal("0.015")
+        self.limits = Limits(10**12, 0, 10**6)
+        self.recent: list[Posting] = []
+        self.opened = datetime(2026, 1, 1, tzinfo=UTC)
+        self.credits = 0
+        self.review: Timer | None = None
+        self.postings = Table[str, Posting]()
+
+    async def receive(self, msg: AccountMessage, ctx: ReplicatedContext[AccountMessage]) -> None:
+        match msg:
+            case Transfer():
+                if msg.cents > min(self.balance, self.limits.single):
+                    raise ApplicationError("the amount is too high")
+                posting = Posting(msg.id, msg.to, -msg.cents, ctx.time)
+                self.balance -= msg.cents
+                self.limits.used += msg.cents
+                self.recent = [*self.recent[-2:], posting]
+                self.postings[msg.id] = posting
+                await ctx.ref(f"account/{msg.to}", Account).ask(Credit(msg.id, ctx.key, msg.cents))
+                if self.review is not None:
+                    self.review.cancel()
+                self.review = ctx.send_after(3600, Review(msg.id))
+                ctx.reply(Receipt(msg.id, self.balance))
+            case Credit():
+                self.balance += msg.cents
+                self.credits += 1
+                self.recent = [*self.recent[-2:], Posting(msg.id, msg.source, msg.cents, ctx.time)]
+            case Review():
+                self.review = None
+            case Audit():
+                ctx.reply((self.balance, len(self.postings)))
+
+
+@dataclass(frozen=True)
+class Take(Request[None]):
+    """One piece."""
+
+
+@dataclass(frozen=True)
+class Stock(Query[int]):
+    """Replies with the number of pieces."""
+
+
+class Product(ReplicatedActor[Take | Stock]):
+    """Its stock."""
+
+    def __init__(self) -> None:
+        self.stock = STOCK
+
+    async def receive(self, msg: Take | Stock, ctx: ReplicatedContext[Take | Stock]) -> None:
+        if isinstance(msg, Take):
+            self.stock -= 1
+        else:
+            ctx.reply(self.stock)
+
+
+@dataclass(frozen=True)
+class Checkout(Request[None]):
+    """Takes these products and starts the payment."""
+
+    products: list[int]
+
+
+@dataclass(frozen=True)
+class Charge(Job[str]):
+    """Its result is the receipt."""
+
+    order: str
+
+
+@dataclass(frozen=True)
+class Outcome(Query[str | None]):
+    """Replies with the receipt, if there is one."""
+
+
+type OrderMessage = Checkout | Done[Charge] | Outcome
+
+
+class Order(ReplicatedActor[OrderMessage]):
+    """One checkout."""
+
+    def __init__(self) -> None:
+        self.receipt: str | None = None
+
+    async def receive(self, msg: OrderMessage, ctx: ReplicatedContext[OrderMessage]) -> None:
+        match msg:
+            case Checkout(products):
+                for product in products:
+                    await ctx.ref(f"product/{product}", Product).ask(Take())
+                ctx.enqueue(Charge(ctx.key))
+            case Done(job):
+                self.receipt = msg.result_of(job)
+            case Outcome():
+                ctx.reply(self.receipt)
+
+
+def host(options: Options, number: int, seeds: list[str]) -> AbstractAsyncContextManager[Worker]:
+    return hosting({"account": Account, "product": Product, "order": Order}, options, number, seeds)
+
+
+@asynccontextmanager
+async def transfers(options: Options) -> AsyncIterator[Transfers]:
+    async with cluster("host", options, "casty_shop") as members:
+        await roles_of(members)
+        async with connect([each.listen for each in members], tls=certificates(options)) as client:
+            accounts = [client.ref(f"account/{key}", Account) for key in range(KEYS)]
+
+            async def transfer(name: str, source: int, target: int, cents: int) -> None:
+                await accounts[source].ask(Transfer(id=name, to=str(target), cents=cents, at=datetime.now(UTC)))
+
+            yield Transfers(transfer, lambda key: accounts[key].ask(Audit()), lambda: roles_of(members))
+
+
+@asynccontextmanager
+async def checkouts(options: Options) -> AsyncIterator[Checkouts]:
+    """The client is also the worker, as in DBOS. It observes each order until the receipt is there."""
+
+    async def charge(job: Charge, ctx: JobContext) -> str:
+        return receipt_of(job.order)
+
+    async with cluster("host", options, "casty_shop") as members:
+        await roles_of(members)
+        async with connect([each.listen for each in members], tls=certificates(options)) as client:
+            client.worker(Charge, charge, concurrency=IN_FLIGHT)
+
+            async def checkout(name: str, products: list[int]) -> None:
+                order = client.ref(f"order/{name}", Order)
+                await order.ask(Checkout(products))
+                async with aclosing(order.observe(Outcome())) as receipts:
+                    while await anext(receipts) is None:
+                        pass
+
+            yield Checkouts(
+                checkout,
+                lambda name: client.ref(f"order/{name}", Order).ask(Outcome()),
+                lambda product: client.ref(f"product/{product}", Product).ask(Stock()),
+                lambda: roles_of(members),
+            )

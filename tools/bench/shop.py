@@ -1,0 +1,111 @@
+"""The transfers and the checkouts of the group `client`, with the checks of their results.
+
+This module uses the standard library only, like `bench.worker`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import count
+from random import Random
+from typing import Final
+
+from bench.counters import KEYS, for_each
+from bench.worker import Request, Roles, Sample, Worker, repeated
+
+BALANCE: Final = 10**9
+"""Of a new account, in cents."""
+STOCK: Final = 10**9
+"""Of a new product."""
+
+
+class Transfers:
+    """Moves money between KEYS accounts, and checks the balance and the postings of each.
+
+    `transfer` takes an id, two accounts and cents. It stores one posting for the first account. `audit` returns
+    the balance of an account and the number of its postings.
+    """
+
+    def __init__(
+        self,
+        transfer: Callable[[str, int, int, int], Awaitable[object]],
+        audit: Callable[[int], Awaitable[Sequence[int]]],
+        servers: Callable[[], Awaitable[Roles]],
+    ) -> None:
+        self.ready = "ready"
+        self._transfer, self._audit, self._servers = transfer, audit, servers
+        self._balances, self._postings = [BALANCE] * KEYS, [0] * KEYS
+        self._random, self._numbers = Random(0), count()
+
+    async def measure(self, request: Request) -> Sample | None:
+        """Raises RuntimeError if an account is wrong. Only the requested work is timed."""
+        if not any(self._postings):  # so that no measurement creates an account
+            await for_each(range(KEYS), lambda key: self._move(key, (key + KEYS // 2) % KEYS))
+        works = {
+            "transfer": repeated(lambda: self._move(*self._random.sample(range(KEYS), 2))),
+            "transfer_among_ten": repeated(lambda: self._move(*self._random.sample(range(10), 2))),
+        }
+        sample = await Worker(works, others=await self._servers(), role="client").measure(request)
+        await for_each(range(KEYS), self._check)
+        return sample
+
+    async def _move(self, source: int, target: int) -> None:
+        cents = self._random.randint(1, 999)
+        await self._transfer(f"transfer-{next(self._numbers):08}", source, target, cents)
+        self._balances[source] -= cents
+        self._balances[target] += cents
+        self._postings[source] += 1
+
+    async def _check(self, key: int) -> None:
+        found, expected = tuple(await self._audit(key)), (self._balances[key], self._postings[key])
+        if found != expected:
+            raise RuntimeError(f"account {key} has the balance and the postings {found}; expected {expected}")
+
+
+class Checkouts:
+    """Orders three of KEYS products, and checks the stock of each product and the receipt of each order.
+
+    `checkout` takes an id and the products, and returns when the order has stored `receipt_of` its id.
+    `receipt` reads that of an order, and `stock` that of a product.
+    """
+
+    def __init__(
+        self,
+        checkout: Callable[[str, list[int]], Awaitable[object]],
+        receipt: Callable[[str], Awaitable[str | None]],
+        stock: Callable[[int], Awaitable[int]],
+        servers: Callable[[], Awaitable[Roles]],
+    ) -> None:
+        self.ready = "ready"
+        self._checkout, self._receipt, self._stock, self._servers = checkout, receipt, stock, servers
+        self._stocks, self._unchecked = [STOCK] * KEYS, list[str]()
+        self._random, self._numbers = Random(0), count()
+
+    async def measure(self, request: Request) -> Sample | None:
+        """Raises RuntimeError if a product or an order is wrong. Only the requested work is timed."""
+        works = {"checkout": repeated(self._order)}
+        sample = await Worker(works, others=await self._servers(), role="client").measure(request)
+        await for_each(range(KEYS), self._check_stock)
+        await for_each(self._unchecked, self._check_order)
+        self._unchecked.clear()
+        return sample
+
+    async def _order(self) -> None:
+        order, products = f"order-{next(self._numbers):08}", sorted(self._random.sample(range(KEYS), 3))
+        await self._checkout(order, products)
+        self._unchecked.append(order)
+        for product in products:
+            self._stocks[product] -= 1
+
+    async def _check_stock(self, product: int) -> None:
+        if (found := await self._stock(product)) != self._stocks[product]:
+            raise RuntimeError(f"product {product} has the stock {found}; expected {self._stocks[product]}")
+
+    async def _check_order(self, order: str) -> None:
+        if (found := await self._receipt(order)) != receipt_of(order):
+            raise RuntimeError(f"{order} has the receipt {found!r}; expected {receipt_of(order)!r}")
+
+
+def receipt_of(order: str) -> str:
+    """The result of the job of a checkout."""
+    return f"receipt for {order}"
