@@ -30,7 +30,7 @@ from casty.log.proposals import check_size
 from casty.network.endpoint import Endpoint
 from casty.network.gate import Gate
 from casty.network.node import Node
-from casty.replicated.actor import ReplicatedRef, is_query
+from casty.replicated.actor import Query, ReplicatedRef, is_query
 from casty.replicated.context_variables import encode_context
 from casty.replicated.layout import address_of
 from casty.replicated.namesakes import AskedNamesakes
@@ -154,7 +154,8 @@ class ReplicaClient:
         """
         endpoint = self._endpoint
         endpoint.check_loop()
-        data, context = self.messages.encode(message), encode_context(endpoint.tracing, self.replies)
+        data = self.messages.encode(message)
+        context = None if endpoint.tracing is None else encode_context(endpoint.tracing, self.replies)
         check_size(len(data) + len(context or b""), endpoint.wire.frame_bytes_max)
         return data, context
 
@@ -175,15 +176,16 @@ class ReplicaClient:
         try:
             if not self._endpoint.is_started:
                 raise NotExecutedError("this node has not started")
-            await self._endpoint.require_running("ask()")
-            if is_query(message):
+            if self.session.ended is not None or self._endpoint.is_ending:
+                await self._endpoint.require_running("ask()")
+            if isinstance(message, Query):
                 response = await self._query(address, data, context, seconds)
             else:
                 response = await self.session.call(address, data, context, seconds, key)
         except CastyError as error:
             raise _ask_error(error, address, message) from error.__cause__
         try:
-            return self.reply_in(response, address, message)
+            return reply_in(self.replies, response, address, message)
         except (CastyError, ApplicationError):
             if not await self.namesakes.learn():
                 raise

@@ -4,7 +4,8 @@ How it works. The client opens a session before its first message; each message 
 message to the leader, and again to the next leader until it has a response. The leader recognises the copies
 (`casty.replicated.sessions`). Messages that wait for a leader are sent again in the order of their serials.
 
-A message needs no task and no timer of its own: each step is a callback.
+A message needs no task and no timer of its own: each step is a callback. It gets a place among the
+deadlines only if it is open when the timer fires.
 
 What must never happen:
 
@@ -18,15 +19,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import OrderedDict, deque
+from collections import deque
+from dataclasses import dataclass
 from functools import partial
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
+from itertools import takewhile
 from math import inf
 from typing import Final
 
 from casty.base.deadlines import OverdueError
 from casty.base.futures import resolve, settle
-from casty.base.open_requests import OpenRequests
 from casty.base.timer import Timer
 from casty.errors import (
     CastyError,
@@ -73,9 +75,9 @@ class _Session:
         """The highest serial that was given up, although it may have taken effect or may still do so."""
         self.unacknowledged_bytes = 0
         """The size of the replies that the store keeps, although this client has them."""
-        self.open: OrderedDict[int, None] = OrderedDict()
-        """The serials without a response, in order. In a dict, the first would soon be slow to find."""
-        self._last = 0
+        self.open: dict[int, None] = {}
+        """The serials without a response, in order."""
+        self._first_open = self._last = 0
         self._open_bytes = 0
         self._given_up: dict[int, int] = {}
         """Serials without a response that nothing waits for, each with the one before it."""
@@ -91,19 +93,20 @@ class _Session:
         if self.has_ended:
             return False
         if not serials:
-            self.unacknowledged_bytes = 0
-        elif serial - next(iter(serials)) >= SENT_MAX or self._open_bytes >= SENT_BYTES_MAX:
+            self.unacknowledged_bytes, self._first_open = 0, serial
+        elif serial - self._first_open >= SENT_MAX or self._open_bytes >= SENT_BYTES_MAX:
             return False
         call.session = self
         call.serial = self._last = serial
         call.after = next(reversed(serials), 0)
         serials[serial] = None
+        call.size = 4 * len(call.address + (call.key or "")) + len(call.message) + len(call.context or b"")
         self._open_bytes += call.size
         return True
 
     def request_for(self, call: Call) -> Request:
         """The request for the next attempt. It names no call that was given up meanwhile."""
-        first_open, after = next(iter(self.open)), call.after
+        first_open, after = self._first_open, call.after
         while after in self._given_up:
             after = self._given_up[after]
         fields = (
@@ -120,8 +123,11 @@ class _Session:
         """The call has a response, or nothing waits for it any longer."""
         del self.open[call.serial]
         self._open_bytes -= call.size
+        while self._first_open not in self.open and self._first_open < self._last:
+            self._first_open += 1
         if response is not None:
-            self.executed = max(self.executed, call.serial)
+            if call.serial > self.executed:
+                self.executed = call.serial
             self.unacknowledged_bytes += len(response.data)
         else:
             self._given_up[call.serial] = call.after
@@ -129,53 +135,35 @@ class _Session:
                 self.doubtful = max(self.doubtful, call.serial)
         if self._given_up and len(self._given_up) > len(self.open):
             # `request_for` needs only those after the first open one.
-            first_open = next(iter(self.open), self._last)
+            first_open = self._first_open
             self._given_up = {each: before for each, before in self._given_up.items() if each > first_open}
 
 
+@dataclass(slots=True, eq=False)
 class Call:
     """One message, and what is known about its attempts. Without an address it is the empty request."""
 
-    __slots__ = (
-        "address",
-        "after",
-        "context",
-        "done",
-        "is_sent",
-        "is_uncertain",
-        "key",
-        "message",
-        "reason",
-        "seconds",
-        "serial",
-        "session",
-        "size",
-        "ticket",
-    )
-
-    def __init__(
-        self, address: str, message: bytes, context: bytes | None, seconds: float, done: Done, key: str | None
-    ) -> None:
-        self.address = address
-        self.message = message
-        self.context = context
-        self.key = key
-        self.size = 4 * len(address) + 4 * len(key or "") + len(message) + len(context or b"")
-        self.seconds = seconds
-        self.done: Done | None = done
-        """None after the end of the call."""
-        self.ticket = 0
-        """The order of the calls. A call keeps it when its session ends."""
-        self.session: _Session | None = None
-        """None while the call waits for its serial."""
-        self.serial = 0
-        self.after = 0
-        self.is_sent = False
-        """An attempt has no answer yet."""
-        self.is_uncertain = False
-        """An earlier attempt may have taken effect."""
-        self.reason = ""
-        """Why the last attempt has failed."""
+    ticket: int
+    """The order of the calls. A call keeps it when its session ends."""
+    address: str
+    message: bytes
+    context: bytes | None
+    key: str | None
+    seconds: float
+    deadline: float
+    done: Done | None
+    """None after the end of the call."""
+    session: _Session | None = None
+    """None while the call waits for its serial."""
+    serial: int = 0
+    after: int = 0
+    size: int = 0
+    is_sent: bool = False
+    """An attempt has no answer yet."""
+    is_uncertain: bool = False
+    """An earlier attempt may have taken effect."""
+    reason: str = ""
+    """Why the last attempt has failed."""
 
     @property
     def may_have_effect(self) -> bool:
@@ -189,8 +177,11 @@ class SessionClient:
         self._endpoint = endpoint
         self._route = route
         self._session: _Session | None = None
-        self._open: OpenRequests[Call] = OpenRequests()
-        self._last_ticket = 0
+        self._open: dict[int, Call] = {}
+        """By their tickets, in order."""
+        self._last_ticket = self._last_seen = 0
+        self._deadlines: list[tuple[float, int]] = []
+        """A heap with the tickets up to `_last_seen` that were open when the timer fired."""
         self._deadline = Timer(self._end_overdue)
         self._waiting: list[tuple[int, Call]] = []
         """A heap of the calls that wait for their serials."""
@@ -202,7 +193,8 @@ class SessionClient:
         self._pause_timer = Timer(self._resume)
         self._reads: deque[tuple[int, asyncio.Future[None]]] = deque()
         """Each waits until the calls up to its ticket have ended."""
-        self._ended: CastyError | None = None
+        self.ended: CastyError | None = None
+        """The error of `end`."""
         route.leader.on_leader(lambda leader: endpoint.loop.call_soon(self._resume))
         endpoint.on_tick(self._acknowledge)
 
@@ -221,15 +213,16 @@ class SessionClient:
         if the message may take effect, or may have done so, and otherwise an error without effect.
         """
         loop, session = self._endpoint.loop, self._session
-        call, deadline = Call(address, message, context, seconds, done, key), loop.time() + seconds
-        call.ticket = self._last_ticket = self._open.open(None, call, deadline)
-        if self._ended is not None:
-            self._finish(call, self._ended)
+        ticket = self._last_ticket = self._last_ticket + 1
+        deadline = loop.time() + seconds
+        call = self._open[ticket] = Call(ticket, address, message, context, key, seconds, deadline, done)
+        if self.ended is not None:
+            self._finish(call, self.ended)
             return call
         if deadline < self._deadline.when:
             self._deadline.set(loop, deadline)
         if session is not None and not self._waiting and session.number(call):
-            self._attempt_in_order(call)
+            (self._pause if self._paused else self._attempt)(call)
         else:
             heappush(self._waiting, (call.ticket, call))
             self._number_waiting()
@@ -249,7 +242,7 @@ class SessionClient:
 
     async def drain(self) -> None:
         """Waits until the calls have ended that are open now. Leases and jobs need none: they expire."""
-        for _, call in list(self._open.waiting.values()):
+        for call in list(self._open.values()):
             if call.done is not None and call.address[:1] not in ("", "$"):
                 ended = asyncio.Event()
                 call.done = partial(_and_set, call.done, ended)
@@ -257,9 +250,9 @@ class SessionClient:
 
     def end(self, error: CastyError) -> None:
         """Ends all open calls, with this error or with CommitUncertainError. Then it closes the session."""
-        self._ended = error = self._ended or error
+        self.ended = error = self.ended or error
         self._waiting.clear()
-        for call in self._open.drain():
+        for call in list(self._open.values()):
             text = f"the message may have taken effect, but there was no reply before the end: {error}"
             self._finish(call, CommitUncertainError(text) if call.may_have_effect else error)
         self._deadline.cancel()
@@ -285,7 +278,7 @@ class SessionClient:
     @property
     def is_settled(self) -> bool:
         """Whether no message of this client can take effect any more."""
-        return not self._open.waiting and not self._has_doubts()
+        return not self._open and not self._has_doubts()
 
     def _has_doubts(self) -> bool:
         session = self._session
@@ -299,17 +292,17 @@ class SessionClient:
         loop = self._endpoint.loop
         deadline = loop.time() + seconds
         try:
-            if self._open.waiting:
+            if self._open:
                 self._reads.append((self._last_ticket, ended := loop.create_future()))
                 await self._endpoint.deadlines.wait(ended, deadline)
             if self._has_doubts():  # a later serial makes the leader refuse all copies of the earlier ones
                 await self.call("", b"", None, max(0.0, deadline - loop.time()))
         except (OverdueError, CommitUncertainError):
             text = f"an earlier message of this client has no outcome after {seconds:g} s"
-            raise self._ended or NotExecutedError(text) from None
+            raise self.ended or NotExecutedError(text) from None
 
     def _release_reads(self) -> None:
-        first_open = next(iter(self._open.waiting), inf)
+        first_open = next(iter(self._open), inf)
         while self._reads and (self._reads[0][0] < first_open or self._reads[0][1].done()):
             resolve(self._reads.popleft()[1], None)
 
@@ -327,7 +320,7 @@ class SessionClient:
                 break
             heappop(waiting)
             if call.done is not None:
-                self._attempt_in_order(call)
+                (self._pause if self._paused else self._attempt)(call)
         self._is_numbering = False
         if waiting and not self._is_opening and (self._session is None or self._session.is_over):
             self._is_opening = True
@@ -336,7 +329,7 @@ class SessionClient:
     async def _open_session(self) -> None:
         """Tries while calls wait. A session that is opened twice ends by itself."""
         try:
-            while self._ended is None and any(call.done is not None for _, call in self._waiting):
+            while self.ended is None and any(call.done is not None for _, call in self._waiting):
                 if await self._try_to_open():
                     break
                 await self._route.leader.pause()
@@ -363,12 +356,6 @@ class SessionClient:
         return True
 
     # -------------------------------------------------------------------------------------------- attempts
-
-    def _attempt_in_order(self, call: Call) -> None:
-        if self._paused:
-            self._pause(call)
-        else:
-            self._attempt(call)
 
     def _attempt(self, call: Call) -> None:
         """Sends a request to the leader once."""
@@ -432,7 +419,7 @@ class SessionClient:
         done, call.done = call.done, None
         if done is None:
             return
-        self._open.close(None, call.ticket)
+        del self._open[call.ticket]
         if self._paused:
             self._paused.pop(call.ticket, None)
         if call.session is not None:
@@ -465,16 +452,27 @@ class SessionClient:
             self._attempt(self._paused.pop(min(self._paused)))
 
     def _end_overdue(self) -> None:
-        loop = self._endpoint.loop
-        for call in self._open.overdue(loop.time()):
-            why = call.reason or self._opening_problem or "there is no answer yet"
-            reason = f"within {call.seconds:g} s: {why}"
-            if call.may_have_effect:
-                text = f"the message may have taken effect, but there was no reply {reason}"
-                self._finish(call, CommitUncertainError(text))
-            else:
-                self._finish(call, NotExecutedError(f"no leader took the message {reason}"))
-        self._deadline.set(loop, self._open.next_deadline())
+        loop, calls = self._endpoint.loop, self._open
+        heap = self._deadlines
+        if len(heap) > 2 * len(calls):
+            heapify(heap := [each for each in heap if each[1] in calls])
+        for ticket in takewhile(self._last_seen.__lt__, reversed(calls)):
+            heappush(heap, (calls[ticket].deadline, ticket))
+        self._deadlines, self._last_seen = heap, self._last_ticket
+        while heap and (heap[0][1] not in calls or heap[0][0] <= loop.time()):
+            if (call := calls.get(heappop(heap)[1])) is not None:
+                self._give_up(call)
+        if heap and heap[0][0] < self._deadline.when:  # `done` may have begun another call
+            self._deadline.set(loop, heap[0][0])
+
+    def _give_up(self, call: Call) -> None:
+        why = call.reason or self._opening_problem or "there is no answer yet"
+        reason = f"within {call.seconds:g} s: {why}"
+        if call.may_have_effect:
+            text = f"the message may have taken effect, but there was no reply {reason}"
+            self._finish(call, CommitUncertainError(text))
+        else:
+            self._finish(call, NotExecutedError(f"no leader took the message {reason}"))
 
 
 def _and_set(done: Done, ended: asyncio.Event, outcome: Response | CastyError) -> None:
