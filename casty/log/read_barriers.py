@@ -33,6 +33,8 @@ class ReadBarriers:
         self._for_both: Waiters = OrderedSet()
         """The reads that share the next question to the leader, by the states that they wait for."""
         self._is_reading = False
+        self.questions = 0
+        """How many have begun. Reads that come at the same count may share one barrier."""
 
     async def wait(self, seconds: float) -> None:
         """See `LogReplicationMixin.read_barrier`."""
@@ -66,6 +68,7 @@ class ReadBarriers:
         applier = self._host.applier
         try:
             while self._for_store or self._for_both:
+                self.questions += 1
                 for_store, self._for_store = self._for_store, OrderedSet()
                 for_both, self._for_both = self._for_both, OrderedSet()
                 try:

@@ -86,7 +86,7 @@ class RequestHandler(MeshObserver, LeaderObserver):
         if error is not None:
             frame.refuse(error)
         elif requests.kind in READS:
-            self._node.create_task(self._reads.take(frame), eager=True)
+            self._reads.take(frame)
         elif requests.kind == RENEW:
             self._writers.add(caller)
             caller.queue(Kind.RENEWALS, self._messages.renew).add(frame)

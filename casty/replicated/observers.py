@@ -5,7 +5,7 @@ A change only moves the waiting requests back to the queues of their callers. Th
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any
@@ -14,6 +14,7 @@ from casty.base.containers import OrderedSet
 from casty.network.node import Node
 from casty.replicated.callers import REQUEST_BYTES, Caller, OpenFrame
 from casty.replicated.layout import ACTORS
+from casty.replicated.requests import RequestFrame
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.store import Store, Writes
 
@@ -34,7 +35,7 @@ class Observers:
         self._scheduler = scheduler
         self._wake = wake
         self._frames: dict[tuple[Keys, Caller], OpenFrame] = {}
-        self._by_key: dict[bytes, OrderedSet[OpenFrame]] = {}
+        self._by_key = defaultdict[bytes, OrderedSet[OpenFrame]](OrderedSet)
         self._by_age: OrderedDict[OpenFrame, tuple[Keys, float]] = OrderedDict()
         """Their keys, and when the wait began."""
         self._all_changed_at = -inf
@@ -46,12 +47,12 @@ class Observers:
         """Lets one request of that frame wait for these keys."""
         caller, size = origin.caller, REQUEST_BYTES + sum([len(each) for each in item if type(each) is bytes])
         if (frame := self._frames.get((keys, caller))) is None:
-            requests = origin.requests._replace(items=[])
+            requests = RequestFrame(origin.requests.kind, b"", 0, [])
             frame = OpenFrame(caller, requests, origin.account, 0, origin.arrived, may_wait=False)
             self._frames[keys, caller] = frame
             self._by_age[frame] = keys, self._node.loop.time()
             for key in keys:
-                self._by_key.setdefault(key, OrderedSet()).add(frame)
+                self._by_key[key].add(frame)
             size += REQUEST_BYTES * (len(keys) - 1)
         frame.requests.items.append(item)
         frame.size += size

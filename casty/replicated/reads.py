@@ -84,6 +84,7 @@ class Reads:
         self._feeds = Feeds(
             store, clock, executor, self._observers, feeds, lambda: host.peers.home, self._forward
         )
+        self._arrived: dict[int, list[OpenFrame]] = {}
         self._shared: dict[Query, _Shared] = {}
         self._shared_bytes = 0
         node.on_tick(self._forget_shared)
@@ -97,14 +98,24 @@ class Reads:
         """Waits until the store has all that was committed. Raises NotExecutedError."""
         await self._barriers.wait_for_store(BARRIER_SECONDS)
 
-    async def take(self, frame: OpenFrame) -> None:
-        """Queues the reads of a frame after one barrier."""
+    def take(self, frame: OpenFrame) -> None:
+        """Queues the reads of a frame after a barrier. All frames before its question share it."""
+        question = self._barriers.questions
+        if question in self._arrived:
+            self._arrived[question].append(frame)
+        else:
+            self._arrived[question] = [frame]
+            self._node.create_task(self._pass_barrier(question), eager=True)
+
+    async def _pass_barrier(self, question: int) -> None:
         try:
             await self.barrier()
         except CastyError as error:
-            frame.refuse(NotExecutedError(str(error)))
+            for frame in self._arrived.pop(question):
+                frame.refuse(NotExecutedError(str(error)))
         else:
-            self._queue(frame)
+            for frame in self._arrived.pop(question):
+                self._queue(frame)
 
     def _queue(self, frame: OpenFrame) -> None:
         if frame.requests.kind == OBSERVE:
@@ -151,8 +162,9 @@ class Reads:
 
     def _version_of(self, keys: Keys) -> bytes:
         """The stamp of one actor. For several it is a digest, which equals no stamp."""
-        stamps = [layout.version_of(self._store.data.get(key)) for key in keys]
-        return stamps[0] if len(keys) == 1 else _DIGEST + causes.derive(keys, stamps)
+        if len(keys) == 1:
+            return layout.version_of(self._store.data.get(keys[0]))
+        return _DIGEST + causes.derive(keys, [self._version_of((key,)) for key in keys])
 
     def _share(self, keys: Keys, version: bytes, response: Response) -> _Shared:
         return _Shared(
