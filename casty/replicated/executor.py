@@ -25,6 +25,7 @@ from casty.replicated.failures import Failures
 from casty.replicated.invocation import Environment, Invocation, current
 from casty.replicated.jobs import results
 from casty.replicated.jobs.job import Done, Internal
+from casty.replicated.known_values import KnownValues
 from casty.replicated.layout import Channel
 from casty.replicated.leader import BOOKKEEPING_BYTES
 from casty.replicated.pending import View
@@ -122,7 +123,16 @@ class Executor:
         """Those that the program has declared, by the name of their actors."""
         bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD - BOOKKEEPING_BYTES
         self.environment = Environment(
-            self.classes, types, moves, states, replies, node.tracing, bytes_max, self._invoke_asked, cluster_id
+            self.classes,
+            types,
+            moves,
+            states,
+            KnownValues(states, types),
+            replies,
+            node.tracing,
+            bytes_max,
+            self._invoke_asked,
+            cluster_id,
         )
         self.failures = Failures(node, self.environment)
         self.busiest = Busiest(node)

@@ -32,6 +32,7 @@ from casty.replicated.jobs import messages as job_messages
 from casty.replicated.jobs import results
 from casty.replicated.jobs.job import Done, Failed, Job, JobHandle
 from casty.replicated.jobs.messages import Entry, Limits
+from casty.replicated.known_values import KnownValues
 from casty.replicated.layout import (
     DEAD,
     EVERY,
@@ -59,6 +60,7 @@ from casty.runtime.registry import check_name
 from casty.runtime.tracing import Tracing
 from casty.values.moves import Moves
 from casty.values.packing import pack
+from casty.values.round_trip import PLAIN
 from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
 
@@ -85,6 +87,8 @@ class Environment:
     moves: Moves
     states: ValueCodec
     """For what all members must be able to read later."""
+    known: KnownValues
+    """The same for attributes."""
     replies: ValueCodec
     tracing: Tracing | None
     bytes_max: int
@@ -266,7 +270,7 @@ class Invocation(ReplicatedContext[Any]):
         stored = self._stored[name]
         try:
             if not isinstance(stored, int):
-                return self.environment.states.decode(stored)
+                return self.environment.known.decode(stored)
             note = self._notes.get(name.removesuffix(KEPT)) if self._notes else None
             samples, fault = actor_class.samples_in(note) if note and note[1] else (None, "")
             rows = Rows(self.data, layout.table_prefix(self.address, stored), self._decode_row, fault)
@@ -551,10 +555,13 @@ class Invocation(ReplicatedContext[Any]):
             values = values | {name + KEPT: value for name, value in self._others.items()}
         attributes: Attributes = {}
         tables: dict[str, Table[Any, Any]] = {}
+        stored, known = self._stored, self.environment.known
         for name, value in values.items():
             if type(value) is Table:
                 tables[name] = value
                 attributes[name] = 0  # so that the attributes keep their order
+            elif type(value) not in PLAIN and known.is_stored_as(value, stored.get(name)):
+                attributes[name] = stored[name]
             else:
                 attributes[name] = actor_class.encode(name, value)
         if tables or self._tables:

@@ -135,6 +135,9 @@ class TypeRegistry:
         self._common.add(cls)
         if cls not in self._converted:
             self._common_packages.add(_package(wire_name(cls)))
+        self._notify()
+
+    def _notify(self) -> None:
         for observer in self._observers:
             observer()
 
@@ -143,7 +146,7 @@ class TypeRegistry:
         self._errors_by_name[name] = cls
 
     def on_register(self, observer: Callable[[], None]) -> None:
-        """Calls the function after each `register`, which may have changed a name."""
+        """Calls the function when the name of a class, or the class of a name, may have changed."""
         self._observers.append(observer)
 
     def _check_conversion(self, cls: Any, encode: object, decode: object) -> None:
@@ -178,9 +181,12 @@ class TypeRegistry:
         """
         for cls in classes_in(hints):
             if not is_local(cls) and cls not in self._own:
+                before = self._codecs_by_name.get(wire_name(cls))
                 self._admit(cls, wire_name(cls))
                 if for_replies:
                     self._follow(cls)
+                if before is not None and before.cls is not cls:  # its module was reloaded
+                    self._notify()
 
     def trust(self, cls: type) -> None:
         """Trusts the package of a class that this node's own code uses. No effect with `trusted_modules`."""
