@@ -73,7 +73,7 @@ class SortedMap:
 
     def first(self, prefix: bytes, start: bytes = b"") -> bytes | None:
         """The lowest key with this prefix from `start` on; None if there is none."""
-        start = max(prefix, start)
+        start = start if start > prefix else prefix
         place = bisect_right(self._starts, start)
         keys = self._leaves[place - 1][0]
         if (at := bisect_left(keys, start)) == len(keys):
@@ -113,26 +113,37 @@ class SortedMap:
         before_last = sum([len(keys) for keys, _, _ in leaves[first:last]])
         return before_last - bisect_left(leaves[first][0], start) + bisect_left(leaves[last][0], stop)
 
-    def set(self, key: bytes, value: bytes) -> None:
+    def set(self, key: bytes, value: bytes | None) -> None:
+        """None deletes the key."""
         place = bisect_right(self._starts, key) - 1
         keys, values = self._own(place)
         at = bisect_left(keys, key)
-        if at < len(keys) and keys[at] == key:
+        if at == len(keys) or keys[at] != key:
+            if value is not None:
+                self.size += len(key) + len(value) + KEY_BYTES
+                keys.insert(at, key)
+                values.insert(at, value)
+                self._balance(place)
+        elif value is None:
+            self.size -= len(keys.pop(at)) + len(values.pop(at)) + KEY_BYTES
+            self._balance(place)
+        else:
             self.size += len(value) - len(values[at])
             values[at] = value
-            return
-        self.size += len(key) + len(value) + KEY_BYTES
-        keys.insert(at, key)
-        values.insert(at, value)
+
+    def _balance(self, place: int) -> None:
+        """Splits this own leaf if it is too large, and removes it if it is empty."""
+        keys, values, _ = self._leaves[place]
         if len(keys) > LEAF_SIZE:
             half = len(keys) // 2
             self._starts.insert(place + 1, keys[half])
             self._leaves.insert(place + 1, (keys[half:], values[half:], self._owner))
             del keys[half:], values[half:]
+        elif place and not keys:
+            del self._leaves[place], self._starts[place]
 
-    def delete(self, start: bytes, stop: bytes | None = None) -> None:
-        """Deletes a range. Without `stop`, it deletes one key."""
-        stop = start + b"\0" if stop is None else stop
+    def delete(self, start: bytes, stop: bytes) -> None:
+        """Deletes a range."""
         first, last = bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop) - 1
         if last > first + 1:
             self.size -= _size_of(self._leaves[first + 1 : last])
@@ -140,11 +151,9 @@ class SortedMap:
         for place in (first + 1, first) if last > first else (first,):
             keys, values = self._own(place)
             inside = slice(bisect_left(keys, start), bisect_left(keys, stop))
-            gone = keys[inside]
-            self.size -= sum(map(len, gone + values[inside]), KEY_BYTES * len(gone))
+            self.size -= _size_of([(keys[inside], values[inside], None)])
             del keys[inside], values[inside]
-            if place and not keys:
-                del self._leaves[place], self._starts[place]
+            self._balance(place)
 
     def extend(self, keys: list[bytes], values: list[bytes]) -> None:
         """Adds sorted keys that are all higher than those of the map."""

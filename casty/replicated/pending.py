@@ -77,21 +77,14 @@ class PendingState(View):
         """Takes the writes of one transaction. `size` is `writes.size()`."""
         for start, stop in writes.ranges:
             self._delete_range(start, stop)
-        data = self.data
         for key, value in writes.keys.items():
-            if value is None:
-                data.delete(key)
-            else:
-                data.set(key, value)
+            self.data.set(key, value)
         self._writes.keys |= writes.keys
         self.size += size
 
     def set(self, key: bytes, value: bytes | None) -> None:
         """Writes one key; None deletes it."""
-        if value is None:
-            self.data.delete(key)
-        else:
-            self.data.set(key, value)
+        self.data.set(key, value)
         self._writes.keys[key] = value
         self.size += len(key) + len(value or b"") + WRITE_BYTES
 

@@ -81,10 +81,7 @@ class Writes:
         for start, stop in self.ranges:
             data.delete(start, stop)
         for key, value in self.keys.items():
-            if value is None:
-                data.delete(key)
-            else:
-                data.set(key, value)
+            data.set(key, value)
 
 
 class Batch(NamedTuple):

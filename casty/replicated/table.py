@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, NamedTuple, NoReturn, cast
+from typing import Any, Final, NoReturn, cast
 
 from casty.base.sorted_map import SortedMap, end_of
 from casty.base.text import shown
@@ -15,7 +16,8 @@ from casty.replicated.table_keys import Sample, samples_in, sort_key
 from casty.values.packing import pack, unpack
 
 
-class Rows(NamedTuple):
+@dataclass(slots=True)
+class Rows:
     """Where the stored rows of a table are."""
 
     data: SortedMap
@@ -167,18 +169,15 @@ class Table[K, V](MutableMapping[K, V]):
         """Notes a row more or less."""
         self._growth += change
         if self._order is not None:
-            self._update_order(self._order, place, is_there=change > 0)
+            self._order.set(self._prefix + place, b"" if change > 0 else None)
         if key.__class__ not in (str, bytes, int):
             for sample in samples_in(key):
                 self._samples = self._samples or Counter()
                 self._samples[sample] += change
 
-    def _update_order(self, order: SortedMap, place: bytes, *, is_there: bool) -> None:
-        key = place if self._rows is None else self._rows.prefix + place
-        if is_there:
-            order.set(key, b"")
-        else:
-            order.delete(key)
+    @property
+    def _prefix(self) -> bytes:
+        return b"" if self._rows is None else self._rows.prefix
 
     def _present_order(self) -> SortedMap:
         if self._order is not None:
@@ -190,13 +189,13 @@ class Table[K, V](MutableMapping[K, V]):
         else:
             return self._rows.data
         for place in (*self._deleted, *self._touched):
-            self._update_order(order, place, is_there=place in self._touched)
+            order.set(self._prefix + place, b"" if place in self._touched else None)
         self._order = order
         return order
 
     def _places(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
         """It looks up each leaf anew, because the caller may change the table between two places."""
-        prefix, added = b"" if self._rows is None else self._rows.prefix, len(self._added)
+        prefix, added = self._prefix, len(self._added)
         start, stop = prefix + start, prefix + stop
         while start < stop:
             leaves = self._present_order().parts(start, stop, reverse=reverse)
@@ -217,7 +216,7 @@ class Table[K, V](MutableMapping[K, V]):
     @staticmethod
     def stored_at(rows: Rows, samples: Counter[Sample] | None = None) -> Table[Any, Any]:
         """The table with these stored rows. Not for users."""
-        table = Table[Any, Any]()
+        table: Table[Any, Any] = Table()
         table._rows, table._samples = rows, samples
         return table
 
@@ -245,6 +244,11 @@ class Table[K, V](MutableMapping[K, V]):
     def touched(table: Table[Any, Any]) -> Iterable[tuple[object, object]]:
         """The rows that were read or set. Not for users."""
         return table._touched.values()
+
+    @staticmethod
+    def is_used(table: Table[Any, Any]) -> bool:
+        """Whether a row was read, set or deleted. Not for users."""
+        return bool(table._touched or table._deleted or table._is_cleared)
 
     @staticmethod
     def samples_of(table: Table[Any, Any]) -> Counter[Sample] | None:

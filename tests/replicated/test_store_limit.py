@@ -116,7 +116,7 @@ def test_a_map_knows_its_size() -> None:
         elif step % 3:
             data.set(start.to_bytes(2), bytes(random.randrange(9)))
         else:
-            data.delete(start.to_bytes(2))
+            data.set(start.to_bytes(2), None)
 
 
 def test_a_snapshot_copies_large_values_one_by_one() -> None:

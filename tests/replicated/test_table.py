@@ -47,7 +47,7 @@ def test_a_sorted_map_and_its_copies_are_independent_dicts(seed: int) -> None:
             data.set(one, value := random.randbytes(2))
             model[one] = value
         elif step < 0.9:
-            data.delete(one)
+            data.set(one, None)
             model.pop(one, None)
         elif step < 0.92:
             data.delete(start, stop)
