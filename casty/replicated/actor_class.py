@@ -82,11 +82,8 @@ class ActorClass:
         first = self._constructed()
         self.attributes = frozenset(first)
         self.types = {name: AttributeType(value) for name, value in first.items()}
-        self.classes = {name: kind.cls for name, kind in self.types.items()}
-        self.usual_notes: dict[str, Any] = {
-            name: [kind.declared, []] for name, kind in self.types.items() if kind.declared
-        }
-        """With values of `classes` and these notes, a state fits. Most messages need no other check."""
+        self.usual = {name: kind.cls for name, kind in self.types.items() if kind.cls is not Table}
+        """A value of the constructor's class fits, and needs no note. Only a table has more to compare."""
         self._first = self._plain(first)
         dates = {name for name, value in first.items() if isinstance(value, date)}
         self._dates = dates if dates and reads_clock(self.kind.__init__) else set[str]()
@@ -111,7 +108,7 @@ class ActorClass:
 
     def refusal(self, message: Any) -> str:
         """Why the class does not take the message; empty if it does."""
-        kind = type(cast("object", message))
+        kind: type = message.__class__
         if kind in self._jobs and not self.takes(kind, message.job):
             return f"{self.kind.__qualname__} takes no {kind.__name__}[{type(message.job).__qualname__}]"
         if self.accepted is None or isinstance(message, self.accepted):
@@ -205,15 +202,12 @@ class ActorClass:
             return values | {name: getattr(actor, name) for name in self._slots if hasattr(actor, name)}
         return values
 
-    def check_names(self, values: Values) -> None:
-        """Raises TypeError if `receive` has added or deleted an attribute."""
-        if values.keys() != self.attributes:
-            added, deleted = sorted(values.keys() - self.attributes), sorted(self.attributes - values.keys())
-            what = (
-                f"added the attribute {listed(added)}" if added else f"deleted the attribute {listed(deleted)}"
-            )
-            remedy = "the constructor must set all attributes; use None for one that has no value"
-            raise TypeError(f"{self.kind.__qualname__} has {what}: {remedy}")
+    def names_error(self, values: Values) -> TypeError:
+        """The error for a `receive` that has added or deleted an attribute."""
+        added, deleted = sorted(values.keys() - self.attributes), sorted(self.attributes - values.keys())
+        what = f"added the attribute {listed(added)}" if added else f"deleted the attribute {listed(deleted)}"
+        remedy = "the constructor must set all attributes; use None for one that has no value"
+        return TypeError(f"{self.kind.__qualname__} has {what}: {remedy}")
 
     def check_sharing(self, values: Values) -> None:
         """Raises TypeError if one mutable object is in two places. It looks at all parts of the values."""
@@ -223,12 +217,11 @@ class ActorClass:
 
     def misfits(self, values: Values, notes: Mapping[str, Note]) -> dict[str, str]:
         """Why stored values are not those of the class's attributes, by name."""
-        reasons = {
-            name: kind.misfit(values[name], notes.get(name, NO_NOTE)[0])
+        return {
+            name: why
             for name, kind in self.types.items()
-            if name in values
+            if name in values and (why := kind.misfit(values[name], notes.get(name, NO_NOTE)[0]))
         }
-        return {name: why for name, why in reasons.items() if why}
 
     def fit(self, stored: Collection[str], notes: Mapping[str, Note], read: Callable[[str], object]) -> Fitted:
         """Fits attributes with other names or types than those of the class. `read` decodes one, or raises

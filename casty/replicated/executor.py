@@ -204,10 +204,10 @@ class Executor:
         try:
             status, data = variables.run(self._guarded, self._invoke, invocation, message, cause)
         except _AbortedError as error:
-            return Result(
-                *error.response, Writes(), (), transaction.read or (address,), transaction.conversions
-            )
-        return Result(status, data, *transaction.result(), transaction.read, transaction.conversions)
+            read = transaction.read or (address,)
+            return Result(*error.response, Writes(), (), read, transaction.conversions)
+        writes, sent = transaction.result()
+        return Result(status, data, writes, sent, transaction.read, transaction.conversions)
 
     def _guarded[T](
         self,
@@ -301,10 +301,10 @@ class Executor:
 
     def _invoke(self, invocation: Invocation, data: bytes) -> Response:
         """Runs one message of a transaction. The caller gives it context variables of its own."""
-        if invocation.name in self.classes:
+        if (actor_class := self.classes.get(invocation.name)) is not None:
             self.busiest.counts[invocation.address] += 1
         meter = self._node.registry.meter
-        if meter is None or (actor_class := self.classes.get(invocation.name)) is None:
+        if meter is None or actor_class is None:
             return self._run(invocation, data)
         totals = meter.totals[actor_class.kind]
         began, before = perf_counter(), self._measured_seconds

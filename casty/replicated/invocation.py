@@ -26,7 +26,7 @@ from casty.errors import ActorNotFoundError, ActorStartError, MessageTooLargeErr
 from casty.raft.types import Millis
 from casty.replicated import causes, layout
 from casty.replicated.actor import ReplicatedActor, ReplicatedContext, ReplicatedRef, is_query
-from casty.replicated.actor_class import ActorClass, ShapeError
+from casty.replicated.actor_class import ActorClass, ShapeError, Values
 from casty.replicated.context_variables import encode_context
 from casty.replicated.jobs import messages as job_messages
 from casty.replicated.jobs import results
@@ -222,13 +222,13 @@ class Invocation(ReplicatedContext[Any]):
         self._stored, self._notes = stored, notes = layout.split_record(self.record)
         try:
             if stored.keys() == actor_class.attributes:
-                values = {name: self._attribute(actor_class, name) for name in stored}
-                classes = {name: values[name].__class__ for name in values}
-                is_usual = classes == actor_class.classes and notes == actor_class.usual_notes
-                if is_usual or self.name[0] == "$" or not actor_class.misfits(values, notes):
+                values, unusual = self._read(actor_class, stored)
+                if not unusual or self.name[0] == "$" or not actor_class.misfits(unusual, notes):
                     return actor_class.create(values)
             self.transaction.begin_conversion()
-            fitted = actor_class.fit(stored, notes, partial(self._attribute, actor_class))
+            fitted = actor_class.fit(
+                stored, notes, lambda key: self._read(actor_class, {key: stored[key]})[0][key]
+            )
             values, self._others, unread, self._is_converted = fitted
             if not self._is_converted:
                 self.transaction.cancel_conversion()
@@ -266,17 +266,27 @@ class Invocation(ReplicatedContext[Any]):
             self.writes.keys[self.actor_key] = next(self.stamps) + attributes
         return rest
 
-    def _attribute(self, actor_class: ActorClass, name: str) -> object:
-        stored = self._stored[name]
-        try:
-            if not isinstance(stored, int):
-                return self.environment.known.decode(stored)
-            note = self._notes.get(name.removesuffix(KEPT)) if self._notes else None
-            samples, fault = actor_class.samples_in(note) if note and note[1] else (None, "")
-            rows = Rows(self.data, layout.table_prefix(self.address, stored), self._decode_row, fault)
-            return self._tables.setdefault(stored, Table.stored_at(rows, samples))
-        except SerializationError as error:
-            raise SerializationError(f"attribute {name.removesuffix(KEPT)!r}: {error}") from error
+    def _read(self, actor_class: ActorClass, stored: Attributes) -> tuple[Values, Values]:
+        """The values of these attributes, and those of them that are not `ActorClass.usual`."""
+        values: Values = {}
+        unusual: Values = {}
+        for name, data in stored.items():
+            try:
+                if isinstance(data, int):
+                    value = self._table(actor_class, data, self._notes.get(name.removesuffix(KEPT)))
+                else:
+                    value = self.environment.known.decode(data)
+            except SerializationError as error:
+                raise SerializationError(f"attribute {name.removesuffix(KEPT)!r}: {error}") from error
+            values[name] = value
+            if type(value) is not actor_class.usual.get(name):
+                unusual[name] = value
+        return values, unusual
+
+    def _table(self, actor_class: ActorClass, number: int, note: Note | None) -> object:
+        samples, fault = actor_class.samples_in(note) if note and note[1] else (None, "")
+        rows = Rows(self.data, layout.table_prefix(self.address, number), self._decode_row, fault)
+        return self._tables.setdefault(number, Table.stored_at(rows, samples))
 
     def _decode_row(self, data: bytes) -> object:
         self._row_bytes += len(data)
@@ -505,7 +515,9 @@ class Invocation(ReplicatedContext[Any]):
 
     def timer(self, handle: bytes) -> layout.Timer | None:
         """The timer of this actor with that handle; None if it is over."""
-        if not handle.startswith((layout.prefix_of(TIMERS, self.address), self._repeating)):
+        if not handle.startswith(
+            (layout.prefix_of(TIMERS, self.address), layout.prefix_of(REPEATING, self.address))
+        ):
             raise RuntimeError(f"the timer belongs to another actor than {self.address}")
         return layout.Timer.find(handle, self._get)
 
@@ -513,15 +525,12 @@ class Invocation(ReplicatedContext[Any]):
         if (timer := self.timer(handle)) is not None:
             timer.delete_in(self.writes)
 
-    @property
-    def _repeating(self) -> bytes:
-        return layout.prefix_of(REPEATING, self.address)
-
     # ----------------------------------------------------------------------------------------------- saving
 
     def save(self, actor_class: ActorClass, actor: ReplicatedActor[Any]) -> Writes:
         """All writes of the message. Raises SerializationError and TypeError."""
-        stamps = self._require_stamps("save")
+        stamps = self.stamps
+        assert stamps is not None, "a query saves nothing"
         if self._enqueued:
             self._pass_jobs_on()
         if self._is_stopped:
@@ -529,7 +538,7 @@ class Invocation(ReplicatedContext[Any]):
         else:
             attributes = self._encode(actor_class, actor)
             self._restart_idle_timers()
-            if self.writes or self.record is None or attributes != self.record[STAMP_BYTES:]:
+            if self.record is None or attributes != self.record[STAMP_BYTES:] or self.writes:
                 self.writes.keys[self.actor_key] = next(stamps) + attributes
         for channel, sent in self.sent:
             self.writes.keys[channel.prefix() + next(stamps)] = sent.encode()
@@ -541,7 +550,7 @@ class Invocation(ReplicatedContext[Any]):
         layout.delete_actor(writes, self.address, self.data)
 
     def _restart_idle_timers(self) -> None:
-        if self.data.first(idle := self._repeating + _IDLE) is not None:
+        if self.data.first(idle := layout.prefix_of(REPEATING, self.address) + _IDLE) is not None:
             for handle, _ in self.data.with_prefix(idle):
                 if (timer := self.timer(handle)) is not None:
                     due = self._view.now + timer.interval
@@ -550,13 +559,17 @@ class Invocation(ReplicatedContext[Any]):
     def _encode(self, actor_class: ActorClass, actor: ReplicatedActor[Any]) -> bytes:
         """The attributes as the record holds them. It also adds the writes of the tables."""
         values = actor_class.values_of(actor)
-        actor_class.check_names(values)
+        if values.keys() != actor_class.attributes:
+            raise actor_class.names_error(values)
         if self._others:
             values = values | {name + KEPT: value for name, value in self._others.items()}
         attributes: Attributes = {}
         tables: dict[str, Table[Any, Any]] = {}
+        unusual: Values = {}
         stored, known = self._stored, self.environment.known
         for name, value in values.items():
+            if type(value) is not actor_class.usual.get(name):
+                unusual[name] = value
             if type(value) is Table:
                 tables[name] = value
                 attributes[name] = 0  # so that the attributes keep their order
@@ -568,8 +581,7 @@ class Invocation(ReplicatedContext[Any]):
             self._save_tables(actor_class, tables, attributes)
         if self.environment.checks_sharing and self.name in self.environment.classes:
             actor_class.check_sharing(values)
-        is_usual = not tables and {name: values[name].__class__ for name in values} == actor_class.classes
-        notes = {} if is_usual or self.name[0] == "$" else actor_class.notes_for(values, self._notes)
+        notes = actor_class.notes_for(unusual, self._notes) if unusual and self.name[0] != "$" else {}
         if self._kept:
             attributes = attributes | self._kept
             notes |= {name: note for name, note in self._notes.items() if name + KEPT in self._kept}
@@ -596,8 +608,9 @@ class Invocation(ReplicatedContext[Any]):
         for name, table in tables.items():
             is_loaded = id(table) in numbers
             number = attributes[name] = numbers[id(table)] if is_loaded else next(free)
-            prefix, encode = layout.table_prefix(self.address, number), partial(actor_class.encode, name)
-            Table.save(table if is_loaded else Table(table), prefix, encode, self.writes)
+            if not is_loaded or Table.is_used(table):
+                prefix, encode = layout.table_prefix(self.address, number), partial(actor_class.encode, name)
+                Table.save(table if is_loaded else Table(table), prefix, encode, self.writes)
 
 
 def _checked_address(ref: ReplicatedRef[Any]) -> str:

@@ -38,12 +38,12 @@ def sort_key(key: object) -> bytes:
             return b"s" + _terminated(key.encode(errors="surrogatepass"))
         case int():
             return b"i" + _integer(key)
+        case bytes():
+            return b"b" + _terminated(key)
         case UUID():
             return b"u" + key.bytes
         case tuple():
             return b"t" + b"".join(map(sort_key, cast("tuple[object, ...]", key))) + b"\0"
-        case bytes():
-            return b"b" + _terminated(key)
         case datetime():
             offset = key.utcoffset()
             since = key.replace(tzinfo=None) - datetime.min - (offset or timedelta())

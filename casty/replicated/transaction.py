@@ -138,7 +138,7 @@ class Transaction:
     def end(self, data: SortedMap, writes: Writes, sent: list[Channel], counts: Counts) -> None:
         """Keeps the changes of the actor that has begun last."""
         address = self._running.pop()
-        if writes:
+        if writes.keys or writes.ranges:
             step = self._latest[address] = _Step(address, data, writes, sent, counts, self._latest.get(address))
             self._steps.append(step)
 
@@ -155,7 +155,8 @@ class Transaction:
             return self._steps[0].writes, self._steps[0].sent
         by_actor: dict[str, Writes] = {}
         for step in self._steps:  # an actor deletes only ranges of its own keys
-            by_actor.setdefault(step.address, Writes()).extend(step.writes)
+            if by_actor.setdefault(step.address, step.writes) is not step.writes:
+                by_actor[step.address].extend(step.writes)
         writes = Writes()
         for own in by_actor.values():
             writes.ranges += own.ranges

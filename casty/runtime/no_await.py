@@ -4,8 +4,8 @@ loop."""
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Awaitable
+from types import CoroutineType
 from typing import Any, Final, NoReturn, cast
 
 WAITS: Final = (
@@ -30,7 +30,7 @@ def run_without_await(awaitable: Awaitable[object]) -> None:
     If it awaits something that is not done, it is closed. Then, and if it uses the event loop, it ends with the
     same RuntimeError, whatever the state of the loop is.
     """
-    if not inspect.iscoroutine(awaitable):
+    if not isinstance(awaitable, CoroutineType):
         msg = f"`receive` must be async, and returned {type(awaitable).__qualname__}"
         raise TypeError(msg)
     coroutine: Any = awaitable

@@ -235,7 +235,7 @@ def check_name(name: str, of: str = "actor") -> None:
         raise ValueError(f"the {of} name {name[:40]!r} has {size} bytes; 1 to {NAME_BYTES_MAX} are allowed")
     if name.startswith("@"):
         raise ValueError(f"the {of} name {name!r} starts with '@', which marks actors without a name")
-    if any(unicodedata.category(char) in ("Cc", "Cs") for char in name):
+    if not name.isprintable() and any(unicodedata.category(char) in ("Cc", "Cs") for char in name):
         raise ValueError(f"the {of} name {name!r} contains a control character or half a surrogate pair")
 
 
