@@ -29,9 +29,10 @@ from casty.values.records import UNSET, is_record, record_fields
 
 OPTIONAL: Final = "?"
 """Follows the name of a field that has its default, in a command (COMMIT-8)."""
+ABSENT: Final = object()
+"""Stands for a field that has no value."""
 
 _BUILTINS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset, deque)
-_UNSET: Final = object()
 _SAME_EACH_TIME: Final = frozenset({*_BUILTINS, bool, Counter})
 """Default factories with the same result on every node and at any time."""
 
@@ -40,10 +41,9 @@ class DataclassCodec:
     """The codec of one dataclass. Fields are sent with their names."""
 
     __slots__ = (
-        "_at_init",
         "_defaults",
         "_made",
-        "_values",
+        "at_init",
         "cls",
         "constants",
         "keys",
@@ -51,6 +51,7 @@ class DataclassCodec:
         "names",
         "required",
         "round_trips",
+        "values_of",
     )
 
     def __init__(self, cls: type, name: str) -> None:
@@ -61,9 +62,10 @@ class DataclassCodec:
         """The name of the class on the wire."""
         self.keys = tuple(field.name for field in fields)
         """The names of the fields, in order."""
-        self._values = _getter(self.keys)
         self.names = frozenset(self.keys)
-        self._at_init = frozenset(field.name for field in fields if field.init)
+        self.at_init = frozenset(field.name for field in fields if field.init)
+        self.values_of = _getter(self.keys) if self.at_init == self.names else self._values_if_set
+        """Returns the values of the fields. One that the constructor does not need may be `ABSENT`."""
         self.required = tuple(field.name for field in fields if field.init and _has_no_default(field))
         self._defaults = tuple(field for field in fields if not _has_no_default(field))
         self._made = tuple(field.name for field in fields if field.init and _is_made_anew(field))
@@ -73,18 +75,21 @@ class DataclassCodec:
 
     def _inspect(self, cls: Any) -> bool:
         """The value of `round_trips`. Raises `SerializationError` if no instance can be created."""
-        _reject_unbuildable(cls, self._at_init)
-        return self._at_init == self.names and _round_trips(cls, self.names)
+        _reject_unbuildable(cls, self.at_init)
+        return self.at_init == self.names and _round_trips(cls, self.names)
+
+    def _values_if_set(self, value: object, /) -> tuple[object, ...]:
+        return tuple(getattr(value, k) if k in self.at_init else getattr(value, k, ABSENT) for k in self.keys)
 
     def fields_of(self, value: object) -> dict[str, object]:
-        """The fields by name. Leaves out a field that is not set, if the constructor does not need it."""
+        """The fields that are set, by name. Raises `SerializationError` if the constructor needs another."""
         try:
-            return dict(zip(self.keys, self._values(value)))  # noqa: B905 (equal lengths; a check costs time)
+            values = self.values_of(value)
         except AttributeError:
-            missing = [key for key in self.keys if not hasattr(value, key)]
-            if asked := [key for key in missing if key in self._at_init]:
+            if asked := [key for key in self.keys if key in self.at_init and not hasattr(value, key)]:
                 raise SerializationError(f"{self.name} has no value for its field {asked[0]!r}") from None
-            return {key: getattr(value, key) for key in self.keys if key not in missing}
+            raise
+        return {key: field for key, field in zip(self.keys, values, strict=True) if field is not ABSENT}
 
     def build(self, fields: dict[str, Any], *, exact: bool = False) -> object:
         """An instance with these fields. Unknown fields are ignored; missing ones get their defaults.
@@ -99,9 +104,10 @@ class DataclassCodec:
             if exact and not self.round_trips:
                 self._check(fields, exact=True)
                 return self._build_again(fields)
-            if fields.keys() == self._at_init:
+            if fields.keys() == self.at_init:
                 return self.cls(**fields)
-            return self._build_from_others(fields, exact=exact)
+            self._check(fields, exact=exact)
+            return self._construct(fields)
         except (SerializationError, KeyboardInterrupt):
             raise
         except BaseException as error:  # no exception of a user class may end the node, not even SystemExit
@@ -114,7 +120,7 @@ class DataclassCodec:
         """
         try:
             if self.round_trips:
-                return self.cls(**fields)
+                return self._build_again(fields)
             copies = {key: deep_copy(field) for key, field in fields.items()}
             value = self._build_again(fields)
             for key, copy in copies.items():
@@ -126,14 +132,12 @@ class DataclassCodec:
         except BaseException as error:
             raise unmade(self.name, error) from error
 
-    def reject_other_attributes(self, value: object, fields: dict[str, object]) -> None:
+    def reject_other_attributes(self, value: object) -> None:
         """Raises `SerializationError` for an attribute that is no field, unless `restore` gives it back."""
-        attributes: dict[str, object] = getattr(value, "__dict__", {})
-        if attributes.keys() <= self.names or type(self) is not DataclassCodec:
-            return
-        again = self.restore({key: deep_copy(field) for key, field in fields.items()})
+        attributes = vars(value)
+        again = self.restore({key: deep_copy(field) for key, field in self.fields_of(value).items()})
         for key in sorted(attributes.keys() - self.names - {"__orig_class__"}):
-            here, there = attributes[key], getattr(again, key, _UNSET)
+            here, there = attributes[key], getattr(again, key, ABSENT)
             has_identity = (
                 type(here) is type(there) and type(here).__eq__ is object.__eq__ and not isinstance(here, Enum)
             )
@@ -143,10 +147,6 @@ class DataclassCodec:
 
     def mark_unset(self, value: Any, unset: object) -> None:
         """Records in a new instance which fields the sender has not set. Only pydantic models keep that."""
-
-    def _build_from_others(self, fields: dict[Any, Any], *, exact: bool) -> object:
-        self._check(fields, exact=exact)
-        return self._construct(fields)
 
     def _check(self, fields: dict[Any, Any], *, exact: bool) -> None:
         fields.pop(UNSET, None)
@@ -169,7 +169,7 @@ class DataclassCodec:
         except BaseException:
             value = self._without_constructor()
         for key, field in fields.items():
-            if getattr(value, key, _UNSET) is not field:
+            if getattr(value, key, ABSENT) is not field:
                 with suppress(AttributeError):  # a computed property cannot be set
                     object.__setattr__(value, key, field)
         return value
@@ -183,8 +183,8 @@ class DataclassCodec:
         return value
 
     def _construct(self, fields: dict[str, Any]) -> object:
-        value = self.cls(**{key: field for key, field in fields.items() if key in self._at_init})
-        for key in self.names - self._at_init:
+        value = self.cls(**{key: field for key, field in fields.items() if key in self.at_init})
+        for key in self.names - self.at_init:
             if key in fields:
                 object.__setattr__(value, key, fields[key])  # works for frozen classes, too
         return value
@@ -342,9 +342,16 @@ def _round_trips(cls: Any, keys: frozenset[str]) -> bool:
         and has_generated(cls, "__init__")
         and _parameters(cls.__init__) == keys  # `__init__` may be inherited
         and getattr(cls, "__post_init__", None) is None
-        and cls.__new__ is object.__new__
-        and cls.__getattribute__ is object.__getattribute__
         and (cls.__setattr__ is object.__setattr__ or has_generated(cls, "__setattr__"))
+        and has_plain_attributes(cls, keys)
+    )
+
+
+def has_plain_attributes(cls: Any, keys: Iterable[str]) -> bool:
+    """Whether no code of the class runs to allocate an instance, or to read these attributes."""
+    return (
+        cls.__new__ is object.__new__
+        and cls.__getattribute__ is object.__getattribute__
         and not any(_is_computed(cls, key) for key in keys)
     )
 

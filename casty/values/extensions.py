@@ -33,12 +33,14 @@ class BodyError(ValueError):
 def array_of(body: object, *kinds: type) -> list[Any]:
     """The body, if it is an array with exactly these types; `object` means any. Raises `BodyError`."""
     items = _array(body)
-    if len(items) != len(kinds) or any(
-        type(item) is not kind and kind is not object for item, kind in zip(items, kinds, strict=True)
-    ):
-        expected = ", ".join(kind.__name__ for kind in kinds)
-        raise BodyError(f"its body holds {', '.join(map(shown, items[:4]))}; expected {expected}")
-    return items
+    if len(items) == len(kinds):
+        for at, kind in enumerate(kinds):
+            if type(items[at]) is not kind and kind is not object:
+                break
+        else:
+            return items
+    expected = ", ".join(kind.__name__ for kind in kinds)
+    raise BodyError(f"its body holds {', '.join(map(shown, items[:4]))}; expected {expected}")
 
 
 def _array(body: object) -> list[Any]:
@@ -131,8 +133,10 @@ def _moment_body(value: Any) -> list[object]:
 def _to_moment[M: (datetime, time)](kind: type[M]) -> Callable[[object], M]:
     def make(body: object) -> M:
         text, fold, key = array_of(body, str, int, NoneType if _array(body)[-1:] == [None] else str)
-        made = kind.fromisoformat(text).replace(fold=fold)
-        if (offset := _TINY_OFFSET.search(text)) is not None:
+        made = kind.fromisoformat(text)
+        if fold:
+            made = made.replace(fold=fold)
+        if "00:00:00." in text and (offset := _TINY_OFFSET.search(text)) is not None:
             made = made.replace(tzinfo=timezone(timedelta(microseconds=int(offset[1] + offset[2]))))
         if key is not None:
             made = made.replace(tzinfo=_zone(key))
@@ -180,13 +184,9 @@ _DECIMALS: Final = Context(
 """Used instead of the calling thread's context, which may round."""
 
 
-def _decimal_body(value: Decimal) -> str:
-    return _DECIMALS.to_sci_string(value)
-
-
 def _to_decimal(body: object) -> Decimal:
     made = Decimal(_text(body), _DECIMALS)
-    return _same(made, _decimal_body(made), body)
+    return _same(made, _DECIMALS.to_sci_string(made), body)
 
 
 def _bigint_body(value: int) -> bytes:
@@ -211,7 +211,7 @@ ENCODERS: Final[Mapping[type, tuple[int, Callable[[Any], Any]]]] = MappingProxyT
         date: (p.EXT_DATE, date.isoformat),
         time: (p.EXT_TIME, _moment_body),
         timedelta: (p.EXT_TIMEDELTA, _timedelta_body),
-        Decimal: (p.EXT_DECIMAL, _decimal_body),
+        Decimal: (p.EXT_DECIMAL, _DECIMALS.to_sci_string),
         UUID: (p.EXT_UUID, lambda value: value.bytes),
         int: (p.EXT_BIGINT, _bigint_body),  # used only for integers too large for msgpack
         complex: (p.EXT_COMPLEX, lambda value: [value.real, value.imag]),

@@ -28,15 +28,18 @@ class Check:
     def __init__(self, fits: Callable[[object], bool], *, is_deep: bool = False) -> None:
         self.fits = fits
         self.is_deep = is_deep
-        self._fitting: set[type] = set()
+        self.fitting: set[type] = set()
+        """Classes whose values all fit."""
+
+    def fits_and_notes(self, value: object) -> bool:
+        """As `fits`. Adds the class to `fitting` if only that counts."""
+        is_fitting = self.fits(value)
+        if is_fitting and not self.is_deep:
+            self.fitting.add(type(value))
+        return is_fitting
 
     def fits_all(self, values: Collection[object]) -> bool:
-        if self._fitting.issuperset(map(type, values)):
-            return True
-        are_fitting = all(map(self.fits, values))
-        if are_fitting and not self.is_deep:
-            self._fitting.update(map(type, values))
-        return are_fitting
+        return self.fitting.issuperset(map(type, values)) or all(map(self.fits_and_notes, values))
 
 
 _ANY: Final = Check(lambda value: True)
@@ -90,32 +93,14 @@ def _items_fit(value: Any, parts: list[Check], is_fixed: bool) -> bool:
     return parts[0].fits_all(value) and (not has_values or parts[1].fits_all(value.values()))
 
 
-class FieldTypes:
-    """The hints of one record."""
-
-    def __init__(self, hints: Mapping[str, object]) -> None:
-        self.checks = {name: check for name, hint in hints.items() if (check := check_of(hint)) is not _ANY}
-        self._deep = {name: check for name, check in self.checks.items() if check.is_deep}
-        self._names = frozenset(hints)
-        self._fitting: set[tuple[object, ...]] = set()
-        """The names and classes of fields that have fitted. Only deep checks are repeated for them."""
-
-    def misfits(self, fields: Mapping[str, object]) -> list[str]:
-        """The names of the fields whose values do not fit."""
-        shape = (*fields, *map(type, fields.values()))
-        if shape in self._fitting and not self._deep:
-            return []
-        checks = self._deep if shape in self._fitting else self.checks
-        found = [name for name, check in checks.items() if name in fields and not check.fits(fields[name])]
-        if not found and len(self._fitting) < _SHAPES_MAX and self._names.issuperset(fields):
-            self._fitting.add(shape)
-        return found
-
-
-_SHAPES_MAX: Final = 256
-"""A client chooses the order and the types of fields."""
-
-
 @functools.lru_cache(4096)
-def field_types(codec: DataclassCodec) -> FieldTypes:
-    return FieldTypes({} if isinstance(codec, ConvertedCodec) else field_hints(codec.cls))
+def field_checks(codec: DataclassCodec) -> dict[str, Check]:
+    """The checks of a record, by the fields whose hints do not allow all values."""
+    hints = {} if isinstance(codec, ConvertedCodec) else field_hints(codec.cls)
+    return {name: check for name, hint in hints.items() if (check := check_of(hint)) is not _ANY}
+
+
+def misfits(codec: DataclassCodec, fields: Mapping[str, object]) -> list[str]:
+    """The names of the fields whose values do not fit."""
+    checks = field_checks(codec).items()
+    return [name for name, check in checks if name in fields and not check.fits_all((fields[name],))]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from casty.base import _protocol as p
@@ -13,14 +14,13 @@ from casty.errors import SerializationError, UnknownTypeError
 from casty.values.application_errors import ERROR_TYPE
 from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec, listed
 from casty.values.extensions import DECODERS, BodyError, array_of
+from casty.values.generated import Decode, record_decoder
 from casty.values.moves import Moves
 from casty.values.packing import (
     TIMESTAMP,
     UnusualKeyError,
     broken_rule,
     check_value,
-    is_array,
-    is_map,
     unpack,
     unpack_checked,
     unpack_small,
@@ -51,11 +51,15 @@ class ValueReader:
         self._find = find
         self._make_ref = make_ref
         self._exact = exact
-        self._has_marks = has_marks
+        self._has_marks = has_marks or stored
         self._stored = stored
         self._moves = moves
         self._encode = encode
         self._is_request = is_request
+        self._hook = self._decode_extension
+        """Bound once, because each value needs it."""
+        self._records: dict[str, tuple[DataclassCodec, Decode]] = {}
+        """The decoder of each class that was met, by its name. The name gets another codec after a reload."""
         self._decoders: Mapping[int, Callable[[Any], object]] = {
             **DECODERS,
             p.EXT_DATACLASS: self._decode_dataclass,
@@ -70,12 +74,12 @@ class ValueReader:
             # Most values are small. For them, this does the same as the rest in half the time.
             if len(data) <= p.DEPTH_MAX and not (0xFF in data and TIMESTAMP.search(data)):
                 try:
-                    return unpack_small(data, ext_hook=self._decode_extension)
+                    return unpack_small(data, ext_hook=self._hook)
                 except ValueError:  # it has unusual keys, or is invalid
                     return unpack_checked(data, self._decode_extension_checked)
             check_value(data)
             try:
-                return unpack(data, self._decode_extension)
+                return unpack(data, self._hook)
             except UnusualKeyError:
                 return unpack_checked(data, self._decode_extension_checked)
         except SerializationError:
@@ -83,7 +87,7 @@ class ValueReader:
         except Exception as error:
             raise SerializationError(f"the value cannot be decoded: {broken_rule(error)[1]}") from error
 
-    def _decode_extension(self, code: int, body: bytes, *, checked: bool = False) -> object:
+    def _decode_extension(self, code: int, body: bytes, checked: bool = False) -> object:
         make = self._decoders.get(code)
         if make is None:
             raise SerializationError(f"extension code {code} is not in the table")
@@ -92,7 +96,7 @@ class ValueReader:
                 return make(body)
             if checked:
                 return make(unpack_checked(body, self._decode_extension_checked))
-            return make(unpack(body, self._decode_extension))
+            return make(unpack(body, self._hook))
         except (SerializationError, UnusualKeyError):
             raise
         except Exception as error:
@@ -105,24 +109,33 @@ class ValueReader:
 
     def _decode_dataclass(self, body: Any) -> object:
         # Does the same as `array_of` in a third of the time, because every message is decoded here.
-        if not (is_array(body) and len(body) == 2 and type(body[0]) is str and is_map(body[1])):
+        if not (body.__class__ is list and len(body) == 2 and type(body[0]) is str and type(body[1]) is dict):
             raise BodyError("its body is not an array of a type and its fields")
         try:
             codec = self._find(body[0])
         except UnknownTypeError as error:
             fields = f"; the command has the fields {listed(body[1])}" if self._exact else ""
             codec = self._moved(body[0], UnknownTypeError(f"{error}{fields}"))
-        if body[0] == ERROR_TYPE and self._moves is not None:
-            self._moves.follow_error(body[1].get("value"))
-        if isinstance(codec, DataclassCodec):
-            if self._stored:
-                return self._decode_stored(codec, body[1])
-            if self._has_marks:
-                self._unmark(codec, body[1])
-            elif self._moves is not None and body[1].keys() != codec.names:
-                return codec.build(fitted_reply(codec, body[1]))
-            return codec.build(body[1], exact=self._exact)
-        raise BodyError(f"{codec.name} is an enum")
+        built = self._records.get(codec.name)
+        if built is None or built[0] is not codec:
+            if not isinstance(codec, DataclassCodec):
+                raise BodyError(f"{codec.name} is an enum")
+            fit, unmarked = partial(self._fit, codec), self._unmarked if self._has_marks else None
+            decode = record_decoder(codec, fit, unmarked, stored=self._stored, exact=self._exact)
+            built = self._records[codec.name] = codec, decode
+        return built[1](body[1])
+
+    def _fit(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
+        """An instance from fields that another version of the class may have written."""
+        if codec.name == ERROR_TYPE and self._moves is not None:
+            self._moves.follow_error(fields.get("value"))
+        if self._stored:
+            return self._decode_stored(codec, fields)
+        if self._has_marks:
+            self._unmark(codec, fields)
+        elif self._moves is not None and fields.keys() != codec.names:
+            return codec.build(fitted_reply(codec, fields))
+        return codec.build(fields, exact=self._exact)
 
     def _moved(self, name: str, error: UnknownTypeError) -> DataclassCodec | EnumCodec:
         if self._moves is None:
@@ -133,14 +146,14 @@ class ValueReader:
         """Decodes the known marked fields in place. Removes and returns the others (COMMIT-8)."""
         unknown: dict[str, bytes] = {}
         for key in [key for key in fields if type(key) is str and key.endswith(OPTIONAL)]:
-            data = fields.pop(key)
-            if type(data) is not bytes or len(data) > p.OPTIONAL_BYTES_MAX:
-                raise BodyError(f"{shown(key)} is {shown(data)}; expected at most {p.OPTIONAL_BYTES_MAX} bytes")
             if key[:-1] in codec.names:
-                fields[key[:-1]] = self.decode(data)
+                fields[key[:-1]] = self._unmarked(key, fields.pop(key))
             else:
-                unknown[key[:-1]] = data
+                unknown[key[:-1]] = _packed(key, fields.pop(key))
         return unknown
+
+    def _unmarked(self, key: str, data: object) -> object:
+        return self.decode(_packed(key, data))
 
     def _decode_stored(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
         if codec.name == ERROR_TYPE:
@@ -176,6 +189,13 @@ class ValueReader:
         if self._make_ref is None:
             raise BodyError("refs are not supported here")
         return self._make_ref(node_id, address)
+
+
+def _packed(key: str, data: object) -> bytes:
+    """The value of a marked field. Raises `BodyError` unless it is a few bytes."""
+    if type(data) is not bytes or len(data) > p.OPTIONAL_BYTES_MAX:
+        raise BodyError(f"{shown(key)} is {shown(data)}; expected at most {p.OPTIONAL_BYTES_MAX} bytes")
+    return data
 
 
 def checked_ref(node_id: str, address: str) -> tuple[str, str]:

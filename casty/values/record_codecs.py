@@ -6,12 +6,12 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from casty.base.text import clipped, text_of
 from casty.errors import SerializationError
-from casty.values.dataclass_codec import DataclassCodec, deep_copy, listed, unmade
-from casty.values.packing import is_array
+from casty.values.dataclass_codec import DataclassCodec, deep_copy, has_plain_attributes, listed, unmade
+from casty.values.packing import is_array, is_map
 from casty.values.records import EXTRA, UNSET, is_model
 
 
@@ -38,41 +38,60 @@ class PydanticCodec(DataclassCodec):
     not: they were accepted once, and must stay readable.
     """
 
-    __slots__ = ("_is_model",)
+    __slots__ = ("_has_validators", "_is_model", "_values")
 
     def __init__(self, cls: Any, name: str) -> None:
         self._is_model = is_model(cls)
         if self._is_model and not cls.__pydantic_complete__:
             cls.model_rebuild(raise_errors=False)  # as pydantic does at the first use
         super().__init__(cls, name)
+        self._has_validators = not cls.__pydantic_complete__ or _runs_code(cls.__pydantic_core_schema__)
+        self._values = self._model_values if self._is_model else self.values_of
         if self._is_model:
-            self._values = self._model_values
+            self.values_of = self._values_to_send
 
     def _inspect(self, cls: Any) -> bool:
-        return False
+        has_hook = getattr(cls, "__pydantic_post_init__", None) or hasattr(cls, "__post_init__")
+        is_plain = has_plain_attributes(cls, () if self._is_model else self.keys)
+        has_usual_names = all(map(str.isidentifier, self.names - {EXTRA}))  # others may look like marks
+        return is_plain and has_usual_names and not has_hook and self.at_init == self.names
 
     def _model_values(self, model: Any) -> tuple[object, ...]:
-        values: dict[str, object] = model.__dict__.copy()  # `getattr` warns of deprecated fields
-        values[EXTRA] = model.__pydantic_extra__ or {}
-        if missing := self.names - values.keys():
-            raise SerializationError(f"{self.name} has no value for its field {listed(sorted(missing))}")
-        return tuple(values[key] for key in self.keys)
+        values: dict[str, object] = model.__dict__  # `getattr` warns of deprecated fields
+        if EXTRA in self.names:
+            values = values | {EXTRA: model.__pydantic_extra__ or dict[str, object]()}
+        try:
+            return tuple([values[key] for key in self.keys])
+        except KeyError:
+            missing = listed(sorted(self.names - values.keys()))
+            raise SerializationError(f"{self.name} has no value for its field {missing}") from None
 
-    def fields_of(self, value: Any) -> dict[str, object]:
-        """Raises `SerializationError` if the private attributes of a model would be lost."""
-        fields = super().fields_of(value)
-        if not self._is_model:
-            return fields
-        if value.__pydantic_private__:
-            again: Any = self._build_again({key: deep_copy(field) for key, field in fields.items()})
-            if again.__pydantic_private__ != value.__pydantic_private__:
+    def _values_to_send(self, model: Any) -> tuple[object, ...]:
+        """Raises `SerializationError` if the private attributes of the model would be lost."""
+        values = self._model_values(model)
+        if model.__pydantic_private__:
+            again: Any = self._build_again(dict(zip(self.keys, map(deep_copy, values), strict=True)))
+            if again.__pydantic_private__ != model.__pydantic_private__:
                 raise SerializationError(
                     f"{self.name} would arrive without the values of its private attributes: make them fields, "
                     "or use register_type(cls, encode=..., decode=...)"
                 )
-        if unset := [key for key in self.keys if key not in value.__pydantic_fields_set__ and key != EXTRA]:
-            fields[UNSET] = unset
-        return fields
+        return values
+
+    def unset_in(self, value: Any) -> list[str]:
+        """The fields that are not in `model_fields_set`."""
+        given = value.__pydantic_fields_set__ if self._is_model else self.names
+        return [key for key in self.keys if key not in given and key != EXTRA]
+
+    def is_surely_valid(self, value: object) -> bool:
+        """Whether the class has only pydantic's own checks, and the fields pass. If not, a trial decides."""
+        if self._has_validators:
+            return False
+        try:
+            self._validate(dict(zip(self.keys, self._values(value), strict=True)))
+        except Exception:
+            return False
+        return True
 
     def build(self, fields: dict[str, Any], *, exact: bool = False) -> object:
         unset = fields.get(UNSET)
@@ -81,8 +100,7 @@ class PydanticCodec(DataclassCodec):
         try:
             if not exact:
                 self._validate(known)
-            has_hook = getattr(self.cls, "__pydantic_post_init__", None) or hasattr(self.cls, "__post_init__")
-            value = self.restore(known) if has_hook else self._build_again(known)
+            value = self.restore(known)
         except (SerializationError, KeyboardInterrupt):
             raise
         except BaseException as error:
@@ -97,13 +115,13 @@ class PydanticCodec(DataclassCodec):
     def _validate(self, fields: dict[str, Any]) -> None:
         """Raises if the class refuses the fields, or would convert one to another type."""
         cls: Any = self.cls
-        given = {  # pydantic does not validate defaults
-            key: field
-            for key, field in fields.items()
-            if key in self._at_init and key != EXTRA and not self._is_default(key, field)
-        }
-        # Validators also run for the models inside, and may change any value in place.
-        data: Any = {key: deep_copy(field) for key, field in (fields.get(EXTRA, {}) | given).items()}
+        given = {key: field for key, field in fields.items() if key in self.at_init and key != EXTRA}
+        for key, default in self.constants.items():  # pydantic does not validate defaults
+            if key in given and type(given[key]) is type(default) and given[key] == default:
+                del given[key]
+        data: Any = fields.get(EXTRA, {}) | given
+        if self._has_validators:  # they also run for the models inside, and may change any value in place
+            data = {key: deep_copy(field) for key, field in data.items()}
         if not self._is_model:
             data = sys.modules["pydantic_core"].ArgsKwargs((), data)
         elif cls.__pydantic_root_model__:
@@ -112,18 +130,19 @@ class PydanticCodec(DataclassCodec):
             data = data["root"]
         checked = cls.__new__(cls)
         cls.__pydantic_validator__.validate_python(data, self_instance=checked, by_alias=False, by_name=True)
-        values = dict(zip(self.keys, self._values(checked), strict=True))
-        if converted := [key for key, field in given.items() if _is_converted(field, values[key])]:
+        converted = [
+            key
+            for key, field in zip(self.keys, self._values(checked), strict=True)
+            if key in given and field is not given[key] and _is_converted(given[key], field)
+        ]
+        if converted:
             raise SerializationError(f"{self.name} expects another type in its field {listed(converted)}")
-
-    def _is_default(self, key: str, field: object) -> bool:
-        default = self.constants.get(key, self)
-        return type(field) is type(default) and field == default
 
     def _build_again(self, fields: dict[Any, Any]) -> object:
         cls: Any = self.cls
-        extra = dict(fields.get(EXTRA, {}))
-        fields = {key: extra.pop(key) for key in self.keys if key in extra and key not in fields} | fields
+        extra: dict[str, object] = dict(fields[EXTRA]) if EXTRA in fields else {}
+        if extra:
+            fields = {key: extra.pop(key) for key in self.keys if key in extra and key not in fields} | fields
         values: dict[str, object] = {}
         for key in self.keys:
             if key == EXTRA:
@@ -133,15 +152,23 @@ class PydanticCodec(DataclassCodec):
             elif not (info := cls.__pydantic_fields__[key]).is_required():
                 values[key] = info.get_default(call_default_factory=True, validated_data=values)
         value: object = cls.__new__(cls)
-        _set_all(value, values)
+        self._fill(value, values)
         if self._is_model:
-            _set_all(value, {"__pydantic_fields_set__": (fields.keys() | extra.keys()) - {EXTRA}})
-        if self._is_model and not cls.__pydantic_root_model__:
-            _set_all(value, {"__pydantic_extra__": extra if EXTRA in self.names else None})
-            _set_all(value, {"__pydantic_private__": None})
-        self._finish(value)
-        _set_all(value, values)
+            _set(value, "__pydantic_fields_set__", {*fields, *extra} - {EXTRA})
+            if not cls.__pydantic_root_model__:
+                _set(value, "__pydantic_extra__", extra if EXTRA in self.names else None)
+                _set(value, "__pydantic_private__", None)
+        if not self.round_trips:
+            self._finish(value)
+            self._fill(value, values)
         return value
+
+    def _fill(self, value: object, values: dict[str, object]) -> None:
+        if self._is_model:
+            value.__dict__.update(values)
+        else:
+            for key, field in values.items():
+                _set(value, key, field)
 
     def _finish(self, value: Any) -> None:
         """Runs the hook that sets private attributes. The value stays readable if the hook now refuses it."""
@@ -171,19 +198,20 @@ class ConvertedCodec(DataclassCodec):
         self.cls = self._kind = cls
         self.encode = encode
         self.decode = decode
+        self.values_of = self._converted
 
     def _inspect(self, cls: Any) -> bool:
         return False
 
-    def fields_of(self, value: object) -> dict[str, object]:
+    def _converted(self, value: object) -> tuple[object, ...]:
         """Raises `SerializationError` if `encode` raises, or if a subclass would arrive as another type."""
-        fields = {"value": self._call("encode", self.encode, value)}
+        converted = self._call("encode", self.encode, value)
         if type(value) is not self._kind:
             again = self.restore({"value": self._call("encode", self.encode, value)})
             if type(again) is not type(value):
                 sent, arrived = type(value).__qualname__, type(again).__qualname__
                 raise SerializationError(f"a {sent} would arrive as a {arrived}: register it, too")
-        return fields
+        return (converted,)
 
     def build(self, fields: dict[str, Any], *, exact: bool = False) -> object:
         self._check(fields, exact=exact)
@@ -205,9 +233,26 @@ class ConvertedCodec(DataclassCodec):
             raise SerializationError(text) from error
 
 
-def _set_all(value: object, attributes: dict[str, object]) -> None:
-    for key, attribute in attributes.items():
-        object.__setattr__(value, key, attribute)  # works for frozen classes, too
+_set: Final = object.__setattr__  # works for frozen classes, too
+_NOT_RUN: Final = frozenset(
+    {"cls", "generic_origin", "default", "default_factory", "metadata", "serialization"}
+)
+"""The entries of a schema that never get a value to validate."""
+_HOOKS: Final = ("post_init", "custom_init", "default_factory_takes_data")
+
+
+def _runs_code(schema: object) -> bool:
+    """Whether a core schema of pydantic passes values to Python code, or tests them for any class."""
+    if is_map(schema):
+        if type(schema.get("type")) is not str:  # its keys are the names of fields, or tags
+            return any(map(_runs_code, schema.values()))
+        if schema["type"] == "is-instance" or any(map(schema.get, _HOOKS)):  # a ref arrives as another class
+            return True
+        return any(_runs_code(part) for key, part in schema.items() if key not in _NOT_RUN)
+    if type(schema) in (list, tuple):
+        parts: Any = schema
+        return any(map(_runs_code, parts))
+    return callable(schema)
 
 
 def _is_converted(sent: Any, checked: Any) -> bool:

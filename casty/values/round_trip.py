@@ -6,7 +6,7 @@ them, one list or dict at a time, which is much faster than packing. Our encoder
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Collection, Iterable
 from collections.abc import Set as AbstractSet
 from types import FunctionType, NoneType
 from typing import Any, Final
@@ -23,11 +23,11 @@ _BUILTIN: Final = PLAIN | ENCODERS.keys() | {tuple, frozenset}
 """Types whose equality is known, so that `check_keys` is enough for keys of these types."""
 
 
-def kinds_to_try(values: Iterable[Any], asked: Container[type]) -> AbstractSet[type]:
+def kinds_to_try(values: Iterable[Any], known: set[type]) -> AbstractSet[type]:
     """The types among the keys in these values that make a trial necessary.
 
-    `asked` are the types that have encoders. The values must not contain themselves. Raises `ValueError` or
-    `SerializationError` for a value that no node accepts.
+    `known` are the plain types and those with encoders. The values must not contain themselves. Raises
+    `ValueError` or `SerializationError` for a value that no node accepts.
     """
     found: AbstractSet[type] = _NONE
     todo = [values]
@@ -41,10 +41,10 @@ def kinds_to_try(values: Iterable[Any], asked: Container[type]) -> AbstractSet[t
             elif kind is list:
                 inside = value
             else:
-                if kind not in PLAIN and kind not in asked:
-                    _reject_unsupported(value, buffers=bytearray in asked)
+                if kind not in known:
+                    _reject_unsupported(value, buffers=bytearray in known)
                 continue
-            if not PLAIN.issuperset(map(type, inside)):
+            if not known.issuperset(map(type, inside)):
                 todo.append(inside)
     return found
 

@@ -16,7 +16,7 @@ from casty.base.text import clipped, text_of
 from casty.errors import SerializationError
 from casty.values.clocks import reads_clock
 from casty.values.dataclass_codec import DataclassCodec, deep_copy, listed
-from casty.values.field_types import field_types
+from casty.values.field_types import misfits
 from casty.values.packing import is_array
 from casty.values.records import EXTRA, LOOSE, UNSET, record_fields
 
@@ -88,8 +88,7 @@ def build_stored(
     could give another value.
     """
     unset = fields.pop(UNSET) if UNSET in fields else None
-    hints = field_types(codec)
-    retyped = hints.misfits(fields) if hints.checks else []
+    retyped = misfits(codec, fields)
     if LOOSE in fields:
         loose = fields.pop(LOOSE)
         retyped = [key for key in retyped if not is_array(loose) or key not in loose]
@@ -127,7 +126,7 @@ def fitted_attributes(codec: DataclassCodec, stored: dict[str, Any], loose: Coll
         why = "that looks like a rename"
     elif required := [key for key in missing if key not in codec.constants]:
         why = f"{listed(required)} is missing and has no constant default"
-    elif wrong := [key for key in field_types(codec).misfits(fields) if key in stored and key not in loose]:
+    elif wrong := [key for key in misfits(codec, fields) if key in stored and key not in loose]:
         why = f"{listed(wrong)} does not fit the type that this field has now"
     else:
         return fields | {key: deep_copy(codec.constants[key]) for key in missing}
@@ -187,7 +186,7 @@ def _fitted(
         why = f"{listed(missing)} is missing and has no default"
     elif marked and (new := _renamed(codec, fields, undecoded)):
         why = f"that looks like a rename, and {listed(new)} would get a default instead of the stored value"
-    elif retyped and (wrong := [key for key in field_types(codec).misfits(fields) if key in retyped]):
+    elif retyped and (wrong := [key for key in misfits(codec, fields) if key in retyped]):
         kind = type(fields[wrong[0]]).__qualname__  # pyright: ignore[reportUnknownMemberType]
         why = f"the {kind} in {wrong[0]!r} does not fit the type that this field has now"
     else:

@@ -17,7 +17,7 @@ from casty.base.text import shown
 from casty.errors import ApplicationError, UnknownTypeError
 from casty.values.application_errors import ORIGINAL
 from casty.values.dataclass_codec import DataclassCodec, constant_defaults
-from casty.values.field_types import field_types
+from casty.values.field_types import misfits
 from casty.values.packing import is_array
 from casty.values.records import LOOSE
 from casty.values.stored import build_stored, fitted_attributes, has_migrate
@@ -41,7 +41,7 @@ def loose_in(error: Any, fields: dict[str, Any]) -> list[str]:
     if ORIGINAL in vars(error):
         return list(getattr(error, LOOSE, [ORIGINAL]))
     record, attributes = _record_of(error.__class__), fields["value"][-1]
-    return [key for key in record.keys if key not in attributes] + field_types(record).misfits(attributes)
+    return [key for key in record.keys if key not in attributes] + misfits(record, attributes)
 
 
 def build_error(codec: DataclassCodec, fields: dict[str, Any], *, is_request: bool) -> object:
@@ -63,7 +63,7 @@ def build_error(codec: DataclassCodec, fields: dict[str, Any], *, is_request: bo
         return error
     record = _record_of(error.__class__)
     missing = [key for key in record.keys if key not in attributes and key not in loose]
-    if not missing and all(key in loose for key in field_types(record).misfits(attributes)):
+    if not missing and all(key in loose for key in misfits(record, attributes)):
         return error
     fitted = fitted_attributes(record, attributes, loose)
     return codec.restore({"value": [name, text, arguments, fitted]})

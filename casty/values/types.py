@@ -347,17 +347,12 @@ class CommonTypes:
 
     def __init__(self, types: TypeRegistry) -> None:
         self._types = types
-
-    def codec_named(self, name: str) -> DataclassCodec | EnumCodec:
-        """As `TypeRegistry.codec_named`."""
-        return self._types.codec_named(name)
+        self.codec_named = self.codec_sent_as = types.codec_named
+        """Both are the same, because this node must decode its own commands after a restart."""
 
     def sent_as(self, cls: type) -> type | None:
         """As `TypeRegistry.sent_as`."""
         return self._types.sent_as(cls)
-
-    codec_sent_as = codec_named
-    """The same, because this node must decode its own commands after a restart."""
 
     def codec_for(self, cls: type) -> DataclassCodec | EnumCodec:
         """As `TypeRegistry.codec_for`. Raises `SerializationError` if other members may not accept the

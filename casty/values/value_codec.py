@@ -17,11 +17,10 @@ from typing import Any, Final, Protocol
 from casty.base import _protocol as p
 from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
-from casty.values.application_errors import ERROR_TYPE
-from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec
+from casty.values.dataclass_codec import DataclassCodec, EnumCodec
 from casty.values.extensions import COLLECTIONS, ENCODERS
 from casty.values.fault_path import Parts, find_fault
-from casty.values.field_types import field_types
+from casty.values.generated import record_encoder
 from casty.values.keys import TEXTS
 from casty.values.moves import Moves
 from casty.values.packing import (
@@ -34,9 +33,7 @@ from casty.values.packing import (
     new_packer,
 )
 from casty.values.reader import ValueReader, checked_ref
-from casty.values.records import LOOSE
 from casty.values.round_trip import PLAIN, key_kinds_to_try, kinds_to_try, reject_own_equality
-from casty.values.stored_errors import loose_in
 from casty.values.types import TypeRegistry
 from casty.values.zones import is_named_zone
 
@@ -95,6 +92,8 @@ class ValueCodec:
             del self._encoders[bytearray]
         if replicated:
             self._encoders |= {kind: _without_zone(self._encoders[kind]) for kind in (datetime, time)}
+        self._known = {*PLAIN, *self._encoders}
+        """The types whose values need no check by the value that contains them."""
         reader = partial(
             ValueReader,
             registry.codec_named,
@@ -111,7 +110,7 @@ class ValueCodec:
         self._trial = ValueReader(
             registry.codec_sent_as, make_ref, exact=False, has_marks=marks_defaults, stored=stored
         )
-        self._level: _Level | None = _Level(self._encoders, self._add_encoder)
+        self._level: _Level | None = _Level(self._encoders, self._known, self._add_encoder)
 
     def encode(self, value: object, payload: dict[str, object] | None = None) -> bytes:
         """The value's msgpack bytes. Raises `SerializationError` with the path to the part that cannot be sent.
@@ -124,29 +123,27 @@ class ValueCodec:
         """
         # The packers are not reentrant. So a nested call, from a property or a finalizer, finds None and
         # creates others.
-        level = self._level or _Level(self._encoders, self._add_encoder)
+        level = self._level or _Level(self._encoders, self._known, self._add_encoder)
         self._level = None
         try:
-            level.needs_trial = False
-            if level.key_kinds:
-                level.key_kinds = set()
+            if level.to_try:
+                level.to_try.clear()
             data = level.pack(value if payload is None else payload)
-            if type(value) not in PLAIN and not _is_plain(value):
-                self._check_round_trip(level, value, data)
-                check_value(data)
+            if (kind := type(value)) not in PLAIN and (kind in self._known or not _is_plain(value)):
+                self._check(level, value, data)
             return data
         except Exception as error:
             raise SerializationError(self._explain(value, error)) from error
         finally:
             self._level = level
 
-    def _check_round_trip(self, level: _Level, value: object, data: bytes) -> None:
+    def _check(self, level: _Level, value: object, data: bytes) -> None:
         """Raises if a receiver could not decode the packed value, or would get a different one."""
-        if type(value) not in self._encoders:
+        if type(value) not in self._known:
             level.check_values((value,))
-        if self._replicated and level.key_kinds:
-            reject_own_equality(level.key_kinds)
-        if level.needs_trial or level.key_kinds:
+        if level.to_try:
+            if self._replicated:
+                reject_own_equality(level.to_try)
             try:
                 decoded = self._trial.decode(data)
             except SerializationError as error:
@@ -154,13 +151,12 @@ class ValueCodec:
             if level.pack(decoded) != data:
                 text = clipped(text_of(decoded, repr))
                 raise SerializationError(f"it would arrive as another value: its class turns it into {text}")
+        check_value(data)
 
     def _encode_part(self, part: object) -> None:
         """Encodes a part of a value alone, to find out whether it raises."""
-        level = _Level(self._encoders, self._add_encoder)
-        data = level.pack(part)
-        self._check_round_trip(level, part, data)
-        check_value(data)
+        level = _Level(self._encoders, self._known, self._add_encoder)
+        self._check(level, part, level.pack(part))
 
     # Each class has an encoder function, which is added when its first value is encoded.
 
@@ -170,15 +166,15 @@ class ValueCodec:
             encode = _ref_encoder(self._ref_parts)
         elif (sent := self._registry.sent_as(cls)) is not None:
             codec = self._registry.codec_for(sent)
-            defaults = codec.constants if self._marks_defaults and isinstance(codec, DataclassCodec) else {}
             encode = (
                 _member_encoder(codec, by_name=self._by_name)
                 if isinstance(codec, EnumCodec)
-                else _record_encoder(codec, defaults, stored=self._stored)
+                else record_encoder(codec, self._known, marks=self._marks_defaults, stored=self._stored)
             )
         else:
             raise SerializationError(f"cannot send a value of type {_type_name(cls)}{_advice(cls)}")
         self._encoders[cls] = encode
+        self._known.add(cls)
         return encode
 
     def _explain(self, value: object, error: Exception) -> str:
@@ -224,37 +220,37 @@ def copy_value(value: Any, *, keep: type | tuple[type, ...] = ()) -> Any:
 class _Level:
     """A packer for one level of nested extension values. Each level has one: packers are not reentrant."""
 
-    __slots__ = ("_add", "_deeper", "_depth", "_encoders", "_outermost", "key_kinds", "needs_trial", "pack")
+    __slots__ = ("_add", "_deeper", "_depth", "_encoders", "_known", "pack", "to_try")
 
     def __init__(
         self,
         encoders: dict[type, Encode],
+        known: set[type],
         add: Callable[[object], Encode],
         depth: int = 0,
-        outermost: _Level | None = None,
+        to_try: set[type] | None = None,
     ) -> None:
         self.pack: Pack = new_packer(self._extension)
-        self.needs_trial = False
-        """Set on the outermost level: whether a value was found that may arrive changed."""
-        self.key_kinds: set[type] = set()
-        """Set on the outermost level: types of keys and elements that may arrive changed."""
+        self.to_try: set[type] = set() if to_try is None else to_try
+        """The types of keys and elements that may arrive changed, and `object` for any other such value. All
+        levels share it."""
         self._encoders = encoders
+        self._known = known
         self._add = add
         self._depth = depth
-        self._outermost = outermost or self
         self._deeper: _Level | None = None
 
     def check_values(self, values: Collection[object]) -> None:
         """Records types among packed values that may arrive changed. Raises for values that no node accepts."""
-        self._outermost.key_kinds |= kinds_to_try(values, self._encoders)
+        self.to_try |= kinds_to_try(values, self._known)
 
     def check_elements(self, keys: Collection[object]) -> None:
         """Like `check_values`, for the elements of a set."""
-        self._outermost.key_kinds |= key_kinds_to_try(keys)
+        self.to_try |= key_kinds_to_try(keys)
 
     def require_trial(self) -> None:
         """Records that the value must be decoded and encoded again."""
-        self._outermost.needs_trial = True
+        self.to_try.add(object)
 
     def _extension(self, value: object) -> Extension:
         encode = self._encoders.get(type(value)) or self._add(value)
@@ -263,7 +259,7 @@ class _Level:
     def _new_level(self) -> _Level:
         if self._depth > p.DEPTH_MAX // 2:  # each nested extension value needs at least two levels
             raise NestingError
-        self._deeper = _Level(self._encoders, self._add, self._depth + 1, self._outermost)
+        self._deeper = _Level(self._encoders, self._known, self._add, self._depth + 1, self.to_try)
         return self._deeper
 
 
@@ -318,41 +314,6 @@ def _member_encoder(codec: EnumCodec, *, by_name: bool) -> Encode:
     return encode
 
 
-def _record_encoder(codec: DataclassCodec, defaults: Mapping[str, object], *, stored: bool) -> Encode:
-    hints = field_types(codec) if stored else None
-    is_error = codec.name == ERROR_TYPE
-
-    def encode(value: object, level: _Level) -> Extension:
-        fields = codec.fields_of(value)
-        if hints is not None:
-            codec.reject_other_attributes(value, fields)
-            if hints.checks and (misfits := hints.misfits(fields)):
-                fields[LOOSE] = misfits
-            if is_error and (marks := loose_in(value, fields)):
-                fields[LOOSE] = marks
-        body = level.pack([codec.name, _marked(fields, defaults, level.pack) if defaults else fields])
-        if not PLAIN.issuperset(map(type, fields.values())):
-            level.check_values(fields.values())
-        if not codec.round_trips:
-            level.require_trial()
-        return extension(p.EXT_DATACLASS, body)
-
-    return encode
-
-
-def _marked(fields: dict[str, object], defaults: Mapping[str, object], pack: Pack) -> dict[str, object]:
-    """The fields, with a mark on those that have their default. Their values are packed, so that a reader that
-    does not know the field need not know its type."""
-    marked: dict[str, object] = {}
-    for name, value in fields.items():
-        is_default = name in defaults and type(value) is type(defaults[name]) and value == defaults[name]
-        if is_default and len(data := pack(value)) <= p.OPTIONAL_BYTES_MAX:
-            marked[name + OPTIONAL] = data
-        else:
-            marked[name] = value
-    return marked
-
-
 def _ref_encoder(ref_parts: Callable[[object], RefParts | None]) -> Encode:
     def encode(value: object, level: _Level) -> Extension:
         parts = ref_parts(value)
@@ -390,14 +351,14 @@ _BUILTIN_ENCODERS: Final[Mapping[type, Encode]] = MappingProxyType(
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether it is a scalar, a list of scalars, or a dict of scalars with str or bytes keys, as most are.
+    """Whether it is a list of scalars, or a dict of scalars with str or bytes keys, as most are.
 
     These always survive, and cannot be nested too deep.
     """
     kind: object = type(value)  # pyright: ignore[reportUnknownVariableType]
     if kind is dict:
         return TEXTS.issuperset(map(type, value)) and PLAIN.issuperset(map(type, value.values()))
-    return kind in PLAIN or (kind is list and PLAIN.issuperset(map(type, value)))
+    return kind is list and PLAIN.issuperset(map(type, value))
 
 
 def _shown_key(key: object) -> str:

@@ -8,11 +8,12 @@ from collections.abc import Callable
 from dataclasses import make_dataclass
 from datetime import datetime, timedelta, timezone
 from pathlib import Path, PurePath
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 from uuid import UUID, uuid4
 
 import pytest
 from pydantic import (
+    AfterValidator,
     BaseModel,
     ConfigDict,
     Field,
@@ -257,3 +258,70 @@ def test_a_wrong_registration_is_refused() -> None:
         registry.register(int, encode=str, decode=int)
     with pytest.raises(ValueError, match="before its first use"):
         registry.register(Point, encode=list, decode=Point._make)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_field_may_have_any_name(mode: str) -> None:
+    """The functions that are built for a class have variables of their own, and no name is a part of their
+    code."""
+    names = ["value", "fields", "level", "cls", "self", "type", "v0", "key1", "é"]
+    fields: dict[str, Any] = dict.fromkeys([*names, "class", "a.b", "ﬁ", "'\"\n)", ""], (int, 0))
+    kinds: list[Any] = [
+        make_dataclass("Plain", [(name, int, 0) for name in names]),
+        make_dataclass("Keywords", [(name, int, 0) for name in names], kw_only=True),
+        create_model("Model", **fields),
+    ]
+    for kind in kinds:
+        codec = codec_with(kind, mode)
+        defaults: dict[str, int] = kind().__dict__
+        value = kind(**{name: at for at, name in enumerate(defaults)})
+        assert codec.decode(codec.encode(value)) == value
+
+
+class Line(BaseModel):
+    count: int = Field(gt=0)
+
+
+class Cart(BaseModel):
+    lines: list[Line]
+    note: str = ""
+
+
+def grown(items: list[int]) -> list[int]:
+    items.append(0)
+    return items
+
+
+class Growing(BaseModel):
+    metadata: Annotated[list[int], AfterValidator(grown)]  # the name of an entry in pydantic's schemas
+
+
+def test_a_model_without_own_code_is_neither_tried_nor_copied(
+    codec: ValueCodec, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[object] = []
+
+    def note(*arguments: object) -> None:
+        calls.append(arguments)
+
+    monkeypatch.setattr(vars(codec)["_trial"], "decode", note)
+    monkeypatch.setattr(Line, "__deepcopy__", note)
+    cart = Cart(lines=[Line(count=1)])
+    assert codec.decode(codec.encode(cart)) == cart
+    assert calls == []
+
+
+def test_a_validator_changes_neither_the_sent_nor_the_received_model(codec: ValueCodec) -> None:
+    sent = Growing(metadata=[1])
+    arrived = codec.decode(codec.encode(sent))
+    assert vars(sent) == vars(arrived) == {"metadata": [1, 0]}
+
+
+@pytest.mark.parametrize("mode", ["message", "command"])
+@pytest.mark.parametrize(("count", "text"), [(0, "greater than"), ("5", "another type")])
+def test_the_sender_refuses_a_model_that_has_become_invalid(mode: str, count: Any, text: str) -> None:
+    """VALUE-8: pydantic does not check an assignment."""
+    cart = Cart(lines=[Line(count=1)])
+    cart.lines[0].count = count
+    with pytest.raises(SerializationError, match=rf"(?s)Cart.lines\[0\]: no node could decode it.*{text}"):
+        ValueCodec(TypeRegistry(), **MODES[mode]).encode(cart)
