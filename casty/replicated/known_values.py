@@ -23,6 +23,7 @@ from uuid import UUID
 
 from casty.errors import SerializationError
 from casty.values.dataclass_codec import DataclassCodec
+from casty.values.records import is_validated
 from casty.values.round_trip import PLAIN
 from casty.values.types import CommonTypes, TypeRegistry
 from casty.values.value_codec import ValueCodec
@@ -86,7 +87,7 @@ def _form_of(cls: type, types: CommonTypes) -> tuple[Callable[[Any], list[Any]],
         return list, cls
     if cls is dict:
         return lambda value: [*chain.from_iterable(value.items())], lambda parts: dict(batched(parts, 2))
-    codec = types.codec_for(cls) if types.sent_as(cls) is cls else None
+    codec = types.codec_for(cls) if types.sent_as(cls) is cls and not is_validated(cls) else None
     if cls is not UUID and not (isinstance(codec, DataclassCodec) and codec.round_trips):
         raise ValueError("other code than its fields creates it")
     names = codec.keys if isinstance(codec, DataclassCodec) else ("int",)
@@ -96,7 +97,7 @@ def _form_of(cls: type, types: CommonTypes) -> tuple[Callable[[Any], list[Any]],
         parts = [getattr(value, name, _MISSING) for name in names]
         return parts if fields.issuperset(getattr(value, "__dict__", ())) else [*parts, _MISSING]
 
-    return split, lambda parts: cls(**dict(zip(names, parts, strict=True)))
+    return split, lambda parts: cls(**dict(zip(names, parts)))  # noqa: B905 (a check costs time)
 
 
 class KnownValues:
@@ -131,7 +132,8 @@ class KnownValues:
             self._readings.clear()
             if self._memory >= MEMORY_MAX:
                 self._forget()
-        count = self._readings[key] = self._readings.get(key := hash(data), 0) + 1
+        key = hash(data)
+        count = self._readings[key] = self._readings.get(key, 0) + 1
         return count
 
     def _learn(self, data: bytes, value: object) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, is_dataclass, make_dataclass
 from datetime import UTC, datetime, timedelta, timezone
@@ -14,6 +14,7 @@ from random import Random
 from typing import Any, NamedTuple
 from uuid import UUID
 
+import pydantic
 import pytest
 
 from casty import SerializationError
@@ -59,6 +60,11 @@ class Counted:
         made.append(None)
 
 
+class Model(pydantic.BaseModel):
+    a: Any
+    b: Any = 1
+
+
 Older = make_dataclass("Older", ["a"])
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 EQUAL: list[list[Any]] = [
@@ -71,6 +77,7 @@ EQUAL: list[list[Any]] = [
 MAKERS: list[Callable[[Any, Any], object]] = [
     *(Frozen, Frozen, Pair, Counted),
     lambda a, b: Slots(a, b=b),
+    lambda a, b: Model(a=a),
     lambda a, b: [a, b],
     lambda a, b: (a, b),
     lambda a, b: {"a": a, 1: b},
@@ -87,6 +94,7 @@ def any_value(random: Random, depth: int) -> object:
 
 def parts_in(value: Any) -> Iterator[Any]:
     yield value
+    inner: Iterable[Any]
     if is_dataclass(value):
         inner = [getattr(value, name, None) for name in "ab"]
     else:
@@ -146,6 +154,7 @@ def test_no_program_notices_the_templates(seed: int, monkeypatch: pytest.MonkeyP
         expected, calls = codec.decode(data), len(made)
         value = known.decode(data)
         assert (repr(value), len(made)) == (repr(expected), 2 * calls)
+        assert bytes_of(codec, value) == bytes_of(codec, expected)
         for part in parts_in(value):
             if part != part or is_dataclass(part) or isinstance(part, list | dict | deque | UUID):
                 assert id(part) not in earlier
