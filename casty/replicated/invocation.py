@@ -15,7 +15,7 @@ from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import count
+from itertools import count, filterfalse
 from typing import Any, Final, NoReturn, cast, get_origin
 
 from casty.actor import ActorRef, Operation, Timer
@@ -65,6 +65,7 @@ from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
 
 _IDLE: Final = IDLE.encode()
+_UNTRACED: Final = nullcontext()
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 ONLY_REPLICATED: Final = (
@@ -311,7 +312,7 @@ class Invocation(ReplicatedContext[Any]):
             raise ValueError(f"names with $ belong to Casty; no actor of yours is {name!r}")
         if (actor_class := self.environment.classes.get(head)) is None:
             raise ActorNotFoundError(f"no replicated actors have the name {head!r}: {ONLY_REPLICATED}")
-        kind: Any = get_origin(actor) or actor
+        kind: Any = None if actor is actor_class.kind else get_origin(actor) or actor
         if kind is not None and not issubclass(actor_class.kind, kind):
             raise TypeError(f"actor {name!r} is a {actor_class.kind.__qualname__}, not a {kind.__qualname__}")
         return TransactionRef(layout.address_of(head, key))
@@ -376,7 +377,7 @@ class Invocation(ReplicatedContext[Any]):
         self, operation: Operation, ref: ActorRef[Any], value: object
     ) -> AbstractContextManager[object]:
         tracing = self.environment.tracing
-        return nullcontext() if tracing is None else tracing.around(operation, ref, value)
+        return _UNTRACED if tracing is None else tracing.around(operation, ref, value)
 
     def new_token(self) -> int:
         """A fencing token for a lease: above all earlier ones, also those of a cluster before a restore."""
@@ -564,21 +565,19 @@ class Invocation(ReplicatedContext[Any]):
         if self._others:
             values = values | {name + KEPT: value for name, value in self._others.items()}
         attributes: Attributes = {}
-        tables: dict[str, Table[Any, Any]] = {}
         unusual: Values = {}
         stored, known = self._stored, self.environment.known
         for name, value in values.items():
             if type(value) is not actor_class.usual.get(name):
                 unusual[name] = value
             if type(value) is Table:
-                tables[name] = value
-                attributes[name] = 0  # so that the attributes keep their order
+                attributes[name] = b""  # so that the attributes keep their order
             elif type(value) not in PLAIN and known.is_stored_as(value, stored.get(name)):
                 attributes[name] = stored[name]
             else:
                 attributes[name] = actor_class.encode(name, value)
-        if tables or self._tables:
-            self._save_tables(actor_class, tables, attributes)
+        if unusual or self._tables:
+            self._save_tables(actor_class, unusual, attributes)
         if self.environment.checks_sharing and self.name in self.environment.classes:
             actor_class.check_sharing(values)
         notes = actor_class.notes_for(unusual, self._notes) if unusual and self.name[0] != "$" else {}
@@ -593,24 +592,25 @@ class Invocation(ReplicatedContext[Any]):
             raise UnreadableError("UnreadableState", text, self.address)
         return data
 
-    def _save_tables(
-        self, actor_class: ActorClass, tables: Mapping[str, Table[Any, Any]], attributes: Attributes
-    ) -> None:
-        """Also puts the number of each table into `attributes`."""
-        used = set(map(id, tables.values()))
-        if len(used) < len(tables):
-            raise TypeError(f"two attributes of {actor_class.kind.__qualname__} hold the same Table")
-        numbers = {id(table): number for number, table in self._tables.items()}
-        for identity, number in numbers.items():
-            if identity not in used:
-                self.writes.delete_prefix(layout.table_prefix(self.address, number))
-        free = (number for number in count() if number not in self._stored.values())
-        for name, table in tables.items():
-            is_loaded = id(table) in numbers
-            number = attributes[name] = numbers[id(table)] if is_loaded else next(free)
-            if not is_loaded or Table.is_used(table):
-                prefix, encode = layout.table_prefix(self.address, number), partial(actor_class.encode, name)
-                Table.save(table if is_loaded else Table(table), prefix, encode, self.writes)
+    def _save_tables(self, actor_class: ActorClass, values: Values, attributes: Attributes) -> None:
+        """Saves the tables among these values, and puts their numbers into `attributes`."""
+        unsaved = {id(table): number for number, table in self._tables.items()}
+        saved: set[int] = set()
+        for name, table in values.items():
+            if table.__class__ is not Table:
+                continue
+            if id(table) in saved:
+                raise TypeError(f"two attributes of {actor_class.kind.__qualname__} hold the same Table")
+            saved.add(id(table))
+            if (number := unsaved.pop(id(table), None)) is None:
+                taken = {*self._stored.values(), *attributes.values()}
+                number, table = next(filterfalse(taken.__contains__, count())), Table(table)
+            attributes[name] = number
+            if Table.is_used(table):
+                prefix = layout.table_prefix(self.address, number)
+                Table.save(table, prefix, partial(actor_class.encode, name), self.writes)
+        for number in unsaved.values():
+            self.writes.delete_prefix(layout.table_prefix(self.address, number))
 
 
 def _checked_address(ref: ReplicatedRef[Any]) -> str:

@@ -261,7 +261,9 @@ class Timer(NamedTuple):
 
     def delete_in(self, writes: Writes) -> None:
         key = self.key
-        writes.keys[key] = writes.keys[due_key(key)] = writes.keys[self.handle] = None
+        writes.keys[key] = writes.keys[due_key(key)] = None
+        if self.kind != ONCE:
+            writes.keys[self.handle] = None
 
     def move_in(self, writes: Writes, time: int) -> None:
         self.delete_in(writes)

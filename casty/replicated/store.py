@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import chain, count
+from itertools import chain, count, repeat
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
@@ -38,8 +38,7 @@ def stamps(first_index: Index) -> Iterator[bytes]:
     The entry is committed before the first stamp is used, so no other leader has the same ones. Indexes also
     rise through a restore.
     """
-    head = first_index.to_bytes(8)
-    return (head + number.to_bytes(8) for number in count(1))
+    return map(int.to_bytes, count((first_index << 64) + 1), repeat(STAMP_BYTES))
 
 
 class Writes:

@@ -37,13 +37,11 @@ def run_without_await(awaitable: Awaitable[object]) -> None:
     loop = asyncio.get_running_loop()
     asyncio._set_running_loop(_NO_LOOP)
     try:
-        coroutine.send(None)
-        coroutine.close()  # its own code for cleaning up finds no loop either
-    except StopIteration:
-        return
+        for _ in coroutine.__await__():
+            coroutine.close()  # its own code for cleaning up finds no loop either
+            raise RuntimeError(WAITS)
     finally:
         asyncio._set_running_loop(loop)
-    raise RuntimeError(WAITS)
 
 
 def refuse_await(loop: asyncio.AbstractEventLoop | None) -> None:

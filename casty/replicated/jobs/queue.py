@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import batched, islice
+from operator import attrgetter
 from typing import Any, Final, Literal, cast, get_args
 
 from casty.base import platform
@@ -91,8 +92,13 @@ class Progress:
     """The start of the cluster's id when it was enqueued. A restore changes the id, and forgets attempts."""
 
 
+_fields_of: Final = attrgetter(*Progress.__match_args__)
+
+
 class JobQueue(ReplicatedActor[list[Any]]):
     """Its key is the name of the class. Its rows are plain arrays, by the stamps of the jobs."""
+
+    context: Invocation  # pyright: ignore[reportIncompatibleVariableOverride] (only the executor sets it)
 
     def __init__(self) -> None:
         self.entries = Table[bytes, list[Any]]()
@@ -106,24 +112,20 @@ class JobQueue(ReplicatedActor[list[Any]]):
         """When a worker has last reported an attempt, in milliseconds. `StoredQueue` reads all of these."""
 
     @property
-    def _invocation(self) -> Invocation:
-        return cast("Invocation", self.context)
-
-    @property
     def _now(self) -> int:
-        return self._invocation.transaction.view.now
+        return self.context.transaction.view.now
 
     @property
     def _cluster(self) -> bytes:
-        return (self._invocation.environment.cluster_id() or b"")[:4]
+        return (self.context.environment.cluster_id() or b"")[:4]
 
     async def receive(self, msg: list[Any], ctx: ReplicatedContext[list[Any]]) -> None:
-        sender = self._invocation.sender
+        sender = self.context.sender
         match msg:
             case ["take" | "report", *_] if sender is not None and not sender.may_work:
                 raise NotPermittedError("a worker needs a certificate with the role worker or member")
             case ["status" | "take" | "report", *_] if ctx.is_new and (queue := self._earlier_queue()):
-                ctx.reply(self._invocation.ask_queue(queue, pack(msg)))
+                ctx.reply(self.context.ask_queue(queue, pack(msg)))
             case ["status"]:
                 ctx.reply(list(self._status()))
             case ["enqueue", *jobs] if sender is None:
@@ -144,13 +146,13 @@ class JobQueue(ReplicatedActor[list[Any]]):
 
     def _earlier_queue(self) -> str | None:
         """The queue that this class has under its name in another version."""
-        invocation = self._invocation
+        invocation = self.context
         queue = invocation.queue_for(invocation.key)
         invocation.transaction.read[messages.NAME] = None  # so an observer looks again, if there is none yet
         return None if queue == invocation.address else queue
 
     def _status(self) -> Status:
-        first = next(self._places(Pauses.of(self._invocation.transaction.view.data)), None)
+        first = next(self._places(Pauses.of(self.context.transaction.view.data)), None)
         waiting, since = (0, None) if first is None else (self.counts["waiting"], layout.time_of(first))
         return Status(waiting, self.counts["running"], self.counts["paused"], since, self.attempts)
 
@@ -160,7 +162,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
             return iter(self.line)
         if ALL in pauses:
             return iter(())
-        start = self._invocation.transaction.view.data.get(line_start_key(self._invocation.address))
+        start = self.context.transaction.view.data.get(line_start_key(self.context.address))
         return (place for place, _ in self.line.range(start))
 
     # ------------------------------------------------------------------------------------------ the phases
@@ -187,7 +189,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
         self._save(stamp, progress)
 
     def _save(self, stamp: bytes, progress: Progress) -> None:
-        self.progress[stamp] = [getattr(progress, name) for name in Progress.__match_args__]
+        self.progress[stamp] = list(_fields_of(progress))
 
     def _delete(self, stamp: bytes) -> None:
         del self.entries[stamp], self.progress[stamp]
@@ -205,9 +207,9 @@ class JobQueue(ReplicatedActor[list[Any]]):
         self._enter(stamp, progress, "waiting")
 
     def _take(self, count: int) -> list[list[Any]]:
-        taken, room = list[list[Any]](), min(TAKE_BYTES, self._invocation.environment.bytes_max // 2)
-        key_bytes = 8 * (len(self._invocation.actor_key) + 64)  # of the rows and the timer of one job
-        pauses, skipped = Pauses.of(self._invocation.transaction.view.data), False
+        taken, room = list[list[Any]](), min(TAKE_BYTES, self.context.environment.bytes_max // 2)
+        key_bytes = 8 * (len(self.context.actor_key) + 64)  # of the rows and the timer of one job
+        pauses, skipped = Pauses.of(self.context.transaction.view.data), False
         for place in list(islice(self._places(pauses), SKIP_MAX if pauses else count)):
             stamp = place[TIME_BYTES:]
             entry = Entry(*self.entries[stamp])
@@ -217,7 +219,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
             if pauses and pauses.holds(entry.actor):
                 skipped = True
                 if layout.time_of(place) < self._now:  # another job may still get a place before a newer one
-                    self._invocation.writes.keys[line_start_key(self._invocation.address)] = place + b"\0"
+                    self.context.writes.keys[line_start_key(self.context.address)] = place + b"\0"
                 continue
             progress = self._leave(stamp)
             progress.serial += 1
@@ -231,8 +233,8 @@ class JobQueue(ReplicatedActor[list[Any]]):
         """A report may come late, and more than once."""
         if outcome in ("done", "rejected"):
             check_msgpack(data)  # it becomes a part of a message
-            self._invocation.check_job_size("its result", data)
-            if weight_of(data, most := weight_limit(self._invocation.environment.bytes_max)) > most:
+            self.context.check_job_size("its result", data)
+            if weight_of(data, most := weight_limit(self.context.environment.bytes_max)) > most:
                 raise too_heavy(most)
         if stamp not in self.progress:
             return
@@ -275,7 +277,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
         if stamp not in self.progress:  # an operator has sent the dead letter of this timer again
             return
         progress = Progress(*self.progress[stamp])
-        grace = GRACE_SECONDS - (self._now - self._invocation.transaction.view.began) / 1000
+        grace = GRACE_SECONDS - (self._now - self.context.transaction.view.began) / 1000
         if progress.phase == "failed":
             self._leave(stamp)
             self._delete(stamp)
@@ -323,12 +325,12 @@ class JobQueue(ReplicatedActor[list[Any]]):
             self._delete(stamp)
 
     def _tell_actor(self, entry: Entry, message: bytes, end: JobEnd) -> None:
-        sent = OutboxMessage(self._invocation.transaction.view.now, message, entry.context, entry.id, end)
-        self._invocation.sent.append((Channel(entry.actor, self._invocation.address), sent))
+        sent = OutboxMessage(self.context.transaction.view.now, message, entry.context, entry.id, end)
+        self.context.sent.append((Channel(entry.actor, self.context.address), sent))
 
     def _note_late_success(self, stamp: bytes, result: bytes) -> None:
         """The actor has got `Failed`, so an operator must decide."""
-        invocation, entry = self._invocation, Entry(*self.entries[stamp])
+        invocation, entry = self.context, Entry(*self.entries[stamp])
         text = "the job has succeeded after its actor was told that it had failed"
         letter = DeadLetter(
             invocation.transaction.view.now, _done(entry, result), entry.context, entry.id, text
@@ -340,14 +342,14 @@ class JobQueue(ReplicatedActor[list[Any]]):
 
     def _readable(self, error: bytes) -> bytes:
         """An error may hold any value of the worker. Its `Failed` must not wait for a deploy (ACTOR-77)."""
-        states = self._invocation.environment.states
+        states = self.context.environment.states
         with suppress(SerializationError):
             if isinstance(decoded := states.decode_request(error), ApplicationError):
                 return states.encode(decoded) if ORIGINAL in vars(decoded) else error  # marks an unknown class
         return self._error(text_in(error)[:PROBLEM_MAX])
 
     def _error(self, text: str) -> bytes:
-        return self._invocation.environment.states.encode(ApplicationError(text))
+        return self.context.environment.states.encode(ApplicationError(text))
 
 
 def line_start_key(queue: str) -> bytes:
