@@ -108,6 +108,13 @@ class PydanticCodec(DataclassCodec):
         self.mark_unset(value, unset)
         return value
 
+    def restore(self, fields: dict[str, Any]) -> object:
+        value = super().restore(fields)
+        if EXTRA in self.names and EXTRA in vars(value):  # the hook has changed an extra value in place
+            extra = {key: each for key, each in vars(value).pop(EXTRA).items() if key not in self.names}
+            _set(value, "__pydantic_extra__", extra)
+        return value
+
     def mark_unset(self, value: Any, unset: object) -> None:
         if self._is_model and is_array(unset):
             value.__pydantic_fields_set__.difference_update(unset)

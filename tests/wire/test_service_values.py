@@ -325,3 +325,13 @@ def test_the_sender_refuses_a_model_that_has_become_invalid(mode: str, count: An
     cart.lines[0].count = count
     with pytest.raises(SerializationError, match=rf"(?s)Cart.lines\[0\]: no node could decode it.*{text}"):
         ValueCodec(TypeRegistry(), **MODES[mode]).encode(cart)
+
+
+class Open(BaseModel, extra="allow"):
+    def model_post_init(self, context: object, /) -> None:
+        grown((self.model_extra or {})["seen"])
+
+
+def test_a_hook_does_not_change_an_extra_value_again(codec: ValueCodec) -> None:
+    arrived: Any = codec.decode(codec.encode(Open.model_validate({"seen": [1]})))
+    assert (arrived.model_extra, vars(arrived)) == ({"seen": [1, 0]}, {})
