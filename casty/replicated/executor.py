@@ -17,7 +17,6 @@ from casty.errors import ApplicationError, NotPermittedError, SerializationError
 from casty.log.crashes import CRASH_SECONDS, Crashes, id_of
 from casty.log.proposals import COMMAND_OVERHEAD
 from casty.network.node import Node
-from casty.replicated import layout
 from casty.replicated.actor import ReplicatedActor, is_query
 from casty.replicated.actor_class import ActorClass
 from casty.replicated.context_variables import restore_context
@@ -44,6 +43,7 @@ from casty.replicated.requests import (
     Response,
     failure,
 )
+from casty.replicated.slow_states import WATCHED_BYTES_MIN, SlowStates
 from casty.replicated.store import Writes
 from casty.replicated.time_limit import TimeLimit, TimeLimitExceeded
 from casty.replicated.top import Busiest
@@ -56,9 +56,6 @@ from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import ClassSchema, type_name_of
 
 logger = logger_of(__name__)
-
-LARGE_BYTES: Final = 8192
-"""Attributes of more bytes make each message slow, so the log warns."""
 
 _give_context: Final = vars(ReplicatedActor)["context"].__set__
 
@@ -147,7 +144,7 @@ class Executor:
         self._measured_seconds = 0.0
         """The time of all invocations so far. An actor is not charged for those that it asks."""
         self._log = LimitedLogger(logger, node.log_limiter)
-        self._large: set[str] = set()
+        self._slow_states = SlowStates()
         self.adopt_context()
 
     def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object]) -> None:
@@ -350,7 +347,10 @@ class Executor:
             invocation.forbid_writes()
         elif invocation.stamps is None and invocation.name in self.classes:
             raise TypeError(f"{type(message).__qualname__} is no Query in this version")
+        time, record = self._node.loop.time, invocation.record
+        began = time()
         actor = invocation.load(actor_class)
+        loading = time() - began
         _give_context(actor, invocation)
         if self._tracing is None:
             run_without_await(actor.receive(message, invocation))
@@ -359,9 +359,10 @@ class Executor:
                 run_without_await(actor.receive(message, invocation))
         if invocation.stamps is None:
             return Writes()
+        began = time()
         writes = invocation.save(actor_class, actor)
-        if (record := writes.keys.get(invocation.actor_key)) is not None and len(record) > LARGE_BYTES:
-            self._warn_of_size(actor_class, record)
+        if record is not None and len(record) >= WATCHED_BYTES_MIN:
+            self._slow_states.note(actor_class, record, loading + time() - began)
         return writes
 
     def _response_for(self, invocation: Invocation, message: object, error: BaseException) -> Response:
@@ -414,14 +415,3 @@ class Executor:
         if refusal := actor_class.refusal(message):
             raise UnreadableError("UnhandledMessage", refusal, address)
         return actor_class, message
-
-    def _warn_of_size(self, actor_class: ActorClass, record: bytes) -> None:
-        if actor_class.name not in self._large:
-            self._large.add(actor_class.name)
-            attributes = layout.attributes_of(record).items()
-            size, name = max(
-                (len(value) if isinstance(value, bytes) else 0, name) for name, value in attributes
-            )
-            text = "attribute %r of %s has %d bytes, which each message reads: use a Table for what grows"
-            if size:  # otherwise the notes on the keys of its tables are large
-                logger.warning(text, name, actor_class.kind.__qualname__, size)

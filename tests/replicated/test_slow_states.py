@@ -1,0 +1,71 @@
+"""The warning for attributes that take long to load and to save."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+
+from casty import Client
+from casty.testing import Cluster
+from tests.replicated.inside import host_of
+from tests.replicated.scripts import Context, Scripted, do
+
+_delays: list[Callable[[], None]] = []
+
+
+@dataclass
+class Costly:
+    """Its next encoding runs what is in `_delays`."""
+
+    padding: bytes
+
+    def __getattribute__(self, name: str) -> object:
+        if name == "padding" and _delays:
+            _delays.pop()()
+        return object.__getattribute__(self, name)
+
+
+@dataclass
+class Visitor:
+    client: Client
+    work: Callable[[float], None]
+    """Lets virtual time pass on the leader."""
+    caplog: pytest.LogCaptureFixture
+
+    async def visit(self, size: int, saves: Iterable[float], receive: float = 0) -> list[str]:
+        """Changes an actor of this size once for each time that saving takes. Returns the warnings so far."""
+
+        def change(seconds: float, actor: Scripted, ctx: Context) -> None:
+            self.work(receive)
+            actor.value = Costly(bytes(size))
+            _delays.append(partial(self.work, seconds))
+
+        for seconds in saves:
+            await self.client.ref(f"it/{size}").ask(do(partial(change, seconds)))
+            assert not _delays
+        return [message for message in self.caplog.messages if "use a Table" in message]
+
+
+@pytest.fixture
+async def visitor(cluster: Cluster, client: Client, caplog: pytest.LogCaptureFixture) -> Visitor:
+    leader = cluster.computers.programs[host_of(cluster, await cluster.leader())].process.loop
+    return Visitor(client, leader.work, caplog)
+
+
+async def test_a_slow_state_is_reported_once(visitor: Visitor) -> None:
+    """[ACTOR-43]: also between the messages for smaller actors of its class."""
+    await visitor.visit(5000, [0])
+    for _ in range(10):
+        assert await visitor.visit(1100, [0]) == []
+        warnings = await visitor.visit(5000, [0.003])
+    assert "3.0 ms to load and save an actor of Scripted, whose attribute 'value' has 5" in warnings[0]
+    assert await visitor.visit(5000, 20 * [0.003]) == warnings
+
+
+async def test_bytes_pauses_and_a_slow_receive_are_no_reason_to_warn(visitor: Visitor) -> None:
+    """[ACTOR-43]."""
+    assert await visitor.visit(100_000, 3 * [0.0009, *9 * [0.05]]) == []
+    assert await visitor.visit(2000, 20 * [0], receive=0.01) == []
