@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,9 +15,9 @@ from xml.etree import ElementTree
 
 import pytest
 
-from bench import compare, counters, shop, systems, targets
-from bench.chart import chart_of, sections_in, sections_of
-from bench.cli import Run, main, parse
+from bench import compare, counters, publish, shop, systems, targets
+from bench.chart import chart_of
+from bench.cli import main, parse
 from bench.results import Quartiles, Result
 from bench.table import factor, shown, table_of
 from bench.worker import Request, Roles, Sample
@@ -86,22 +87,35 @@ def test_the_table_has_a_line_for_each_system() -> None:
 
 def test_the_chart_shows_the_fastest_first() -> None:
     """And is valid XML, whatever the names are."""
-    root = ElementTree.fromstring(chart_of(sections_of([RESULT], lambda _: ["a < b"])))
+    root = ElementTree.fromstring(chart_of({"log": publish.section_of([RESULT], [], ["a < b"])}))
     texts = [text.text for text in root.iter("{http://www.w3.org/2000/svg}text")]
-    assert texts == ["append_command, 64 at a time", "Casty", "200", "etcd & co", "100", "a < b"]
+    assert texts == [
+        "append_command, 64 at a time",
+        "Casty",
+        "200/s · p99 10 ms",
+        "etcd & co",
+        "100/s · p99 20 ms",
+        "a < b",
+    ]
 
 
-def test_a_run_of_one_group_keeps_the_others_in_the_chart(tmp_path: Path) -> None:
-    file = tmp_path / "a.svg"
-    file.write_bytes((ROOT / "casty" / "docs" / "figures" / "speed.svg").read_bytes())
-    before = sections_in(file.read_text(encoding="utf-8"))
-    run = Run(parse(["client"]))
-    run.results = [Result("client", "add", 1, RESULT.samples)]
-    run.draw(file)
-    after = sections_in(file.read_text(encoding="utf-8"))
-    assert list(after) == ["client", "local", "remote", "log"]
-    assert after == before | {"client": after["client"]}
-    assert list(after["client"]["panels"].values()) == [{"Casty": 200, "etcd & co": 100}]
+def test_the_chart_and_the_limits_are_written_from_the_results(tmp_path: Path) -> None:
+    """So no figure in them is edited by hand. A run of one group keeps the others."""
+    names = (publish.RESULTS, publish.CHART, publish.PAGE)
+    for name in names:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
+
+    def changed() -> list[str]:
+        return [name for name in names if (tmp_path / name).read_bytes() != (ROOT / name).read_bytes()]
+
+    publish.publish({}, tmp_path)
+    assert changed() == []
+    result = Result("client", "transfer", 64, {"Casty": [sample(400, leader=1)], "PostgreSQL": [sample(100)]})
+    publish.publish({"client": publish.section_of([result], [], ["a note"])}, tmp_path)
+    assert changed() == list(names)
+    limits = (tmp_path / publish.PAGE).read_text(encoding="utf-8")
+    assert "64 at a time | 400 | 2.5 ms | 2.5 ms | 1.3 ms |" in limits and "| local ask |" in limits
 
 
 def test_a_target_is_met_missed_or_not_measured() -> None:
@@ -192,6 +206,7 @@ def test_a_wrong_stock_or_a_lost_job_fails_the_measurement(fault: str, message: 
         (["--peers=pykka,nobody"], "no peer 'nobody'; expected some of pykka"),
         (["--only=transfer,nothing"], "no work 'nothing'; expected some of transfer"),
         (["--baseline", "nowhere"], "nowhere has no package casty"),
+        (["--publish", "--only=add"], "--publish replaces whole groups"),
         (["--rounds", "0"], "0 is not positive"),
         (["--peers", "--tls"], "leave out --peers"),
         (["replicated", "--tls"], "the groups replicated, check and jobs have no --tls"),
@@ -215,7 +230,7 @@ def test_each_system_has_a_module_with_its_setups() -> None:
     """Their packages are not installed here, so their text is read."""
     setups = {each.setup or group for group, operations in compare.GROUPS.items() for each in operations}
     assert setups == {*systems.SHOP.setups, *systems.CASTY.setups}
-    for system in (systems.SHOP, systems.CASTY, systems.LEAST, *systems.PEERS):
+    for system in (systems.SHOP, systems.CASTY, *systems.PEERS):
         text = (ROOT / "tools" / "bench" / "peers" / f"{system.module}.py").read_text(encoding="utf-8")
         assert system.setups and set(system.setups) <= setups
         for setup in system.setups:
@@ -233,22 +248,20 @@ def test_a_short_run_measures_everything(
     for name, operations in compare.GROUPS.items():
         monkeypatch.setitem(compare.GROUPS, name, tuple(each._replace(seconds=0.01) for each in operations))
     monkeypatch.setenv("TMPDIR", os.environ.get("TMPDIR", ""))  # `main` sets it for its processes
-    arguments = ["--rounds", "1", "--tls", "--json", str(tmp_path / "a.json"), "--svg", str(tmp_path / "a.svg")]
+    arguments = ["--rounds", "1", "--tls", "--json", str(tmp_path / "a.json")]
     assert (main([*arguments, "--clients", "3"]), capfd.readouterr().err) == (0, "")
     told: dict[str, Any] = json.loads((tmp_path / "a.json").read_text(encoding="utf-8"))
     measured = {(each["group"], each["work"], each["in_flight"]) for each in told["results"]}
     assert measured == {(g, each.name, each.in_flight) for g, all_ in compare.GROUPS.items() for each in all_}
     for each in told["results"]:
-        has_least = each["group"] != "client" or each["work"] in ("add", "query")
-        assert list(each["systems"]) == (["Casty", "least work"] if has_least else ["Casty"])
+        assert list(each["systems"]) == ["Casty"]
         assert all(one["operations_per_second"]["median"] > 0 for one in each["systems"].values())
         roles = (
             {"client": 3, "local": 1, "remote": 2, "log": 2}[each["group"]] if sys.platform == "linux" else 1
         )
         assert all(len(one["cpu_seconds"]) == roles for one in each["systems"].values())
-    known = [each["value"] is not None for each in told["targets"]]
-    assert known == [False, False, False, False, False, sys.platform == "linux"]
-    ElementTree.parse(tmp_path / "a.svg")
+    assert [each["value"] for each in told["targets"]] == 5 * [None]
+    assert [each["value"] is not None for each in told["figures"]] == [sys.platform == "linux"]
 
 
 @pytest.mark.slow
@@ -259,7 +272,7 @@ def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> N
     command = [*COMMAND, "replicated", "jobs", "check", "--actors=1500", "--rounds=1", "--json", str(file)]
     ended = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
     assert (ended.returncode, ended.stderr) == (0, "")
-    figures = json.loads(file.read_text(encoding="utf-8"))["replicated"]
+    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
     units = ["MB", "MB", "ms", "s", "s", "×", "%", "%", "s", "s", "×", "×", *2 * ["s", "s", "ms", "ms"]]
     assert [each["unit"] for each in figures] == units
     assert all(each["value"] > 0 and each["title"] in ended.stdout for each in figures)
@@ -277,4 +290,4 @@ def test_an_interrupted_run_keeps_what_it_has(tmp_path: Path) -> None:
         run.send_signal(signal.SIGINT)
         _, errors = run.communicate(timeout=250)
     assert (run.returncode, errors) == (130, "interrupted\n")
-    assert 1 <= len(json.loads(file.read_text(encoding="utf-8"))["results"]) < 14
+    assert 1 <= len(json.loads(file.read_text(encoding="utf-8"))["results"]) < 7

@@ -9,16 +9,19 @@ import os
 import platform
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
 from bench import replicated, targets
-from bench.chart import chart_of, sections_in, sections_of
+from bench.chart import Section
 from bench.compare import GROUPS, Comparison
+from bench.publish import publish, section_of
 from bench.results import Figure, Result
-from bench.systems import BASELINE, CASTY, LEAST, PEERS, ROOT, SHOP, MissingError, System, version_of
+from bench.systems import BASELINE, CASTY, PEERS, ROOT, SHOP, MissingError, System, version_of
 from bench.table import table_of
 from bench.worker import Options
 from casty.cli.console import complain, program
@@ -28,12 +31,12 @@ EXIT_INTERRUPTED: Final = 130
 NODES: Final = (1, 3, 5, 7)
 NAMES: Final = (*GROUPS, *replicated.GROUPS)
 DESCRIPTION: Final = """\
-Measures the speed of Casty, beside the least work that each operation needs and other projects (--peers).
+Measures the speed of Casty, beside other projects (--peers) and another version (--baseline).
 
   client   transfers, checkouts, counters and observers, from one client process to a durable cluster
   local    send, ask and spawn in one process
   remote   ask between two processes
-  log      append_command and read_barrier on the leader of a cluster
+  log      append_command on the leader of a cluster
 
 The group `client` checks the stored results after each measurement. It ends with its targets, for which it also
 measures idle clients (one second a round). All targets need --peers=postgres,dbos, and version 0.2 as the
@@ -90,24 +93,29 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add(
         "--uvloop",
         action="store_true",
-        help="run Casty, the least work and the clients of etcd and PostgreSQL on uvloop",
+        help="run Casty and the clients of etcd and PostgreSQL on uvloop",
     )
     add("--json", type=Path, metavar="FILE", help="write all samples to this file")
-    add("--svg", type=Path, metavar="FILE", help="draw the results into this file; other groups in it are kept")
+    add(
+        "--publish", action="store_true", help="write the measured groups into the README's chart and limits.md"
+    )
     parsed = parser.parse_args(arguments)
     if unknown := [group for group in parsed.groups if group not in NAMES]:
         parser.error(f"there is no group {unknown[0]!r}; expected {', '.join(NAMES)}")
-    if replicated.GROUPS.keys() & parsed.groups and (parsed.tls or parsed.uvloop or parsed.svg):
-        parser.error("the groups replicated, check and jobs have no --tls, --uvloop or --svg")
+    if replicated.GROUPS.keys() & parsed.groups and (parsed.tls or parsed.uvloop):
+        parser.error("the groups replicated, check and jobs have no --tls or --uvloop")
+    if parsed.publish and (parsed.only or parsed.tls or parsed.uvloop):
+        parser.error(
+            "--publish replaces whole groups, as they are by default: leave out --only, --tls and --uvloop"
+        )
     if parsed.tls and parsed.peers:
         parser.error("--tls: the peers are measured without TLS, so leave out --peers")
     if parsed.uvloop and find_spec("uvloop") is None:
         parser.error("--uvloop: the package uvloop is not installed (pip install uvloop)")
     if parsed.baseline and not (parsed.baseline / "casty" / "__init__.py").is_file():
         parser.error(f"--baseline: {parsed.baseline} has no package casty")
-    for file in (parsed.json, parsed.svg):
-        if file and not file.parent.is_dir():
-            parser.error(f"{file}: there is no folder {file.parent}")
+    if parsed.json and not parsed.json.parent.is_dir():
+        parser.error(f"{parsed.json}: there is no folder {parsed.json.parent}")
     return parsed
 
 
@@ -142,9 +150,10 @@ class Run:
     def __init__(self, parsed: argparse.Namespace) -> None:
         self.parsed = parsed
         baseline = [BASELINE._replace(checkout=str(parsed.baseline.resolve()))] if parsed.baseline else []
-        self.systems = (SHOP, CASTY, *baseline, LEAST, *parsed.peers)
+        self.systems = (SHOP, CASTY, *baseline, *parsed.peers)
         self.results: list[Result] = []
-        self.figures: list[Figure] = []
+        self.figures: dict[str, list[Figure]] = {}
+        """By group."""
         self.targets: list[Figure] = []
 
     async def measure(self) -> None:
@@ -160,7 +169,7 @@ class Run:
                 operations = [each for each in GROUPS[group] if not only or each.name in only]
                 await Comparison(group, operations, rounds, complain).run(self.systems, options, self.show)
             else:
-                await replicated.measure(group, self.parsed.actors, nodes, rounds, self.note)
+                await replicated.measure(group, self.parsed.actors, nodes, rounds, partial(self.note, group))
         if "client" in groups:
             await self._measure_targets(options)
 
@@ -170,14 +179,12 @@ class Run:
         if self.parsed.only:
             return
         try:
-            self.targets.append(await targets.idle_clients(options, min(self.parsed.rounds, 30)))
+            self.note("client", await targets.idle_clients(options, min(self.parsed.rounds, 30)))
         except MissingError as error:
             complain(f"the idle clients are left out: {error}")
-        else:
-            print(self.targets[-1], flush=True)
 
-    def note(self, figure: Figure) -> None:
-        self.figures.append(figure)
+    def note(self, group: str, figure: Figure) -> None:
+        self.figures.setdefault(group, []).append(figure)
         print(figure, flush=True)
 
     def show(self, result: Result) -> None:
@@ -191,20 +198,26 @@ class Run:
             f"{peer.name}, version {version_of(peer)}: {peer.note}" for peer in peers
         ] + self._client_notes()
 
-    def chart_notes(self, group: str) -> list[str]:
-        """How the figures of a group were measured, and what the other systems do differently."""
-        machine = f"one machine with {os.cpu_count()} cores and Python {platform.python_version()}"
-        if group == "client":
-            servers = f"{self.parsed.nodes} servers that sync each commit"
-            return [f"A client is one Python process that calls {servers}, on {machine}", *self._client_notes()]
-        logs = [system for system in self._measured("log") if group == "log" and system.note]
-        lines = [f"Operations a second, on {machine}. A log has {self.parsed.nodes} nodes"]
-        return lines + [f"{system.name}: {system.note}" for system in logs]
+    def sections(self) -> dict[str, Section]:
+        """What is published, by group."""
+        return {
+            group: section_of(
+                [result for result in self.results if result.group == group],
+                self.figures.get(group, []),
+                self._chart_notes(group),
+            )
+            for group in self.parsed.groups or GROUPS
+        }
 
-    def draw(self, file: Path) -> None:
-        """Replaces the measured groups in the picture."""
-        kept = sections_in(file.read_text(encoding="utf-8")) if file.is_file() else {}
-        file.write_text(chart_of(kept | sections_of(self.results, self.chart_notes)), encoding="utf-8")
+    def _chart_notes(self, group: str) -> list[str]:
+        """How the figures of a group were measured, and what the other systems do differently."""
+        if group == "client":
+            machine = (
+                f"{os.cpu_count()} cores, with Python {platform.python_version()}, in {time.strftime('%B %Y')}"
+            )
+            servers = f"{self.parsed.nodes} servers that sync each commit"
+            return [f"One client process and {servers} shared {machine}", *self._client_notes()]
+        return [f"{system.name}: {system.note}" for system in self._measured(group) if system.note]
 
     def _client_notes(self) -> list[str]:
         return [f"{each.name}: {each.client_note}" for each in self._measured("client") if each.client_note]
@@ -232,7 +245,7 @@ class Run:
                 system.name: {"version": version_of(system), "note": system.note} for system in self._measured()
             },
             "results": [result.as_json() for result in self.results],
-            "replicated": [figure._asdict() for figure in self.figures],
+            "figures": [figure._asdict() for figures in self.figures.values() for figure in figures],
             "targets": [figure._asdict() for figure in self.targets],
         }
 
@@ -257,8 +270,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print("", *run.notes(), sep="\n")
         if run.parsed.json:
             run.parsed.json.write_text(json.dumps(run.as_json(), indent=1), encoding="utf-8")
-        if run.parsed.svg:
-            run.draw(run.parsed.svg)
+        if run.parsed.publish and not status:
+            publish(run.sections())
     return status
 
 

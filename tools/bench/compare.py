@@ -44,9 +44,7 @@ GROUPS: Final = {
     ),
     "local": (Operation("send", batch=1000), Operation("ask", batch=100), Operation("spawn", batch=20)),
     "remote": (Operation("ask"), Operation("ask", 64)),
-    "log": tuple(
-        Operation(name, in_flight, seconds=0.2) for name in ("append", "read") for in_flight in (1, 64, 1000)
-    ),
+    "log": (Operation("append", seconds=0.2), Operation("append", 64, seconds=0.2)),
 }
 
 

@@ -48,9 +48,6 @@ class System(NamedTuple):
 CASTY: Final = System("Casty", "casty", ("client", "observers", "local", "remote", "log"))
 SHOP: Final = System(CASTY.name, "casty_shop", ("transfers", "checkouts"))
 BASELINE: Final = CASTY._replace(name="baseline")
-LEAST: Final = System(
-    "least work", "least_work", ("client", "local", "remote", "log"), unsupported=("add_by_clients",)
-)
 ETCD: Final = System(
     "etcd",
     "etcd",
@@ -70,6 +67,13 @@ POSTGRES: Final = System(
     note="a commit waits for a majority; its client is asyncpg",
     client_note="a transfer is BEGIN, three prepared statements and COMMIT; a query asks no standby",
 )
+FUNCTION: Final = POSTGRES._replace(
+    name="PL/pgSQL",
+    module="postgres_function",
+    setups=("transfers",),
+    note="that PostgreSQL, with a stored function",
+    client_note="that PostgreSQL, with the statements of a transfer in a stored function",
+)
 DBOS: Final = System(
     "DBOS",
     "dbos",
@@ -84,13 +88,13 @@ PEERS: Final = (
     System("casty 0.30", "casty_0_30", ("local", "remote"), "casty==0.30.*", note="another project, in Rust"),
     ETCD,
     POSTGRES,
+    FUNCTION,
     DBOS,
     System(
         "PySyncObj",
         "pysyncobj",
         ("log",),
         "pysyncobj",
-        unsupported=("read",),
         note="keeps its log in memory and does not sync",
     ),
     System("Casty, metrics", "metrics", ("local",), unsupported=("spawn",), note="has a collector"),
@@ -125,7 +129,7 @@ def variables_of(system: System) -> dict[str, str]:
 
 def version_of(system: System) -> str:
     """As the package or the program tells it; empty if it has none."""
-    if system.program == system.module:
+    if system.program and system != DBOS:
         command = [find_program(system.program) or system.program, "--version"]
         told = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
         return next(iter(re.findall(r"\d+\.[\d.]+", told.stdout)), "")

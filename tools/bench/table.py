@@ -20,7 +20,6 @@ TITLES: Final = {
     ("local", "spawn"): "spawn, ask, stop",
     ("remote", "ask"): "remote ask",
     ("log", "append"): "append_command",
-    ("log", "read"): "read_barrier",
 }
 
 
@@ -44,11 +43,12 @@ def table_of(result: Result) -> str:
     return "\n".join(lines)
 
 
-def shown(seconds: float) -> str:
-    """A duration with three digits and its unit."""
+def shown(seconds: float, digits: int = 3) -> str:
+    """A duration with its unit."""
+    seconds = float(f"{seconds:.{digits}g}")
     for unit, size in (("s", 1.0), ("ms", 1e-3), ("µs", 1e-6)):
         if seconds >= size:
-            return f"{seconds / size:.3g} {unit}" if seconds / size < 1000 else f"{seconds / size:,.0f} {unit}"
+            return f"{seconds / size:,g} {unit}"
     return f"{seconds * 1e9:.0f} ns"
 
 

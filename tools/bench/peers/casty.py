@@ -251,12 +251,9 @@ async def member(options: Options, number: int, seeds: list[str]) -> AsyncIterat
                     if not await node.append_command(command):
                         raise RuntimeError("leadership was lost")
 
-            async def read(count: int) -> None:
-                for _ in range(count):
-                    await node.read_barrier()
-
-            works = {"append": append, "read": read}
-            yield Worker(works, ready=str(node.listen), role="leader", leads=lambda: node.is_leader)
+            yield Worker(
+                {"append": append}, ready=str(node.listen), role="leader", leads=lambda: node.is_leader
+            )
 
 
 def certificates(options: Options) -> TLS | None:

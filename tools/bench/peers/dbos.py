@@ -27,7 +27,7 @@ TAKE: Final = text("update products set stock = stock - 1 where key = :key")
 ORDER: Final = text("insert into orders values (:id)")
 PAID: Final = text("update orders set receipt = :receipt where id = :id")
 THREADS: Final = 16
-"""More threads make it no faster, and its pools have 20 connections. Further calls wait for a thread."""
+"""They share one interpreter, whose time is the limit. Further calls wait for a thread."""
 
 
 @asynccontextmanager

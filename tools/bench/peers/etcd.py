@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 
 from bench.counters import KEYS, Counters
-from bench.worker import Options, Roles, Worker, free_ports
+from bench.worker import Options, Roles, Worker, free_ports, repeated
 
 
 @asynccontextmanager
@@ -36,18 +36,9 @@ async def client(options: Options) -> AsyncIterator[Counters]:
 @asynccontextmanager
 async def log(options: Options) -> AsyncIterator[Worker]:
     key, value = options["command"]["key"], options["command"]["value"]
-    put, get = field(1, key) + field(2, value), field(1, key)
-    async with connected(options) as (call_put, call_range, roles):
-
-        async def append(count: int) -> None:
-            for _ in range(count):
-                await call_put(put)
-
-        async def read(count: int) -> None:
-            for _ in range(count):
-                await call_range(get)
-
-        yield Worker({"append": append, "read": read}, others=roles, role="client")
+    put = field(1, key) + field(2, value)
+    async with connected(options) as (call_put, _, roles):
+        yield Worker({"append": repeated(lambda: call_put(put))}, others=roles, role="client")
 
 
 @asynccontextmanager

@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -48,7 +49,7 @@ RECENT: Final = """recent[cardinality(recent) - 1:]
 DEBIT: Final = f"""
     update accounts set recent = {RECENT}, balance = balance + $4, used = used - $4,
         review = $2, review_at = $5 + interval '1 hour'
-    where key = $1 and -$4 <= least(balance, single) returning balance
+    where key = $1 and least(balance, single) + $4 >= 0 returning balance
 """
 CREDIT: Final = (
     f"update accounts set recent = {RECENT}, balance = balance + $4, credits = credits + 1 where key = $1"
@@ -63,9 +64,7 @@ async def client(options: Options) -> AsyncIterator[Counters]:
     async with running(COUNTERS, options) as servers, connections(servers) as free:
 
         async def call(text: str, key: int) -> int:
-            connection = free.pop()
-            total: int = await connection.fetchval(text, key)
-            free.append(connection)
+            total: int = (await fetch(free, text, key))[0]
             return total
 
         yield Counters(lambda key: call(ADD, key), lambda key: call(READ, key), servers.roles)
@@ -85,13 +84,15 @@ async def transfers(options: Options) -> AsyncIterator[Transfers]:
                     await connection.fetchval(text, key, name, other, amount, now)
             free.append(connection)
 
-        async def audit(key: int) -> Any:
-            connection = free.pop()
-            row = await connection.fetchrow(AUDIT, key)
-            free.append(connection)
-            return row
+        yield Transfers(transfer, partial(fetch, free, AUDIT), servers.roles)
 
-        yield Transfers(transfer, audit, servers.roles)
+
+async def fetch(free: list[Any], text: str, *arguments: object) -> Any:
+    """The first row, by one of the free connections."""
+    connection = free.pop()
+    row = await connection.fetchrow(text, *arguments)
+    free.append(connection)
+    return row
 
 
 @asynccontextmanager

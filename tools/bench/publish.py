@@ -1,0 +1,77 @@
+"""The published results: one file, from which the chart and the figures of the limits are written."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from bench.chart import Bar, Section, chart_of, rounded
+from bench.results import Figure, Result
+from bench.systems import BASELINE, CASTY, ROOT
+from bench.table import shown, title_of
+
+RESULTS: Final = "tools/bench/published.json"
+CHART: Final = "casty/docs/figures/speed.svg"
+PAGE: Final = "casty/docs/reference/limits.md"
+BLOCK: Final = re.compile(r"(<!-- bench: ([a-z ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+"""A part of a page that is written from the results. It names its function in `block_of`, and groups."""
+
+
+def section_of(results: Sequence[Result], figures: Sequence[Figure], notes: list[str]) -> Section:
+    panels = {
+        title_of(result): {name: _bar_of(result, name) for name in result.samples if name != BASELINE.name}
+        for result in results
+    }
+    values = {
+        each.title: f"{float(f'{each.value:.3g}'):,g} {each.unit}" for each in figures if each.value is not None
+    }
+    return Section(panels=panels, figures=values, notes=notes)
+
+
+def _bar_of(result: Result, name: str) -> Bar:
+    return Bar(
+        rate=round(result.rate(name).median, 1),
+        median=shown(result.duration(name), 2),
+        p99="" if result.group == "local" else shown(result.percentile(name, 99), 2),  # it times batches
+        leader=shown(cpu, 2) if (cpu := result.cpu(name).get("leader")) else "",
+    )
+
+
+def publish(measured: Mapping[str, Section], root: Path = ROOT) -> None:
+    """Replaces these groups in the results, keeps the others, and writes the chart and the page."""
+    sections: dict[str, Section] = json.loads((root / RESULTS).read_text(encoding="utf-8")) | measured
+    page = BLOCK.sub(
+        lambda found: found[1] + "".join(f"{line}\n" for line in block_of(found[2], sections)) + found[3],
+        (root / PAGE).read_text(encoding="utf-8"),
+    )
+    (root / RESULTS).write_text(json.dumps(sections, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
+    (root / CHART).write_text(chart_of(sections), encoding="utf-8")
+    (root / PAGE).write_text(page, encoding="utf-8")
+
+
+def block_of(marker: str, sections: Mapping[str, Section]) -> Iterator[str]:
+    kind, *groups = marker.split()
+    yield ""
+    yield from {"rates": _rates, "figures": _figures}[kind]([sections[each] for each in groups])
+    yield ""
+
+
+def _rates(sections: Sequence[Section]) -> Iterator[str]:
+    yield "| work | a second | median | 99th percentile | CPU time of the leader |"
+    yield "|---|---|---|---|---|"
+    for section in sections:
+        for title, bars in section["panels"].items():
+            bar = bars[CASTY.name]
+            yield f"| {title} | {rounded(bar['rate'])} | {bar['median']} | {bar['p99']} | {bar['leader']} |"
+    yield ""
+    yield f"{sections[0]['notes'][0]}."
+
+
+def _figures(sections: Sequence[Section]) -> Iterator[str]:
+    yield "| what | measured |"
+    yield "|---|---|"
+    for section in sections:
+        yield from (f"| {title} | {value} |" for title, value in section["figures"].items())
