@@ -16,7 +16,7 @@ from dataclasses import dataclass, is_dataclass
 from functools import cache
 from importlib import import_module
 from itertools import pairwise
-from typing import Any, NewType, TypeAliasType, cast
+from typing import Any, NewType, TypeAliasType, cast, is_typeddict
 
 MODULES = ("casty", "casty.events", "casty.types", "casty.testing", "casty.metrics", "casty.otel")
 PUBLIC: dict[str, Any] = {
@@ -163,7 +163,9 @@ def _parameters(module: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -
     """Without `self`, and with the keywords that a TypedDict stands for."""
 
     def keywords(match: re.Match[str]) -> str:
-        fields = _body(vars(sys.modules[module])[match[1]]).values()
+        options = vars(sys.modules[module])[match[1]]
+        classes = [*filter(is_typeddict, options.__orig_bases__), options]
+        fields = [field for each in classes for field in _body(each).values()]
         return ", ".join(["*", *(f"{_code(each.module, each.statements[0])} = ..." for each in fields)])
 
     found = re.sub(r"^(self|cls)\b(: [^,]*)?(, /)?(, )?", "", _code(module, function.args))
