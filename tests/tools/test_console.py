@@ -32,6 +32,7 @@ OUR_OWN = {
     "casty/cli/supervisor.py": "only its parent reads its output",
     "casty/docs/examples/chat.py": "is a program of a user",
     "casty/docs/examples/shop_copy.py": "is a program of a user",
+    "tools/stress/hosts/scripts.py": "is a program of a user",
     "conformance/minimal/node.py": "uses nothing of this project",
     "conformance/minimal/disk.py": "uses nothing of this project",
     "conformance/minimal/peers.py": "uses nothing of this project",

@@ -14,7 +14,7 @@ import casty
 from stress.hosts.node import Notes, Read
 from stress.hosts.records import TIMEOUTS
 
-client = casty.connect_blocking(Path("seeds").read_text().split(), cluster=Path.cwd().name)
+client = casty.connect_blocking(Path("seeds").read_text(encoding="utf-8").split(), cluster=Path.cwd().name)
 notes = client.ref("notes/all", Notes)
 notes.ask(Read(), timeout=TIMEOUTS["query"])  # so the client runs when the host forks
 

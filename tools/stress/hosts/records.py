@@ -19,7 +19,7 @@ class Records:
     """The file as it is now. All processes of a machine have the same monotonic clock."""
 
     def __init__(self, path: Path) -> None:
-        self._lines = [json.loads(line) for line in path.read_text().split("\n")[:-1]]
+        self._lines = [json.loads(line) for line in path.read_text(encoding="utf-8").split("\n")[:-1]]
         self.ends = {line["id"]: line for line in self._of("end")}
         self.open = [line for line in self._of("begin") if line["id"] not in self.ends]
 

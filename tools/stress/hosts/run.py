@@ -68,7 +68,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 async def stress(options: argparse.Namespace, folder: Path) -> None:
     """Tries each host, two at a time."""
-    shown = set(re.findall(r"^\$ (.*)", GUIDE.read_text(), re.MULTILINE))
+    shown = set(re.findall(r"^\$ (.*)", GUIDE.read_text(encoding="utf-8"), re.MULTILINE))
     if not shown or not shown <= set(HOSTS.values()):
         raise CheckError(f"{GUIDE} shows {shown}; expected some of {list(HOSTS.values())}")
     turns = asyncio.Semaphore(2)
@@ -94,7 +94,7 @@ async def try_host(host: str, folder: Path) -> str:
     (path := folder / "records").touch()
 
     def check_log() -> None:
-        for line in (folder / "host.log").read_text().splitlines():
+        for line in (folder / "host.log").read_text(encoding="utf-8").splitlines():
             if COMPLAINT.search(line) and not HARMLESS.search(line):
                 raise CheckError(f"its log has {line!r}")
 
@@ -111,7 +111,7 @@ async def try_host(host: str, folder: Path) -> str:
         for name in "abc":
             await nodes.start(name, {}, expected_cluster_size=3)
         seeds = " ".join(nodes.addresses).replace("127.0.0.1", "localhost")  # a lookup needs a further thread
-        (folder / "seeds").write_text(seeds)
+        (folder / "seeds").write_text(seeds, encoding="utf-8")
         client = connect(nodes.addresses, cluster=host)
         async with client, client.lease("taken", duration=60, timeout=60):
             async with running(HOSTS[host], folder):
