@@ -13,8 +13,8 @@ from uuid import UUID, uuid4
 
 import pytest
 from pydantic import (
-    AfterValidator,
     BaseModel,
+    BeforeValidator,
     ConfigDict,
     Field,
     HttpUrl,
@@ -293,7 +293,7 @@ def grown(items: list[int]) -> list[int]:
 
 
 class Growing(BaseModel):
-    metadata: Annotated[list[int], AfterValidator(grown)]  # the name of an entry in pydantic's schemas
+    metadata: Annotated[list[int], BeforeValidator(grown)]  # the name of an entry in pydantic's schemas
 
 
 def test_a_model_without_own_code_is_neither_tried_nor_copied(
