@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from types import CoroutineType
-from typing import Any, Final, NoReturn, cast
+from typing import Final, NoReturn, cast
 
 WAITS: Final = (
     "a replicated actor must not wait: its `receive` can use neither sleep, tasks nor the rest of asyncio. It "
@@ -33,12 +33,11 @@ def run_without_await(awaitable: Awaitable[object]) -> None:
     if not isinstance(awaitable, CoroutineType):
         msg = f"`receive` must be async, and returned {type(awaitable).__qualname__}"
         raise TypeError(msg)
-    coroutine: Any = awaitable
     loop = asyncio.get_running_loop()
     asyncio._set_running_loop(_NO_LOOP)
     try:
-        for _ in coroutine.__await__():
-            coroutine.close()  # its own code for cleaning up finds no loop either
+        for _ in awaitable.__await__():
+            awaitable.close()  # its own code for cleaning up finds no loop either
             raise RuntimeError(WAITS)
     finally:
         asyncio._set_running_loop(loop)

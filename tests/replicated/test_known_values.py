@@ -94,11 +94,10 @@ def any_value(random: Random, depth: int) -> object:
 
 def parts_in(value: Any) -> Iterator[Any]:
     yield value
-    inner: Iterable[Any]
-    if is_dataclass(value):
+    kind: type = value.__class__
+    inner: Iterable[Any] = value.values() if kind is dict else value if kind in (list, tuple, Pair) else ()
+    if is_dataclass(kind):
         inner = [getattr(value, name, None) for name in "ab"]
-    else:
-        inner = value.values() if type(value) is dict else value if isinstance(value, list | tuple) else ()
     for part in inner:
         yield from parts_in(part)
 
@@ -156,7 +155,7 @@ def test_no_program_notices_the_templates(seed: int, monkeypatch: pytest.MonkeyP
         assert (repr(value), len(made)) == (repr(expected), 2 * calls)
         assert bytes_of(codec, value) == bytes_of(codec, expected)
         for part in parts_in(value):
-            if part != part or is_dataclass(part) or isinstance(part, list | dict | deque | UUID):
+            if part != part or part.__class__ in (Frozen, Slots, Model, list, dict, deque, UUID):
                 assert id(part) not in earlier
                 earlier[id(part)] = part
         if random.random() < 0.6:
