@@ -133,6 +133,9 @@ class Account(ReplicatedActor[AccountMessage]):
         self.postings = Table[str, Posting]()
 
     async def receive(self, msg: AccountMessage, ctx: ReplicatedContext[AccountMessage]) -> None:
+        if ctx.is_new:  # equal values in all accounts would be cheaper than real ones
+            self.owner = Owner(f"Owner {ctx.key}", f"{ctx.key}@example.org", self.owner.address)
+            self.opened = datetime.fromtimestamp(ctx.time, UTC)
         match msg:
             case Transfer():
                 if msg.cents > min(self.balance, self.limits.single):
