@@ -28,8 +28,8 @@ INTERVAL_SECONDS_MIN = 0.001
 """The core counts in whole milliseconds."""
 
 ANNOUNCE_MS = 2
-"""A busy leader sends new entries within this time. They carry the commit index, so that it needs no request of
-its own, which costs each node as much as the entries do."""
+"""New entries within this time carry the commit index, so that it needs no request of its own, which costs each
+node as much as the entries do. A busy leader waits longer."""
 
 INTERVAL_SECONDS_MAX = 3600.0
 """An hour. A longer election timeout is probably in the wrong unit."""

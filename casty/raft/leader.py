@@ -28,6 +28,10 @@ from casty.raft.types import (
     Term,
 )
 
+BUSY_FACTOR = 3
+"""A leader is busy if two commits lie within so many times `announce_ms`. Its commit index then waits as long,
+because the next entries are likely to come."""
+
 
 def become_leader(state: State) -> None:
     """Begins to lead: appends the term's no-op (spec LEADER-2), to be sent at once (spec LEADER-1).
@@ -287,7 +291,9 @@ def advance_leader_commit(state: State) -> None:
         return
     state.commit_index = reached
     if leadership.announce_at is None:
-        leadership.announce_at = Millis(state.now + state.options.announce_ms)
+        wait = state.options.announce_ms * (BUSY_FACTOR if state.now <= leadership.busy_until else 1)
+        leadership.announce_at = Millis(state.now + wait)
+    leadership.busy_until = Millis(state.now + BUSY_FACTOR * state.options.announce_ms)
 
 
 def _matches(leadership: Leadership) -> dict[ServerId, Index]:

@@ -15,7 +15,7 @@ class Options:
     """Election timeouts are drawn from [election, 2 × election] (spec ELECT-1)."""
     heartbeat_ms: int = 300
     announce_ms: int = 0
-    """How long a new commit index may wait for entries that carry it to the followers (spec COMMIT-7)."""
+    """How long the commit index of a quiet leader waits for entries that carry it (spec COMMIT-7)."""
     batch_bytes_max: int = 1 << 20
     """Entry data per request. A larger entry is sent alone."""
     chunk_bytes_max: int = 1 << 20

@@ -109,6 +109,8 @@ class Leadership:
     announce_at: Millis | None = field(default=None, kw_only=True)
     """From then on, requests are sent only to tell the commit index. None if all followers know it, or if that
     time has come."""
+    busy_until: Millis = field(default=Millis(-1), kw_only=True)
+    """A commit until then follows the last one closely (see `BUSY_FACTOR`)."""
     first_index: Index
     """The first entry of its term."""
     is_steady: bool = True

@@ -258,6 +258,19 @@ def test_without_entries_the_commit_index_is_told_soon() -> None:
     assert (early, told(n1, N2), told(n1, N3)) == (([], []), [(3, 0)], [(3, 0)])
 
 
+@pytest.mark.parametrize(("pause", "wait"), [(15, 15), (16, 5)])
+def test_only_a_busy_leader_waits_longer_for_entries(pause: int, wait: int) -> None:
+    """COMMIT-7: a single command reaches the followers early, and a row of them needs no further requests."""
+    n1 = unhurried()
+    for millis in (pause, wait - 1):
+        n1.proposes(b"a")
+        acknowledge(n1, N2)
+        n1.wait(millis)
+    early = told(n1, N2)
+    n1.wait(1)
+    assert (early, told(n1, N2)) == ([], [(4, 0)])
+
+
 def test_a_leader_appends_an_entry_without_effect_on_request() -> None:
     """COMMIT-1, REQUEST-9: a snapshot needs a new entry, also if all commands are refused."""
     n1 = unhurried()
