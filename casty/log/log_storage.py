@@ -7,8 +7,8 @@ messages that depended on these writes.
 
 A fast disk needs less time than the event loop needs to sleep, to be woken by the thread and to compete with it
 for the interpreter. So the loop waits for the thread, but at most `WAIT_SECONDS`: that halves the processor
-time of a write. If the disk is slower than that, or hangs, the loop goes on, and does not wait again for
-`PAUSE_SECONDS`. So a slow disk takes at most a hundredth of the loop's time from heartbeats and actors.
+time of a write. If the disk is slower than that, or hangs, the loop goes on. It waits in vain only once in
+`PAUSE_SECONDS` on average. So a slow disk takes a hundredth of the loop's time from heartbeats and actors.
 
 What must never happen:
 
@@ -49,6 +49,10 @@ WAIT_SECONDS = 0.001
 
 PAUSE_SECONDS = 0.1
 """How long it does not wait after a write that took longer."""
+
+SAVED_PAUSES = 5
+"""The time without such a write counts for up to so many later pauses, because a fast disk has slow writes,
+too."""
 
 
 async def open_storage(
@@ -149,7 +153,7 @@ class LogWriter:
         """Writes that were submitted and not reported."""
         self._busy_since = 0.0
         """When the thread began its present batch, by the clock of the loop."""
-        self._waits_from = 0.0
+        self._waits_from = loop.time()
         """When the loop may wait for a write again, by its clock."""
         self._is_waiting = False
         """The loop waits for the thread, which need not wake it in another way."""
@@ -178,7 +182,8 @@ class LogWriter:
         try:
             batch = self._finished.get(timeout=WAIT_SECONDS)
         except Empty:
-            self._waits_from = self._loop.time() + PAUSE_SECONDS
+            earliest = self._loop.time() - SAVED_PAUSES * PAUSE_SECONDS
+            self._waits_from = max(self._waits_from, earliest) + PAUSE_SECONDS
             self._is_waiting = False
             self._report()  # the thread may have finished before it could see that
         else:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from queue import SimpleQueue
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
 from casty.errors import StorageError
-from casty.log.log_storage import LogWriter
+from casty.log.log_storage import SAVED_PAUSES, LogWriter
 from casty.raft.types import HardState, Write
 from tests.cluster.harness import until
+from tests.replicated.inside import calls_of
 
 
 class Disk:
@@ -108,6 +111,23 @@ async def test_the_loop_waits_for_a_slow_disk_only_now_and_then(monkeypatch: pyt
     writer.stop()
     await asyncio.to_thread(writer.join)
     assert failed == []
+
+
+def test_a_few_slow_writes_of_a_fast_disk_begin_no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    """LEADER-1: but a long time without them does not let the loop wait for every write of a slow disk."""
+    reports = SimpleQueue[Callable[[], None]]()
+    loop = SimpleNamespace(time=lambda: 0.0, call_soon_threadsafe=reports.put)
+    disk, waits = Disk(), calls_of(monkeypatch, LogWriter, "_wait")
+    writer = LogWriter(cast("Any", disk), cast("Any", loop), lambda token: None, lambda error: None)
+    writer.start()
+    loop.time = lambda: 3600.0
+    for token in range(1, 20):
+        writer.submit(write(token))
+        disk.go_on.release()
+        reports.get(timeout=20)()
+    writer.stop()
+    writer.join()
+    assert SAVED_PAUSES <= len(waits) <= SAVED_PAUSES + 1
 
 
 def test_a_writer_may_outlive_its_loop() -> None:
