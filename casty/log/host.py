@@ -255,7 +255,8 @@ class RaftHost:
     def _on_persisted(self, token: int) -> None:
         if self.snapshots.writes:
             self.snapshots.write_ended(token)
-        self.loop.post(Persisted(token))
+        if token:  # 0 is a write of `RaftPeers`, which the core does not know
+            self.loop.post_now(Persisted(token))
 
     # --------------------------------------------------------------------------------------------- requests
 

@@ -18,7 +18,7 @@ def millis(loop: asyncio.AbstractEventLoop) -> Millis:
 
 
 class RaftLoop:
-    """Steps the core at most once in each loop iteration, through all events posted until then.
+    """Steps the core through all events that were posted until then, usually once in a loop iteration.
 
     So all events that arrived together need one write, one fsync and one request for each peer. `perform`
     carries out the core's effects. If the core or `perform` raises, `failed` gets the exception, and the loop
@@ -57,6 +57,16 @@ class RaftLoop:
         if self.raft is not None:
             self._inbox.append(event)
             if not self._is_due:
+                self.run()
+
+    def run_after(self, work: Callable[[], None]) -> None:
+        """Calls `work`. The events that it posts are stepped when it has ended, as by `post_now`."""
+        was_due, self._is_due = self._is_due, True
+        try:
+            work()
+        finally:
+            self._is_due = was_due
+            if self._inbox and not was_due:
                 self.run()
 
     def run(self) -> None:

@@ -354,7 +354,7 @@ class Leader(SliceObserver):
 
     def slice_ends(self) -> None:
         if self.is_ready:
-            self._append_batch()
+            self._host.loop.run_after(self._append_batch)
 
     def _append_batch(self) -> None:
         waiters = self._next
