@@ -186,11 +186,11 @@ class Applier:
                     proposal.end(None)
             if self._has_ended:
                 return
-        self.in_store.advance(last_index_of(item))
+        self.in_store.advance(last := last_index_of(item))
         if has_values:
             self._callback.backlog.add(item)
         else:
-            self._callback.pass_to(last_index_of(item))
+            self._callback.pass_to(last)
 
     def _apply_batch(self, index: Index, entry: Entry, proposal: Proposal | None) -> None:
         try:

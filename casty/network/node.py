@@ -91,6 +91,8 @@ class Node(Endpoint):
 
     advertise: Address
     """Set when the node starts."""
+    server: ServerId
+    """This node together with its store. Set by `identify`."""
 
     def __init__(self, options: NodeOptions, registry: Registry, wire: MessageCodec) -> None:
         super().__init__(wire, registry.dead_letters, registry.tracing)
@@ -113,6 +115,7 @@ class Node(Endpoint):
     def identify(self, identity: Identity) -> None:
         """Takes the identity that the data directory has."""
         self.identity = identity
+        self.server = ServerId(identity.node_id, identity.store_id)
         self.known_as = identity.node_id
 
     def note_address(self, bound: Address) -> None:
@@ -123,11 +126,6 @@ class Node(Endpoint):
     def begin_end(self) -> None:
         """Notes that the node closes its connections, and takes no more calls."""
         self.is_ending = True
-
-    @property
-    def server(self) -> ServerId:
-        """This node together with its store."""
-        return ServerId(self.identity.node_id, self.identity.store_id)
 
     @property
     def is_running(self) -> bool:

@@ -282,13 +282,13 @@ class Raft:
         if now > state.now:
             state.now = now
         match event:
+            case Received():  # the frequent events come first, and patterns with fields take twice as long
+                self._receive(*event)
             case Proposed():
                 propose(state, event)
-            case Received(sender, message, via):
-                self._receive(sender, message, via)
-            case Persisted(token):
+            case Persisted():
                 before = state.disk.hard
-                state.disk.persisted(token)
+                state.disk.persisted(event.token)
                 if state.disk.hard != before and has_durable_vote(state):
                     on_vote_durable(state)
                 advance_leader_commit(state)

@@ -247,6 +247,10 @@ class MessageCodec:
     def encode(self, message: NodeMessage) -> bytes:
         """The message's frame. Raises `SerializationError` or `MessageTooLargeError`, the sender's fault."""
         match message:
+            case Requests():
+                return self._frame(p.REQUESTS, "", pack({"requests": message.requests}))
+            case Responses():
+                return self._frame(p.RESPONSES, "", pack({"responses": message.responses}))
             case AskRequest(actor, id, timeout_ms, value):
                 return self.encode_ask(actor, id, timeout_ms, value)
             case AskResponse(id, value, None):
@@ -259,9 +263,6 @@ class MessageCodec:
                 return self._frame(p.ACTOR_MSG, actor, self.values.encode(value))
             case SenderContext(values):
                 return self._frame(p.CONTEXT, "", pack({"values": values}))
-            case Requests() | Responses():
-                kind = p.REQUESTS if isinstance(message, Requests) else p.RESPONSES
-                return self._frame(kind, "", pack(message._asdict()))
             case LookupRequest(actor, id):
                 return self._frame(p.LOOKUP_REQ, actor, pack({"id": id}))
             case LookupResponse(actor, id, found, actor_class, replicated):
