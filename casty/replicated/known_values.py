@@ -90,12 +90,14 @@ def _form_of(cls: type, types: CommonTypes) -> tuple[Callable[[Any], list[Any]],
     codec = types.codec_for(cls) if types.sent_as(cls) is cls and not is_validated(cls) else None
     if cls is not UUID and not (isinstance(codec, DataclassCodec) and codec.round_trips):
         raise ValueError("other code than its fields creates it")
+    if hasattr(cls, "__getattr__"):
+        raise ValueError("its own code answers for a field that was deleted")
     names = codec.keys if isinstance(codec, DataclassCodec) else ("int",)
     fields = frozenset(names)
 
     def split(value: object) -> list[Any]:
         parts = [getattr(value, name, _MISSING) for name in names]
-        return parts if fields.issuperset(getattr(value, "__dict__", ())) else [*parts, _MISSING]
+        return parts if not cls.__dictoffset__ or fields.issuperset(vars(value)) else [*parts, _MISSING]
 
     return split, lambda parts: cls(**dict(zip(names, parts)))  # noqa: B905 (a check costs time)
 

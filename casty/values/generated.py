@@ -133,6 +133,7 @@ def record_decoder(
     checks = field_checks(codec) if stored else {}
     lines = _decoder_lines(codec, checks, codec.constants if unmarked else (), stored=stored)
     scope = _scope(codec, checks) | {"cls": codec.cls, "fit": fit, "unmarked": unmarked, "exact": exact}
+    scope["init"] = scope["cls"].__init__
     return _function("decode", "fields", lines, scope)
 
 
@@ -157,7 +158,9 @@ def _decoder_lines(
             yield "    return fit(fields)"
     if codec.round_trips and not is_pydantic:
         yield "try:"
-        yield f"    return cls({_variables(codec) if _is_positional(codec) else '**fields'})"
+        if _is_positional(codec):  # a test may replace the constructor later
+            yield f"    if cls.__init__ is init: return cls({_variables(codec)})"
+        yield "    return cls(**fields)"
         yield "except Exception as error:"  # the class may be abstract
         yield "    raise unmade(codec.name, error) from error"
     elif not stored:

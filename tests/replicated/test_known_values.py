@@ -166,6 +166,27 @@ def test_no_program_notices_the_templates(seed: int, monkeypatch: pytest.MonkeyP
     assert kept > 100
 
 
+@dataclass(slots=True)
+class Lookup:
+    data: dict[str, int]
+
+    def __getattr__(self, name: str) -> int | None:
+        return self.data.get(name)
+
+
+def test_a_class_that_answers_each_name_is_read_like_any_other() -> None:
+    codec = ValueCodec(types := TypeRegistry(), stored=True)
+    known, data = KnownValues(codec, types), codec.encode(Lookup({"a": 1}))
+    assert [known.decode(data) for _ in range(5)] == [Lookup({"a": 1})] * 5
+
+
+def test_a_constructor_that_is_replaced_gets_the_fields_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    codec, original = ValueCodec(TypeRegistry(), stored=True), Frozen.__init__
+    codec.decode(data := codec.encode(Frozen(3, 4)))
+    monkeypatch.setattr(Frozen, "__init__", lambda self, b, a: original(self, a, b))
+    assert vars(codec.decode(data)) == {"a": 3, "b": 4}
+
+
 async def test_an_attribute_that_stays_is_not_encoded_again(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
