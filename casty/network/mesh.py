@@ -26,6 +26,7 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable, Iterable, Mapping
+from math import inf
 from typing import Any
 
 from casty.base import _protocol as p
@@ -38,6 +39,7 @@ from casty.network.address import Address, parse_address
 from casty.network.address_book import LANES, AddressBook, Dial
 from casty.network.connection import Connection
 from casty.network.dialler import Dialler, failure_of, hand_over
+from casty.network.endpoint import TICK_SECONDS
 from casty.network.gate import Gate
 from casty.network.handshake import (
     FAULT_CHARS_MAX,
@@ -140,6 +142,7 @@ class Mesh:
         self.certificates: Certificates | None = None
         self._dialler = Dialler()
         self._dial_timer = Timer(self._dial_due)
+        self._next_tick = inf
         node.on_tick(self._tick)
         node.on_tick(self._check_certificates)
 
@@ -647,6 +650,7 @@ class Mesh:
     def _tick(self) -> None:
         """Pings silent peers, and ends the connections of those that stay silent. Runs once a second."""
         now = self.node.loop.time()
+        blocked, self._next_tick = now - self._next_tick, now + TICK_SECONDS
         ping = self.node.wire.encode(Ping(id=0, pong=False))  # `Pings` uses the other numbers
         for connection in self.routes.all():
             if not connection.is_open:
@@ -654,6 +658,8 @@ class Mesh:
             connection.out.check_progress()
             self.address_book.still_here(connection.node_id, now)
             silent = now - connection.heard_at
+            if connection.pinged_at is not None and blocked > TICK_SECONDS:
+                connection.pinged_at += blocked  # the answer may wait unread
             if connection.pinged_at is not None and now - connection.pinged_at >= DEAD_SECONDS - PING_SECONDS:
                 text = f"node {connection.node_id} has been silent for {silent:.1f} s"
                 about = ("silent", connection.node_id)

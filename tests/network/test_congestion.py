@@ -126,6 +126,15 @@ async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatc
         assert letters == []
 
 
+async def test_a_node_that_was_blocked_after_its_ping_reads_before_it_judges() -> None:
+    """PEER-9: uvloop runs its timers before it reads."""
+    async with pair() as (a, b):
+        connection, mesh = dialled(b, str(a.node_id)), b._parts.mesh
+        connection.heard_at = connection.pinged_at = mesh._next_tick = asyncio.get_running_loop().time() - 10
+        mesh._tick()
+        assert connection.is_open
+
+
 async def test_a_sender_that_is_cancelled_while_it_waits_has_sent_nothing() -> None:
     """MSG-10: the senders after it continue, and a cancelled ask leaves no open request."""
     async with clogged() as clog:
