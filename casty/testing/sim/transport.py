@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import copy_context
 from typing import Any
 
 from casty.testing.sim.network import End
@@ -26,6 +27,8 @@ class SimulatedTransport(asyncio.Transport):
         self._is_reading = self._reads_later = False
         self._is_closing = self._is_lost = False
         self._is_read_due = False
+        self._context = copy_context()
+        """As in asyncio, the protocol runs with the variables of its creator, whatever has woken it."""
 
     def begin(self, begun: asyncio.Future[None]) -> None:
         self._protocol.connection_made(self)
@@ -47,9 +50,9 @@ class SimulatedTransport(asyncio.Transport):
             self._is_reading and not self._is_read_due and (end.received or end.has_ended)
         ):
             self._is_read_due = True
-            self._loop.call_soon(self._read)
+            self._loop.call_soon(self._read, context=self._context)
         if self._buffer and end.room:
-            self._loop.call_soon(self._write_more)
+            self._loop.call_soon(self._write_more, context=self._context)
 
     def _read(self) -> None:
         self._is_read_due = False
