@@ -133,7 +133,7 @@ def record_decoder(
     checks = field_checks(codec) if stored else {}
     lines = _decoder_lines(codec, checks, codec.constants if unmarked else (), stored=stored)
     scope = _scope(codec, checks) | {"cls": codec.cls, "fit": fit, "unmarked": unmarked, "exact": exact}
-    scope["init"] = scope["cls"].__init__
+    scope["init"] = getattr(codec.cls, "__init__")  # noqa: B009 (type checkers refuse the attribute)
     return _function("decode", "fields", lines, scope)
 
 

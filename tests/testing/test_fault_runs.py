@@ -129,7 +129,7 @@ def answer_at_once(
     client: object, address: str, message: bytes, context: object, _: float, done: Done, key: object = None
 ) -> Call:
     done(Response(OK, NIL))
-    return Call(address, message, None, 0.0, lambda outcome: None, None)  # its task may be cancelled
+    return Call(0, address, message, None, None, 0.0, 0.0, None)  # its task may be cancelled
 
 
 def forget_last(sessions: Sessions, session: Session, serial: int, status: str, data: bytes) -> None:
