@@ -44,7 +44,7 @@ async def calm(env: CaseEnv) -> None:
     hint: a store may need a setting, or a flag on each read, to make its reads linearizable
     """
     async with Store.started(env) as store, store.load():
-        await store.progress(5 * WRITES_MIN)
+        await store.progress("without any fault", 5 * WRITES_MIN)
 
 
 @store_case("V-02", "contention", "DICT-1", harm=Harm.SAFETY, has_cas=True)
@@ -53,11 +53,12 @@ async def contention(env: CaseEnv) -> None:
 
     given: three nodes with six clients
     when: all clients send a cas for one key at the same moment, 60 times
-    expect: at most one of them succeeds each time
+    expect: at most one of them succeeds each time. A pass needs 30 rounds with a winner and a rival
     why: two holders of one lock, or a lost update
     hint: compare when the entry is applied, not before it is replicated
     """
     async with Store.started(env) as store:
+        contests = 0
         for number in range(ROUNDS):
             key, old = f"k{number}", f"old.{number}" if number % 2 else None
             await together(client.ready() for client in store.clients)
@@ -65,6 +66,9 @@ async def contention(env: CaseEnv) -> None:
                 await store.run(env.rng.choice(store.clients), "put", key, old)
             clients = env.rng.sample(store.clients, len(store.clients))
             await together(store.run(each, "cas", key, (old, f"{each.number}.{number}")) for each in clients)
+            sent = [each for each in store.history[-len(clients) :] if each.outcome != "failed"]
+            contests += len(sent) > 1 and any(each.value is True for each in sent)
+        env.require(contests >= ROUNDS // 2, f"only {contests} of {ROUNDS} rounds had a winner and a rival")
 
 
 @store_case("V-03", "isolate", harm=Harm.SAFETY)
@@ -72,7 +76,8 @@ async def isolate(env: CaseEnv) -> None:
     """Isolate: a node that is cut off gives no stale answer.
 
     given: three nodes under load
-    when: each node in turn is cut off from the others: both ways, then one way. Its clients still reach it
+    when: each node in turn is cut off from the others: both ways, then one way. The others overwrite
+        its last write. Its clients still reach it, and then ask it to read and to write that key
     expect: a linearizable history, and all nodes serve again
     why: the others elect a leader and go on, while the old one may still believe that it leads
     hint: a read must confirm the leadership with a majority, or go through the log
@@ -81,19 +86,7 @@ async def isolate(env: CaseEnv) -> None:
         for is_one_way in (False, True):
             for node in store.nodes:
                 sends = is_one_way and env.rng.random() < 0.5
-                with store.isolated(node, sends=sends, receives=is_one_way and not sends):
-                    await store.progress()
-                await store.recovery()
-
-
-async def pause_each(store: Store) -> list[str]:
-    """Returns what the pauses could not test."""
-    untested: list[str] = []
-    for node in store.nodes:
-        if what := await store.pause(node):
-            untested.append(what)
-        await store.recovery()
-    return untested
+                await store.isolate(node, sends=sends, receives=is_one_way and not sends)
 
 
 @store_case("V-04", "pause", harm=Harm.SAFETY)
@@ -108,16 +101,17 @@ async def pause(env: CaseEnv) -> None:
     hint: a lease may end between its check and the read
     """
     async with Store.started(env) as store, store.load():
-        store.untested += await pause_each(store)
+        for node in store.nodes:
+            await store.pause(node)
 
 
 async def crash_each_then_all(store: Store, *, cuts_power: bool) -> None:
     for nodes in [*([node] for node in store.nodes), store.nodes]:
         await store.kill(*nodes, cuts_power=cuts_power)
         if len(nodes) == 1:
-            await store.progress()
+            await store.progress(f"while {nodes[0].name} was down", without=nodes[0])
         store.start(*nodes)
-        await store.recovery()
+        await store.progress(f"after the restart of {', '.join(node.name for node in nodes)}")
 
 
 @store_case("V-05", "kill", harm=Harm.DURABILITY)
@@ -125,7 +119,7 @@ async def kill(env: CaseEnv) -> None:
     """Kill: no acknowledged write is lost when processes die.
 
     given: three nodes under load
-    when: each node in turn, then all at once, get SIGKILL and start again
+    when: each node in turn, then all at once, get SIGKILL and start again. Writes succeed between all steps
     expect: a linearizable history, and all nodes serve again
     why: what is only in the memory of a process is lost with it
     hint: write an entry to its file, past all buffers of the process, before it is acknowledged
@@ -139,17 +133,21 @@ async def rotate(env: CaseEnv) -> None:
     """Rotate: no acknowledged write is lost when only a majority returns.
 
     given: three nodes under load, after some elections
-    when: all are killed and two start again; three times, each time without another node
+    when: all are killed and two start again; three times, each time without another node.
+        Writes succeed through both
     expect: a linearizable history, and all nodes serve again
     why: each majority must find what the one before it has acknowledged
     hint: the term and the vote must survive a restart, like the log (Figure 2 of the Raft paper)
     """
     async with Store.started(env) as store, store.load():
-        await pause_each(store)
+        for node in store.nodes:
+            with node.paused():
+                await store.progress(f"while {node.name} was paused", without=node)
+            await store.progress(f"after the pause of {node.name}")
         for absent in store.nodes:
             await store.kill(*store.nodes)
             store.start(*(node for node in store.nodes if node is not absent))
-            await store.recovery()
+            await store.progress(f"after the restart without {absent.name}")
         store.start(store.nodes[-1])
 
 
@@ -158,7 +156,8 @@ async def power_cut(env: CaseEnv) -> None:
     """Power cut: no acknowledged write is lost with the data that was not synced.
 
     given: three nodes under load; what they have written before it counts as synced
-    when: each node in turn, then all at once, are killed and lose what they have not synced; they start again
+    when: each node in turn, then all at once, are killed and lose what they have not synced; they start again.
+        Writes succeed between all steps
     expect: a linearizable history, and all nodes serve again
     why: the operating system keeps written data in memory for some seconds
     hint: call fsync or fdatasync before an entry or a vote is acknowledged; msync for a mapped file
@@ -180,4 +179,3 @@ async def early_power_cut(env: CaseEnv) -> None:
     async with Store.started(env, has_power_cuts=True, is_synced=False) as store, store.load():
         await store.kill(*store.nodes, cuts_power=True)
         store.start(*store.nodes)
-        await store.recovery()

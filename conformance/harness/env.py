@@ -48,12 +48,19 @@ class CaseEnv:
         self.fork_server = fork_server
         self.notes: list[str] = []
         """Lines for the report, also if the case passes."""
+        self.untested: list[str] = []
+        """What had to happen for a verdict, and did not. Such a case may still fail, but it cannot pass."""
         self.is_check_deferred = False
 
     @property
     def timeout(self) -> float:
         """The longest wait for an expected event on this machine, in seconds."""
         return TIMEOUT_SECONDS * self.settings.scale
+
+    def require(self, evidence: object, otherwise: str) -> None:
+        """Without this evidence the case goes on, but ends INCONCLUSIVE at best. `otherwise` is the reason."""
+        if not evidence:
+            self.untested.append(otherwise)
 
     def defer_check(self) -> None:
         """Checks the invariants only after the case. The check of one large frame cannot be interrupted."""

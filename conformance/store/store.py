@@ -24,12 +24,10 @@ from conformance.trace.record import Marked
 
 SERVE_SECONDS: Final = 45.0
 """How long a node has to serve, when there is no fault (DICT-2)."""
-PROGRESS_SECONDS: Final = 8.0
-"""How long a step of a case waits for writes. A fault may stop all of them."""
 TAKEOVER_SECONDS: Final = 12.0
-"""How long the others have to serve without a paused node: an election, and some requests that hang."""
+"""How long the others have to serve without a node: an election, and some requests that hang."""
 HOLD_SECONDS: Final = 1.0
-"""A step lasts at least so long. All four times are for a machine of ordinary speed."""
+"""A step lasts at least so long. All these times are for a machine of ordinary speed."""
 READ_SECONDS: Final = 0.5
 """How long a read has to reach a paused node."""
 READ_SECONDS_MAX: Final = 1.5
@@ -64,8 +62,6 @@ class Store:
         self.clients = [self._client(number, node) for number, node in enumerate(2 * self.nodes, 1)]
         """Two for each node. Under load, the last three only read, so that reads go on while writes hang."""
         self.history: list[Operation] = []
-        self.untested: list[str] = []
-        """What a case had to test, and could not. Such a case may fail, but it does not pass."""
         self._generation = self._used = 0
         self._plan = Plan(env.rng, self._choose_key)
         logs = [node.log for node in self.nodes] + [
@@ -142,7 +138,7 @@ class Store:
             async with asyncio.TaskGroup() as group:
                 for client in self.clients:
                     group.create_task(work(client))
-                await self.progress(WRITES_MIN)
+                await self.progress("before the first fault", WRITES_MIN)
                 yield
                 is_over = True
         except ExceptionGroup as errors:
@@ -151,19 +147,29 @@ class Store:
     def _acknowledged(self, since: float = 0.0) -> list[Operation]:
         return [each for each in self.history if each.called >= since and _has_written(each)]
 
-    async def progress(self, writes: int = PROGRESS_WRITES, *, through: Iterable[StoreNode] = ()) -> None:
-        """Waits for so many new writes, and for one through each of these nodes. It gives up in silence."""
-        since, needed = self.env.trace.now(), list(through)
-        await asyncio.sleep(self.env.scaled(HOLD_SECONDS))
-        while self.env.trace.now() < since + self.env.scaled(PROGRESS_SECONDS):
-            done = self._acknowledged(since)
-            if len(done) >= writes and {node.name for node in needed if node.runs} <= {op.node for op in done}:
-                return
-            await asyncio.sleep(0.05)
+    async def progress(
+        self, when: str, writes: int = PROGRESS_WRITES, *, without: StoreNode | None = None
+    ) -> None:
+        """Waits for so many new writes. If they stop before that, the case cannot pass.
 
-    async def recovery(self) -> None:
-        """Like `progress`, through all nodes that run."""
-        await self.progress(through=self.nodes)
+        Writes through the node `without` do not count. If there is no such node, each node that runs must
+        acknowledge one. `when` ends the sentence that says what is missing.
+        """
+        since = self.env.trace.now()
+        is_patient = without is None and not self.env.untested
+        seconds = self.env.scaled(SERVE_SECONDS if is_patient else TAKEOVER_SECONDS)
+        await asyncio.sleep(self.env.scaled(HOLD_SECONDS))
+        while True:
+            done = [each for each in self._acknowledged(since) if without is None or each.node != without.name]
+            needed = {node.name for node in self.nodes if node.runs and without is None}
+            silent = sorted(needed - {each.node for each in done})
+            if len(done) >= writes and not silent:
+                return
+            if self.env.trace.now() > max([since, *(each.called for each in done[:writes])]) + seconds:
+                break
+            await asyncio.sleep(0.05)
+        self.env.require(len(done) >= writes, f"only {len(done)} of {writes} writes were acknowledged {when}")
+        self.env.require(not done or not silent, f"no write through {', '.join(silent)} succeeded {when}")
 
     # ----------------------------------------------------------------------------------------------- faults
 
@@ -179,56 +185,78 @@ class Store:
             yield
         self.env.trace.append(Marked(self.env.trace.now(), None, "heal", text))
 
-    async def pause(self, node: StoreNode) -> str:
-        """Stops a node while the others go on. Returns what the pause could not test; empty if it tested all.
+    @contextlib.asynccontextmanager
+    async def _witnesses(
+        self, node: StoreNode, key: str
+    ) -> AsyncGenerator[tuple[AdapterClient, list[AdapterClient]]]:
+        """A new client of the node, which has written the key, and one of each other node.
 
-        The others must read the node's last write, and overwrite it. When the node continues, a read of the
-        new value waits for it. This needs one more client for each node, and a key of its own. The clients of
-        the load hang in older requests, and their keys may hide a stale answer.
+        The clients of the load hang in older requests during a fault, and their keys may hide a stale answer.
         """
-        key = f"pause-{node.name}"
         clients = [self._client(len(self.clients) + each.number, each) for each in self.nodes]
         own = clients[self.nodes.index(node)]
-        others = [client for client in clients if client is not own]
         try:
             await together(client.ready() for client in clients)
-            has_written = await self._insist([own], "put", key)
+            await self._insist([own], "put", key, "before its fault")
+            yield own, [client for client in clients if client is not own]
+            self.env.require(node.runs, f"{node.name} has ended by itself during its fault")
+        finally:
+            await together(client.close() for client in clients)
+
+    async def isolate(self, node: StoreNode, *, sends: bool = False, receives: bool = False) -> None:
+        """Cuts a node off until the others have overwritten its last write, and it was asked for that key.
+
+        It is asked to read and to write. No answer of this node makes the cut shorter.
+        """
+        key, when = f"cut-{len(self.history)}", f"while {node.name} was cut off"
+        async with self._witnesses(node, key) as (own, others):
+            with self.isolated(node, sends=sends, receives=receives):
+                await self._insist(others, "put", key, when)
+                await self.run(own, "get", key)
+                if (await self.run(own, "put", key, f"{own.number}.{len(self.history)}")).outcome == "ok":
+                    await self._insist(others, "get", key, when)
+                await self.progress(when, without=node)
+        await self.progress(f"after the cut of {node.name}")
+
+    async def pause(self, node: StoreNode) -> None:
+        """Stops a node until the others have read its last write, and have overwritten it.
+
+        When the node continues, a read of that key waits for it.
+        """
+        key, when = f"pause-{len(self.history)}", f"while {node.name} was paused"
+        async with self._witnesses(node, key) as (own, others):
             with node.paused():
-                have_read = [await self._insist([client], "get", key) for client in others]
-                have_overwritten = await self._insist(others, "put", key)
-                await self.progress()
+                for client in others:
+                    await self._insist([client], "get", key, when)
+                await self._insist(others, "put", key, when)
+                await self.progress(when, without=node)
                 reading = asyncio.create_task(self.run(own, "get", key))
                 seconds = min(self.env.scaled(READ_SECONDS), READ_SECONDS_MAX)
                 while not reading.done() and self.env.trace.now() < own.asked_at + seconds:
                     await asyncio.sleep(0.02)
                 has_waited = not reading.done()
-            read = await reading
-        finally:
-            await together(client.close() for client in clients)
-        if not has_written:
-            return f"no write through {node.name} was acknowledged before its pause"
-        if not all(have_read):
-            return f"no read through one of the other nodes succeeded while {node.name} was paused"
-        if not have_overwritten:
-            return f"no write through another node was acknowledged while {node.name} was paused"
-        if not has_waited and read.outcome != "ok":
-            return f"the read through {node.name} failed before the node continued: {own.error}"
-        return ""
+            if (await reading).outcome != "ok":
+                self.env.require(has_waited, f"the read through {node.name} failed {when}: {own.error}")
+                await self._insist([own], "get", key, "after its pause")
+        await self.progress(f"after the pause of {node.name}")
 
-    async def _insist(self, clients: Sequence[AdapterClient], op: str, key: str) -> bool:
-        """Repeats a get or a put through these clients in turn. Returns whether one succeeded in time."""
+    async def _insist(self, clients: Sequence[AdapterClient], op: str, key: str, when: str) -> None:
+        """Repeats a get or a put through these clients in turn. The case cannot pass unless one succeeds."""
         end = self.env.trace.now() + self.env.scaled(TAKEOVER_SECONDS)
         turns = itertools.cycle(clients)
         while self.env.trace.now() < end:
             client = next(turns)
             value = f"{client.number}.{len(self.history)}" if op == "put" else None
             if (await self.run(client, op, key, value)).outcome == "ok":
-                return True
+                return
             await asyncio.sleep(0.2)
-        return False
+        names = " or ".join(f"n{client.node}" for client in clients)
+        self.env.untested.append(f"no {op} through {names} succeeded {when}")
 
     async def kill(self, *nodes: StoreNode, cuts_power: bool = False) -> None:
         """Kills the nodes at one moment. Clients get new keys, so that no later write hides a loss."""
+        for node in nodes:
+            self.env.require(node.exit_status is None, f"{node.name} had ended by itself before it was killed")
         await together(node.kill(cuts_power=cuts_power) for node in nodes)
         self._renew_keys()
 
@@ -320,8 +348,6 @@ class Store:
         if len(writes) < WRITES_MIN:
             why = next((f"; the last error: {client.error}" for client in self.clients if client.error), "")
             raise Inconclusive(f"{len(writes)} writes were acknowledged, and a verdict needs {WRITES_MIN}{why}")
-        if self.untested:
-            raise Inconclusive("; ".join(self.untested))
 
     def _failure(self, rule: str, expected: str, got: str, verdict: Verdict) -> ExpectationFailed:
         failure = ExpectationFailed(expected, got, rules=(rule,))

@@ -115,6 +115,8 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
     try:
         async with lag, limit, watchdog.watching():
             await case.run(env)
+        if env.untested:
+            raise Inconclusive("; ".join(dict.fromkeys(env.untested)))
     except ExpectationFailed as failure:
         _fail(case, outcome, env, failure, lag.excuse(failure, env.timeout))
     except Skip as reason:

@@ -28,6 +28,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("namesp
 
 TOY: Final = (sys.executable, "-IS", str(Path(__file__).with_name("toy.py")))
 ERROR: Final = State.HARNESS_ERROR
+ONLY_THE_PRIMARY: Final = " only 0 of 10 writes were acknowledged while n1 was down\n"
+"""The toy has no election. All other steps of `kill` have their evidence."""
 OUTCOMES: Final = [
     ("V-01", "cache", State.FAIL, "DICT-1"),
     ("V-02", "early-cas", State.FAIL, "two conditional writes on one value both succeeded"),
@@ -43,7 +45,11 @@ OUTCOMES: Final = [
     ("V-08", "no-cas", State.PASS, "acknowledged writes"),
     ("V-02", "no-cas", State.UNSUPPORTED, "not declared: cas"),
     ("V-01", "read-only", State.INCONCLUSIVE, "0 writes were acknowledged"),
-    ("V-04", "no-cas", State.INCONCLUSIVE, "other nodes succeeded while n1 was paused"),
+    ("V-04", "no-cas", State.INCONCLUSIVE, "no get through n2 succeeded while n1 was paused"),
+    ("V-02", "refuses-cas", State.INCONCLUSIVE, "only 0 of 60 rounds had a winner"),
+    ("V-03", "no-cas", State.INCONCLUSIVE, "no put through n2 or n3 succeeded while n1 was cut off"),
+    ("V-03", "no-quorum", State.FAIL, "DICT-1"),
+    ("V-06", "no-cas", State.INCONCLUSIVE, "0 of 10 writes were acknowledged after the restart without n1"),
     ("V-01", "no-node", ERROR, "the port is missing"),
     ("V-01", "number", ERROR, """got the line '{"outcome": "ok", "value": 1}'"""),
     ("V-01", "empty", ERROR, "expected the value None for `get check`"),
@@ -52,8 +58,8 @@ OUTCOMES: Final = [
     ("V-01", "helper", State.PASS, "acknowledged writes"),
     ("V-01", "background", ERROR, "keep the node in the foreground"),
     ("V-01", "twice", ERROR, "expected one answer for each request"),
-    ("V-05", "one-connection", State.PASS, "acknowledged writes"),
-    ("V-05", "pid-file", State.PASS, "acknowledged writes"),
+    ("V-05", "one-connection", State.INCONCLUSIVE, ONLY_THE_PRIMARY),
+    ("V-05", "pid-file", State.INCONCLUSIVE, ONLY_THE_PRIMARY),
 ]
 
 

@@ -20,6 +20,7 @@ LOG = Path(os.environ.get("TOY_FOLDER", DATA), "log")
 PRIMARY = HOSTS.split(",")[0]
 values: dict[str, str] = {}
 lock = threading.Lock()
+answered_at = 0.0
 
 
 def ask(host: str, request: dict[str, Any], seconds: float) -> Any:
@@ -49,6 +50,7 @@ def execute(op: str, key: str, value: str = "", expect: str | None = None) -> ob
 
 
 def forward(request: dict[str, Any], sent: float) -> object:
+    global answered_at
     is_read, key = request["op"] == "get", request["key"]
     if is_read and "cache" in FAULTS and key in values:
         return values[key]
@@ -59,7 +61,10 @@ def forward(request: dict[str, Any], sent: float) -> object:
     except TimeoutError:
         if is_read and "cache-if-cut-off" in FAULTS:
             return values.get(key)
+        if "no-quorum" in FAULTS and time.monotonic() > answered_at + 2:
+            return execute(**request)
         raise
+    answered_at = time.monotonic()
     if is_read and result is not None:
         values[key] = result
     return result
@@ -112,6 +117,8 @@ def client() -> None:
         answer: dict[str, object]
         try:
             if is_broken or (is_load and op != "get" and "read-only" in FAULTS):
+                raise ConnectionRefusedError
+            if op == "cas" and "refuses-cas" in FAULTS:
                 raise ConnectionRefusedError
             answer = {"outcome": "ok", "value": ask(HOST, request, 60)}
         except (OSError, ValueError) as error:
