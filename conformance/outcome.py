@@ -156,9 +156,9 @@ class Outcome:
     steps: list[str] = field(default_factory=list)
     """The last messages before the failure, oldest first."""
     rules: list[str] = field(default_factory=list)
-    """The rules that the failure breaks."""
-    suspects: list[str] = field(default_factory=list)
-    """Other rules that the failed step needs. A fault in them would look the same."""
+    """The rules that a check has found broken."""
+    candidates: list[str] = field(default_factory=list)
+    """Rules that no check has tested alone. A fault in any of them would look the same."""
     invariant: str = ""
     """The first invariant that the trace breaks, if any."""
 

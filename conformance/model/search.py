@@ -20,6 +20,7 @@ from conformance.model.steps import KINDS, following
 from conformance.outcome import ExpectationFailed, Inconclusive
 from conformance.suite.lag import LagMeter
 from conformance.suite.settings import MODEL_OVERTIME
+from conformance.trace.excerpt import folded
 from conformance.trace.store import Trace
 from conformance.wire.describe import summary
 from conformance.wire.message import Entry, decode, encode
@@ -154,6 +155,7 @@ class Search:
         for record in result.env.trace:
             env.trace.append(record)
         story = [f"{text} {summary(decode(encode(about)))}" if about else text for text, about in result.story]
+        story = folded(story)
         cut = [f"… {len(story) - STORY_MAX} earlier events"] * (len(story) > STORY_MAX)
         result.failure.steps = cut + story[-STORY_MAX:]
         result.failure.seconds = 0.0  # the play has checked that the suite was not late

@@ -18,7 +18,6 @@ STORE_PASS: Final = (
     "A pass says that no client saw anything but one dictionary in these runs. It does not say that the store "
     "follows each rule of Raft, or that it is safe under other faults."
 )
-_BEFORE: Final = "Fix the rule above first: other cases need it, too."
 
 
 def explanation(case: Case, width: int = WIDTH) -> str:
@@ -70,18 +69,18 @@ def _head(case: Case, outcome: Outcome, width: int) -> str:
 
 
 def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
-    rules = outcome.rules or [*case.rules]
-    is_about_them = not set(rules).isdisjoint(case.rules)
+    rules = outcome.rules
+    is_about_them = not rules or not set(rules).isdisjoint(case.rules) or bool(outcome.candidates)
     for id in rules:
         rule = RULES[id]
         yield _part("rule", f"{id} ({_place(rule)}): {rule.text}", width)
         yield from _clauses(rule, " " * _INDENT, width)
+    if outcome.candidates and not rules:
+        yield _part("rule", "No check has tested one rule alone. What was seen is under `got`.", width)
+    for id in outcome.candidates:
+        yield _part("maybe", f"{id} ({_place(RULES[id])}): {RULES[id].text}", width)
     if not is_about_them:
-        advice = "The fault may be in these rules, too." if outcome.invariant else _BEFORE
-        yield _part("note", f"{case.id} is about {', '.join(case.rules)}. {advice}", width)
-    if outcome.suspects:
-        advice = f"`{program()} run {' '.join(outcome.suspects)}` runs the cases for that."
-        yield _part("note", f"The step that failed also needs {', '.join(outcome.suspects)}. {advice}", width)
+        yield _part("note", f"{case.id} is about {', '.join(case.rules)}, but this failure is not.", width)
     for name in ("given", "when", "expect"):
         yield _part(name, getattr(case, name), width)
     for number, step in enumerate(outcome.steps):

@@ -1,13 +1,14 @@
-"""Decides which rules a failure breaks.
+"""Decides which rules a failure breaks. It names a rule only if a check has tested it.
 
 A step that many cases share cites the rule that it waits for, but that says little about the cause: a node that
 counts the wrong voters fails in the step "ask for votes", and one that has lost an entry in the step "start".
-So the evidence counts in this order:
+So only these test a rule:
 
-1. A broken invariant proves its rules.
-2. A check of the case itself names its rules.
-3. A shared step is blamed only while the case has not begun.
-4. Otherwise the case's rules are blamed. Those of the step are only suspects.
+1. An invariant.
+2. A check of the case itself that names the rule.
+3. A shared step that has seen something wrong before the case has begun. Silence may have any cause.
+
+Any other failure has only candidates: the rules of its case and of its step.
 """
 
 from __future__ import annotations
@@ -35,14 +36,15 @@ _DECIDED_BY: Final = {
     protocol.VOTE_RESPONSE: ("VOTE-2", "VOTE-3"),
     protocol.APPEND_ENTRIES_RES: ("APPEND-2", "APPEND-7"),
 }
-"""The rules that decide what these answers say. They are suspects in a case about other families of rules."""
+"""The rules that decide what these answers say. They are candidates in a case about other families of rules."""
 
 
 class Blame(NamedTuple):
-    """The rules that a failure breaks, and others that could have caused it."""
+    """The rules that a failure breaks. If it has none, the rules that could have caused it, the likeliest
+    first."""
 
     rules: list[str]
-    suspects: list[str]
+    candidates: list[str]
 
 
 def cited(text: str) -> list[str]:
@@ -60,9 +62,10 @@ def blame(case: Case, failure: ExpectationFailed, records: Iterable[Record]) -> 
         step += [
             id for id in _DECIDED_BY.get(failure.frame.type, ()) if _families([id]).isdisjoint(_families(about))
         ]
-    if set(step) & set(about):
-        return Blame([*about], [])
-    return Blame(named, []) if named and not _has_begun(about, records) else Blame([*about], step)
+    if not named or set(step) & set(about) or _has_begun(about, records):
+        return Blame([], [*dict.fromkeys([*about, *step])])
+    is_silence = bool(failure.seconds) or failure.is_cut_off
+    return Blame([], [*named, *about]) if is_silence else Blame(named, [])
 
 
 def _is_shared(case: Case, failure: ExpectationFailed) -> bool:

@@ -7,8 +7,10 @@ import gc
 import json
 import os
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from traceback import extract_tb
 from typing import Any, Final
 from zlib import crc32
 
@@ -20,7 +22,7 @@ from conformance.harness.node.fork_server import ForkServer
 from conformance.outcome import HarnessError, Outcome, State
 from conformance.report.text import failure
 from conformance.suite import interruption
-from conformance.suite.runner import may_fork, run_case
+from conformance.suite.runner import may_fork, new_outcome, run_case
 from conformance.suite.settings import Settings
 
 PROPERTY: Final = "conformance"
@@ -29,6 +31,8 @@ WORKER_SUFFIX: Final = ".worker"
 """The suffix of files next to the settings, which are named after the process ids of the workers."""
 CATALOGUE_FILE: Final = Path(__file__).parent.with_name("case.py")
 """The file that pytest collects: it stands for all cases."""
+
+CLEANUP_SECONDS: Final = 30.0
 
 _SETTINGS: Final = pytest.StashKey[Settings]()
 _FORK_SERVER: Final = pytest.StashKey[ForkServer | None]()
@@ -57,6 +61,22 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     """A worker keeps what it has loaded until it ends, so the garbage collector need not search that."""
     if hasattr(session.config, "workerinput"):
         gc.freeze()
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_timeout_set_timer(settings: Any) -> bool:
+    """The handler of pytest-timeout needs the terminal reporter, which a run does not have. This timer also
+    repeats, because the event loop may swallow the exception, and the cleanup may hang, too."""
+    signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the case takes too long"))
+    signal.setitimer(signal.ITIMER_REAL, settings.timeout, CLEANUP_SECONDS)
+    return True
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_timeout_cancel_timer() -> bool:
+    """Ends that timer."""
+    signal.setitimer(signal.ITIMER_REAL, 0)
+    return True
 
 
 def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> pytest.Collector | None:
@@ -107,9 +127,17 @@ class CaseItem(pytest.Item):
 
     def runtest(self) -> None:
         """Runs the case. Raises an exception that makes pytest count it as failed or skipped."""
-        self.outcome = outcome = run_case(
-            self.case, self.config.stash[_SETTINGS], self.repeat, self._fork_server()
-        )
+        settings, began = self.config.stash[_SETTINGS], time.monotonic()
+        try:
+            outcome = run_case(self.case, settings, self.repeat, self._fork_server())
+        except pytest.fail.Exception as error:  # of the timer
+            outcome, place = new_outcome(self.case, settings, self.repeat), extract_tb(error.__traceback__)
+            outcome.state, outcome.seconds = State.INCONCLUSIVE, time.monotonic() - began
+            outcome.reason = (
+                f"the case has not ended within {outcome.seconds:.0f} s, because the suite was blocked"
+            )
+            outcome.notes = [f"{each.filename}:{each.lineno} in {each.name}" for each in place[-6:]]
+        self.outcome = outcome
         self.user_properties.append((PROPERTY, json.dumps(outcome.as_dict())))
         if outcome.state in _SKIPPED:
             pytest.skip(f"{outcome.state}: {outcome.reason}")

@@ -49,7 +49,7 @@ def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkS
 
 
 def _run_once(case: Case, settings: Settings, repeat: int, fork_server: ForkServer | None) -> Outcome:
-    outcome = _passed(case, settings, repeat)
+    outcome = new_outcome(case, settings, repeat)
     undeclared = case.capabilities - settings.caps
     if undeclared:
         outcome.state, outcome.reason = State.UNSUPPORTED, f"not declared: {', '.join(sorted(undeclared))}"
@@ -62,13 +62,14 @@ def _run_once(case: Case, settings: Settings, repeat: int, fork_server: ForkServ
     return run_here(case, settings, repeat, fork_server)
 
 
-def _passed(case: Case, settings: Settings, repeat: int) -> Outcome:
+def new_outcome(case: Case, settings: Settings, repeat: int) -> Outcome:
+    """That of a case before its run: PASS."""
     return Outcome(case.id, State.PASS, 0.0, f"{settings.seed}/{case.id}/{repeat}", repeat)
 
 
 def run_here(case: Case, settings: Settings, repeat: int, fork_server: ForkServer | None = None) -> Outcome:
     """Runs a case once, in this process. The node and this machine have what it needs."""
-    began, outcome = time.monotonic(), _passed(case, settings, repeat)
+    began, outcome = time.monotonic(), new_outcome(case, settings, repeat)
     folder = settings.out / "cases" / artifacts.name_of(case.id, repeat, settings)
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
@@ -170,8 +171,8 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
     outcome.invariant = broken[0].invariant if broken else ""
     is_open = outcome.state is State.FAIL and case.group != "model"  # the model knows the one rule
     if is_open and broken and set(broken[0].rules).isdisjoint(outcome.rules):
-        at = 0 if outcome.suspects else len(outcome.rules)  # a proof explains more than a shared step
-        outcome.rules[at:at], outcome.suspects = broken[0].rules, []
+        outcome.rules += broken[0].rules
+        outcome.candidates = [id for id in outcome.candidates if id not in outcome.rules]
     if outcome.state in (State.PASS, State.INCONCLUSIVE) and broken:
         first = broken[0]
         record = env.trace[first.records[-1]] if first.records else None
@@ -196,7 +197,7 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
 
 def _apply_level_and_baseline(case: Case, settings: Settings, outcome: Outcome) -> None:
     """Applies the level of the case and the baseline to the outcome. Invariants hold at every level."""
-    is_should = case.profile == "store" and all(RULES[id].level == "SHOULD" for id in outcome.rules)
+    is_should = case.profile == "store" and {RULES[id].level for id in outcome.rules} == {"SHOULD"}
     if outcome.state is State.FAIL and (case.level is Level.STRICT or is_should) and not outcome.invariant:
         outcome.state = State.NONSTRICT
     if case.id in settings.expected_failures:
@@ -214,7 +215,7 @@ def _fail(case: Case, outcome: Outcome, env: CaseEnv, failure: ExpectationFailed
         outcome.state, outcome.reason = State.INCONCLUSIVE, excuse
         return
     outcome.state, outcome.expected, outcome.got = State.FAIL, failure.expected, failure.got
-    outcome.rules, outcome.suspects = blame(case, failure, trace)
+    outcome.rules, outcome.candidates = blame(case, failure, trace)
     outcome.record = _index(trace, failure.frame) if failure.frame is not None else -1
     if len(nodes) <= 1:  # the last messages of a live cluster explain little
         end = outcome.record + 1 if outcome.record >= 0 and not failure.seconds else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
@@ -15,6 +16,8 @@ CHARACTERS_MAX: Final = 300
 """Of each line."""
 _LOOKED_AT: Final = 400
 """Records that are decoded at most."""
+_GROUP_MAX: Final = 4
+_VARYING: Final = re.compile(r"^[\d.]+s | seq=\d+")
 _QUIET: Final = frozenset({"PING", "HEARTBEAT", "PEER_LIST.hello", "PEER_LIST.peers"})
 
 
@@ -42,7 +45,27 @@ def last_messages(records: Sequence[Record], nodes: Collection[str], keep: Frame
             text = summary(message)
         line = f"{record.time:.2f}s {record.source or '?'}→{record.target or '?'} {text}"
         lines.append(line if len(line) <= CHARACTERS_MAX else f"{line[:CHARACTERS_MAX]}…")
-    return lines[-LINES_MAX:]
+    return folded(lines)[-LINES_MAX:]
+
+
+def folded(lines: Sequence[str]) -> list[str]:
+    """The lines, with one line for the repetitions of each group. Times and `seq` may differ. The last line
+    stays, because it shows the failure."""
+    keys, result, at = [_VARYING.sub("", line) for line in lines[:-1]], list[str](), 0
+    while at < len(keys):
+        for size in range(1, _GROUP_MAX + 1):
+            group, times = keys[at : at + size], 1
+            while keys[at + times * size : at + (times + 1) * size] == group:
+                times += 1
+            if times > 2:
+                what = "this" if size == 1 else f"these {size}"
+                result += [*lines[at : at + size], f"… {what} again, {times - 1} times"]
+                at += times * size
+                break
+        else:
+            result.append(lines[at])
+            at += 1
+    return [*result, *lines[-1:]]
 
 
 def _is_routine(message: Message, *, is_beat: bool) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
+import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -15,6 +17,7 @@ from conformance.harness.connection import Inbox
 from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, State, blaming
 from conformance.suite import artifacts, watchdog
+from conformance.trace.excerpt import folded
 from conformance.trace.record import Record
 from conformance.wire.message import encode, message
 from tests.conformance.nodes import conformance_run, fake_node, play
@@ -120,15 +123,15 @@ async def step_with_a_rule() -> None:
 
 
 @pytest.mark.parametrize(
-    ("id", "error", "step", "state", "rules", "suspects"),
+    ("id", "error", "step", "state", "rules", "candidates"),
     [
-        ("J-02", None, shared_step, State.FAIL, "PREVOTE-1", ""),  # the case has not begun
-        ("J-02", "BAD_PAYLOAD", shared_step, State.FAIL, "MEMBERS-2 APPEND-3", "PREVOTE-1"),
-        ("J-02", "BAD_PAYLOAD", reworded_step, State.FAIL, "MEMBERS-2 APPEND-3", "PREVOTE-1"),
+        ("J-02", None, shared_step, State.FAIL, "", "PREVOTE-1 MEMBERS-2 APPEND-3"),  # the case has not begun
+        ("J-02", "BAD_PAYLOAD", shared_step, State.FAIL, "", "MEMBERS-2 APPEND-3 PREVOTE-1"),
+        ("J-02", "BAD_PAYLOAD", reworded_step, State.FAIL, "", "MEMBERS-2 APPEND-3 PREVOTE-1"),
         ("J-02", "BAD_PAYLOAD", own_check, State.FAIL, "PREVOTE-2", ""),
         ("J-02", "BAD_PAYLOAD", step_with_a_rule, State.FAIL, "VOTE-3", ""),
-        ("D-80", None, shared_step, State.NONSTRICT, "PEER-18", "PREVOTE-1"),
-        ("D-80", "COMMITTED_CONFLICT", shared_step, State.FAIL, "VOTE-3 COMMIT-1 PEER-18", ""),
+        ("D-80", None, shared_step, State.NONSTRICT, "", "PEER-18 PREVOTE-1"),
+        ("D-80", "COMMITTED_CONFLICT", shared_step, State.FAIL, "VOTE-3 COMMIT-1", "PEER-18 PREVOTE-1"),
     ],
 )
 def test_the_best_evidence_decides_the_blame(
@@ -138,7 +141,7 @@ def test_the_best_evidence_decides_the_blame(
     step: Callable[[], Awaitable[None]],
     state: State,
     rules: str,
-    suspects: str,
+    candidates: str,
     tmp_path: Path,
 ) -> None:
     async def run(env: CaseEnv) -> None:
@@ -147,7 +150,30 @@ def test_the_best_evidence_decides_the_blame(
         await step()
 
     outcome = play(run, tmp_path, load()[id])
-    assert (outcome.state, outcome.rules, outcome.suspects) == (state, rules.split(), suspects.split())
+    assert (outcome.state, outcome.rules, outcome.candidates) == (state, rules.split(), candidates.split())
+
+
+def test_repeated_steps_are_folded() -> None:
+    beats = [f"0.{seq}s {kind} seq={seq}" for seq in range(5) for kind in ("REQ", "RES")]
+    expected = ["start", "start", *beats[:2], "… these 2 again, 4 times", "end", "… this again, 2 times", "end"]
+    assert folded(["start", "start", *beats, *["end"] * 4]) == expected
+
+
+@pytest.mark.processes
+def test_a_case_that_blocks_the_suite_has_a_result(tmp_path: Path) -> None:
+    program = """
+import sys, threading, conformance.cli
+from conformance.case import Case
+from conformance.harness.env import CaseEnv
+Case.limit = lambda *_: -59 / 2  # pytest then waits one second
+CaseEnv.__init__ = lambda *_: threading.Event().wait()
+sys.exit(conformance.cli.main())
+"""
+    arguments = ["run", "E-06", "--workers=1", f"--out={tmp_path}", "--", *fake_node("always_grants")]
+    ended = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, check=False)
+    [outcome] = json.loads((tmp_path / "results.json").read_text(encoding="utf-8"))["outcomes"]
+    assert (ended.returncode, outcome["state"]) == (2, "INCONCLUSIVE")
+    assert "the suite was blocked" in outcome["reason"]
 
 
 @pytest.mark.processes

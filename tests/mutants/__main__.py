@@ -78,7 +78,9 @@ class Result:
         unplayed = (*_NOT_PLAYED, State.HARNESS_ERROR)
         lines = [f"{it.case} {it.state}: {it.reason}" for it in self.outcomes if it.state in unplayed]
         misblamed = [it for it in self.outcomes if it.state in _FOUND and self._blames_another_rule(it)]
-        lines += [f"{it.case} blames {', '.join(it.rules)}, not {', '.join(self._broken)}" for it in misblamed]
+        lines += [
+            f"{it.case} blames {', '.join(_blamed(it))}, not {', '.join(self._broken)}" for it in misblamed
+        ]
         return lines + [f"{it.case} {it.state}: see {it.artifacts}" for it in self.wrong if it.artifacts]
 
     @property
@@ -87,7 +89,7 @@ class Result:
 
     def _blames_another_rule(self, outcome: Outcome) -> bool:
         """A broken invariant is a proof, so its rules are right even if they only follow from the bug."""
-        return bool(self._broken) and not outcome.invariant and set(self._broken).isdisjoint(outcome.rules)
+        return bool(self._broken) and not outcome.invariant and set(self._broken).isdisjoint(_blamed(outcome))
 
     def _is_right(self, outcome: Outcome) -> bool:
         if self.mutant.killed_by:
@@ -95,6 +97,10 @@ class Result:
         if outcome.case in self.mutant.nonstrict:
             return outcome.state is State.NONSTRICT
         return outcome.state in (State.PASS, *_NOT_PLAYED)
+
+
+def _blamed(outcome: Outcome) -> list[str]:
+    return outcome.rules or outcome.candidates
 
 
 @program
