@@ -71,14 +71,12 @@ def _head(case: Case, outcome: Outcome, width: int) -> str:
 def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
     rules = outcome.rules
     is_about_them = not rules or not set(rules).isdisjoint(case.rules) or bool(outcome.candidates)
-    for id in rules:
-        rule = RULES[id]
-        yield _part("rule", f"{id} ({_place(rule)}): {rule.text}", width)
-        yield from _clauses(rule, " " * _INDENT, width)
     if outcome.candidates and not rules:
         yield _part("rule", "No check has tested one rule alone. What was seen is under `got`.", width)
-    for id in outcome.candidates:
-        yield _part("maybe", f"{id} ({_place(RULES[id])}): {RULES[id].text}", width)
+    for id in (*rules, *outcome.candidates):
+        rule = RULES[id]
+        yield _part("rule" if id in rules else "maybe", f"{id} ({_place(rule)}): {rule.text}", width)
+        yield from _clauses(rule, " " * _INDENT, width)
     if not is_about_them:
         yield _part("note", f"{case.id} is about {', '.join(case.rules)}, but this failure is not.", width)
     for name in ("given", "when", "expect"):

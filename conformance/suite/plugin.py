@@ -67,9 +67,13 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 def pytest_timeout_set_timer(settings: Any) -> bool:
     """The handler of pytest-timeout needs the terminal reporter, which a run does not have. This timer also
     repeats, because the event loop may swallow the exception, and the cleanup may hang, too."""
-    signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the case takes too long"))
+    signal.signal(signal.SIGALRM, _give_up)
     signal.setitimer(signal.ITIMER_REAL, settings.timeout, CLEANUP_SECONDS)
     return True
+
+
+def _give_up(*_: object) -> None:
+    pytest.fail("the case takes too long")
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -166,7 +166,8 @@ def test_a_failure_is_played_again_by_the_program_that_showed_it(monkeypatch: py
 def test_the_clauses_of_a_rule_are_numbered_paragraphs(capsys: pytest.CaptureFixture[str]) -> None:
     case = load()["K-20"]
     assert main(["explain", "KV-6"]) == 0
-    for shown in (capsys.readouterr().out, failure(case, Outcome(case.id, State.FAIL, 0.1, "5eed"))):
+    outcome = Outcome(case.id, State.FAIL, 0.1, "5eed", rules=["KV-6"])
+    for shown in (capsys.readouterr().out, failure(case, outcome)):
         numbered = re.findall(r"^ +(\d)\. (\w+)", shown, re.MULTILINE)
         assert numbered == [("1", "cas"), ("2", "incr"), ("3", "append"), ("4", "delete")]
 
