@@ -138,6 +138,8 @@ class Case:
     def limit(self, settings: Settings) -> float:
         """The time limit on this machine, in seconds."""
         search = MODEL_OVERTIME * settings.model_seconds if self.group == "model" else 0.0
+        if "mixed" in self.tags and self.profile == "store":
+            search = 2 * settings.mixed_seconds + 30 * settings.scale * settings.mixed_schedule.count("\n")
         return self.seconds * settings.scale + search
 
 

@@ -15,7 +15,7 @@ from typing import Any, NoReturn, cast
 
 from conformance.case import GROUPS, Case, Layer, load
 from conformance.console import complain, is_lost, program
-from conformance.suite.settings import MODEL_SECONDS, Settings
+from conformance.suite.settings import MIXED_SECONDS, MODEL_SECONDS, Settings
 
 FAILED = 1
 USAGE = 64
@@ -153,6 +153,15 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         metavar="N",
         help=f"how long each case of the group model searches ({MODEL_SECONDS})",
     )
+    run.add_argument(
+        "--mixed-seconds",
+        type=_count,
+        default=MIXED_SECONDS,
+        metavar="N",
+        help=f"how long the case mixed of a store plays, at least ({MIXED_SECONDS})",
+    )
+    run.add_argument("--mixed-nodes", type=int, choices=[3, 5], default=3, help="the size of its cluster (3)")
+    run.add_argument("--mixed-schedule", type=Path, metavar="FILE", help="the schedule that it plays")
     run.add_argument(
         "--scale",
         type=_scale,
@@ -314,6 +323,21 @@ def _check_working_directory() -> None:
         _die("the working directory no longer exists; change to another one")
 
 
+def _schedule(path: Path | None, size: int) -> str:
+    """The text of a schedule for `mixed`; empty without a path. Exits if it is invalid."""
+    from conformance.store.schedule import parse, text_of
+
+    if path is None:
+        return ""
+    try:
+        text = text_of(parse(path.read_text(encoding="utf-8"), size))
+    except (OSError, ValueError) as error:
+        _die(f"--mixed-schedule {path}: {error}")
+    if not text:
+        _die(f"--mixed-schedule {path}: expected a line with steps, got none")
+    return text
+
+
 def _run(parsed: argparse.Namespace, command: list[str]) -> int:
     _check_working_directory()
     if not command:
@@ -334,6 +358,9 @@ def _run(parsed: argparse.Namespace, command: list[str]) -> int:
         keep=parsed.keep,
         repeat=parsed.repeat,
         model_seconds=parsed.model_seconds,
+        mixed_seconds=parsed.mixed_seconds,
+        mixed_nodes=parsed.mixed_nodes,
+        mixed_schedule=_schedule(parsed.mixed_schedule, parsed.mixed_nodes),
         expected_failures=failures,
         reference=tuple(shlex.split(parsed.reference or "")),
         selection=_selection(parsed),

@@ -1,14 +1,18 @@
 #!/usr/bin/env python3
-"""Casty as its users run it: a replicated actor for each key, and a light client.
+"""Casty as its users run it: a replicated actor for each key.
 
-Settings are options of DistributedActorSystem with JSON values, such as `snapshot_every=100`.
+A `cas` goes through a light client, which finds the leader. The node serves all other requests itself, so they
+also reach a node that is cut off. Settings are options of DistributedActorSystem with JSON values, such as
+`snapshot_every=100`.
 """
 
 import asyncio
 import json
 import logging
 import os
+import socket
 import sys
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -36,24 +40,73 @@ class Register(casty.ReplicatedActor[Any]):
             ctx.reply(is_written)
 
 
+def answer_for(error: Exception) -> dict[str, object]:
+    is_certain = isinstance(error, casty.NotExecutedError | ConnectionRefusedError)
+    return {"outcome": "failed" if is_certain else "unknown", "error": repr(error)}
+
+
+async def perform(request: dict[str, Any]) -> object:
+    match request["op"]:
+        case "leader":
+            return system.is_leader
+        case "snapshot":
+            return await system.create_snapshot()
+        case "transfer":
+            await system.transfer_leadership(str(request["node"]), timeout=2)
+        case "add" | "remove" as op:
+            await system.change_members(**{op: [str(request["node"])]}, timeout=2)
+        case op:
+            ref = system.ref(f"register/{request['key']}", Register)
+            return await ref.ask(Get() if op == "get" else request, timeout=2)
+    return None
+
+
+async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with closing(writer), suppress(OSError):
+        try:
+            answer = {"outcome": "ok", "value": await perform(json.loads(await reader.readline()))}
+        except Exception as error:
+            answer = answer_for(error)
+        writer.write(json.dumps(answer).encode())
+
+
+async def serve() -> None:
+    await asyncio.start_server(handle, HOST, 8002)
+    await system.serve()
+
+
+def send(request: dict[str, Any]) -> Any:
+    if request["op"] == "cas":
+        return {
+            "outcome": "ok",
+            "value": client.ref(f"register/{request['key']}", Register).ask(request, timeout=2),
+        }
+    with socket.create_connection((HOST, 8002)) as connection:
+        connection.sendall(json.dumps(request).encode() + b"\n")
+        return json.load(connection.makefile())
+
+
 if ROLE == "node":
     logging.basicConfig(level="INFO", format="%(asctime)s %(message)s")
-    options = {name: json.loads(value) for name, value in (each.split("=", 1) for each in SETTINGS)}
     seeds = [f"{host}:8001" for host in HOSTS.split(",")]
+    options: dict[str, Any] = {
+        "expected_cluster_size": len(seeds),
+        "join_only": os.environ["STORE_JOINS"] != "0",
+    }
+    options["kept_entries"] = 10  # so a node that lags needs the snapshot
+    options |= {name: json.loads(value) for name, value in (each.split("=", 1) for each in SETTINGS)}
     system = casty.DistributedActorSystem(HOST, 8001, seeds, node_id=NODE, persistence_dir=DATA, **options)
     system.replicate("register", Register)
-    asyncio.run(system.serve())
+    asyncio.run(serve())
 else:
     client = casty.connect_blocking([f"{HOST}:8001"])
-    print(json.dumps({"name": " ".join(["Casty", casty.__version__, *SETTINGS]), "cas": True}), flush=True)
+    name, operations = (
+        " ".join(["Casty", casty.__version__, *SETTINGS]),
+        ["leader", "snapshot", "transfer", "remove", "add"],
+    )
+    print(json.dumps({"name": name, "cas": True, "operations": operations}), flush=True)
     for request in map(json.loads, sys.stdin):
         try:
-            ref = client.ref(f"register/{request['key']}", Register)
-            answer = {
-                "outcome": "ok",
-                "value": ref.ask(Get() if request["op"] == "get" else request, timeout=2),
-            }
-        except casty.CastyError as error:
-            is_certain = isinstance(error, casty.NotExecutedError)
-            answer = {"outcome": "failed" if is_certain else "unknown", "error": repr(error)}
-        print(json.dumps(answer), flush=True)
+            print(json.dumps(send(request)), flush=True)
+        except (casty.CastyError, OSError, ValueError) as error:
+            print(json.dumps(answer_for(error)), flush=True)

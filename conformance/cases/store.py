@@ -1,6 +1,6 @@
 """The profile `store`: any replicated store, seen only by its clients (spec/store.md).
 
-There is no way to ask for the leader. So each fault visits each node in turn.
+An adapter need not name the leader. So each fault visits each node in turn, except in `mixed`.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from conformance.case import CaseFunction, Harm, Layer, Level, case
 from conformance.harness.env import CaseEnv
+from conformance.store.mixed import play_mixed
 from conformance.store.store import WRITES_MIN, Store, together
 
 ROUNDS = 60
@@ -19,7 +20,7 @@ def store_case(
     id: str, name: str, *rules: str, harm: Harm, level: Level = Level.CORE, has_cas: bool = False
 ) -> Callable[[CaseFunction], CaseFunction]:
     """A case that its name selects, too."""
-    tools = ("namespaces", "seccomp") if "power" in name else ("namespaces",)
+    tools = ("namespaces", "seccomp") if "power" in name or name == "mixed" else ("namespaces",)
     return case(
         id,
         *(rules or ("DICT-1", "DICT-2")),
@@ -29,7 +30,7 @@ def store_case(
         capabilities=("cas",) * has_cas,
         tools=tools,
         tags=(name,),
-        seconds=400,
+        seconds=900 if name == "mixed" else 400,
     )
 
 
@@ -179,3 +180,17 @@ async def early_power_cut(env: CaseEnv) -> None:
     async with Store.started(env, has_power_cuts=True, is_synced=False) as store, store.load():
         await store.kill(*store.nodes, cuts_power=True)
         store.start(*store.nodes)
+
+
+@store_case("V-09", "mixed", "DICT-1", "DICT-2", "ADAPTER-4", harm=Harm.SAFETY)
+async def mixed(env: CaseEnv) -> None:
+    """Mixed: the clients see one dictionary through a long mix of faults.
+
+    given: three or five nodes under load, and a schedule from the seed
+    when: partitions, pauses, kills, power cuts and slow disks overlap, and aim at leaders and elections.
+        Snapshots, transfers and changes of the members come between them, if the adapter offers these
+    expect: a linearizable history, and all nodes serve again after each round
+    why: many faults of a store need a second failure while it recovers from the first
+    hint: play the schedule in the notes again, and read the logs of the nodes; mend the other cases first
+    """
+    await play_mixed(env)

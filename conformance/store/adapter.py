@@ -8,6 +8,7 @@ import json
 import math
 import os
 import signal
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
@@ -16,7 +17,7 @@ from conformance.harness.node.process import last_words
 from conformance.harness.timeout import input_timeout
 from conformance.history.operation import OUTCOMES, Operation, request_of
 from conformance.outcome import HarnessError
-from conformance.store.network import NUMBERS, address_of
+from conformance.store.network import address_of
 
 ANSWER_SECONDS: Final = 3.0
 GREETING_SECONDS: Final = 30.0
@@ -26,7 +27,9 @@ _GREETING: Final = '{"name": "mystore 1.2", "cas": true}'
 _VALUES: Final[dict[str, tuple[Any, str]]] = {
     "get": (str | None, "a string or null"),
     "cas": (bool, "true or false"),
+    "leader": (bool, "true or false"),
 }
+OPTIONAL: Final = ("leader", "snapshot", "transfer", "remove", "add")
 
 
 class AdapterError(HarnessError):
@@ -38,15 +41,16 @@ class AdapterError(HarnessError):
 
 class Greeting(NamedTuple):
     name: str
-    has_cas: bool
+    caps: frozenset[str]
+    """`cas` and the optional operations, if it has them."""
 
 
-def environment_of(number: int, data: Path) -> dict[str, str]:
+def environment_of(number: int, size: int, data: Path) -> dict[str, str]:
     """The environment of a node, and of its clients. No proxy could reach the sandbox."""
     return {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")} | {
         "STORE_NODE": str(number),
         "STORE_ADDRESS": address_of(number),
-        "STORE_ADDRESSES": ",".join(map(address_of, NUMBERS)),
+        "STORE_ADDRESSES": ",".join(map(address_of, range(1, size + 1))),
         "STORE_DATA": str(data),
     }
 
@@ -61,7 +65,7 @@ class AdapterClient:
     """Talks to one node. Its process starts when needed, and again after a late answer or lasting errors."""
 
     def __init__(
-        self, command: Sequence[str], number: int, node: int, data: Path, log: Path, scale: float
+        self, command: Sequence[str], number: int, node: int, size: int, data: Path, log: Path, scale: float
     ) -> None:
         self.number = number
         self.node = node
@@ -70,7 +74,7 @@ class AdapterClient:
         self.asked_at = math.inf
         """When the open request was sent; infinite if no request is open."""
         self._command = [*command, "client"]
-        self._environment = environment_of(node, data)
+        self._environment = environment_of(node, size, data)
         self._log = log
         self._scale = scale
         self._failing_since = math.inf
@@ -96,9 +100,15 @@ class AdapterClient:
         except TimeoutError:
             got = f"no line within {seconds:.0f} s (is the output flushed?){said(self._log)}"
             raise AdapterError("ADAPTER-2", expected, got) from None
+        offered = fields.get("operations", [])
+        known = [each for each in OPTIONAL if isinstance(offered, list) and each in offered]
+        if not isinstance(offered, list) or len(known) != len(cast("list[object]", offered)):
+            raise AdapterError("ADAPTER-4", f'"operations" with some of {json.dumps(OPTIONAL)}', line)
+        if ("add" in known) != ("remove" in known):
+            raise AdapterError("ADAPTER-4", '"operations" with both "add" and "remove", or neither', line)
         match fields:
             case {"name": str(name), "cas": bool(has_cas)} if name:
-                return Greeting(name, has_cas)
+                return Greeting(name, frozenset(known + ["cas"] * has_cas))
             case _:
                 raise AdapterError("ADAPTER-2", expected, line)
 
@@ -108,13 +118,28 @@ class AdapterClient:
             await self.start()
 
     async def run(self, op: str, key: str, argument: Any, now: Callable[[], float]) -> Operation:
-        """Sends one request. Raises AdapterError."""
+        """Sends one request for a key. Raises AdapterError."""
+        called, returned, outcome, value = await self._exchange(request_of(op, key, argument), now)
+        if op == "get" and outcome == "unknown":
+            outcome = "failed"  # a read has no effect
+        return Operation(self.number, op, key, argument, called, returned, outcome, value, f"n{self.node}")
+
+    async def manage(self, op: str, node: int | None) -> bool:
+        """Sends an optional operation. Returns whether it is ok; for `leader`, its value. Raises
+        AdapterError."""
+        *_, outcome, value = await self._exchange({"op": op} | ({"node": node} if node else {}), time.monotonic)
+        return outcome == "ok" and value is not False
+
+    async def _exchange(
+        self, fields: dict[str, Any], now: Callable[[], float]
+    ) -> tuple[float, float, str, Any]:
+        """The times of the request and of its answer, the outcome, and the value."""
         await self.ready()
         assert self._process is not None and self._process.stdin is not None
         with contextlib.suppress(TimeoutError):  # a second answer would be taken for that of this request
             line, _ = await self._read("no output between requests", 0)
             raise AdapterError("ADAPTER-2", "one answer for each request", f"one more: {line}")
-        request, called = json.dumps(request_of(op, key, argument)), now()
+        op, request, called = fields["op"], json.dumps(fields), now()
         self._process.stdin.write(f"{request}\n".encode())
         self.asked_at = now()
         try:
@@ -134,9 +159,7 @@ class AdapterClient:
         self._failing_since = min(self._failing_since, called) if self.error and line else math.inf
         if returned - self._failing_since > ANSWER_SECONDS * self._scale:
             await self.close()  # it may never connect again, or stay with a leader that is cut off
-        if op == "get" and outcome == "unknown":
-            outcome = "failed"  # a read has no effect
-        return Operation(self.number, op, key, argument, called, returned, outcome, value, f"n{self.node}")
+        return called, returned, str(outcome), value
 
     async def _read(self, expected: str, seconds: float) -> tuple[str, dict[str, object]]:
         """The next line for messages, and its fields. Raises TimeoutError and AdapterError."""

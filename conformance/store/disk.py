@@ -18,6 +18,7 @@ import socket
 import stat
 import struct
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -29,6 +30,7 @@ _MS_SYNC, _AT_FDCWD, _O_TMPFILE = 4, -100, 0o20000000
 _IOCB: Final = struct.Struct("QIIHhI")
 """The beginning of a request of io_submit: data, key, flags, command, priority, descriptor."""
 _IOCB_SYNCS: Final = (2, 3)
+_SYNCS: Final = ("fsync", "fdatasync", "sync", "syncfs", "msync")
 _PATH_BYTES_MAX: Final = 4096
 _SEARCHES: Final = 2
 """Further renames wait for the lock, so a second search finds the file that one rename has hidden."""
@@ -54,6 +56,14 @@ class Disk:
         """How the node has synced in a way that the suite cannot follow; empty if it has not."""
         self.syncs = 0
         """How many calls have made a file of this disk durable."""
+        self.delay = 0.0
+        """Each sync waits so many seconds before it begins."""
+        self.sync_calls = self.delayed = 0
+        """How many syncs the node has begun, and how many of them have waited."""
+        self.has_tripped = False
+        """Whether `trip` has killed the node, and `cut_power` has yet to follow."""
+        self._syncs_left = 0
+        self._kill: Callable[[], object] = lambda: None
         self._device = folder.stat().st_dev
         self._copies: dict[int, Copy] = {}
         """By inode. A tmpfs never uses the number of an inode again."""
@@ -71,14 +81,22 @@ class Disk:
         with self._lock:
             self._copy_all()
 
+    def trip(self, count: int, kill: Callable[[], object] = lambda: None) -> None:
+        """Another thread calls `kill` in place of the `count`-th sync from now. 0 takes that back."""
+        with self._lock:
+            self._syncs_left, self._kill = count, kill
+
     def has_files(self) -> bool:
         return bool(self._files())
 
     def cut_power(self) -> None:
         """Takes away what was not synced. The node must be dead."""
         with self._lock:
+            self.has_tripped = False
             self._find_opened()
-            for inode, path in self._files().items():
+            files = self._files()
+            self._copies = {inode: copy for inode, copy in self._copies.items() if inode in files}
+            for inode, path in files.items():
                 if inode not in self._synchronous:
                     size, parts = self._copies.get(inode, Copy())
                     with open(path, "wb") as file:
@@ -92,9 +110,19 @@ class Disk:
             listeners = socket.recv_fds(channel, 1, 1)[1]
         for listener in listeners:  # there is none if the node was killed before it sent one
             for call in seccomp.calls(listener):
+                is_sync = call.name in _SYNCS
+                if is_sync and (delay := self.delay):
+                    self.delayed += 1
+                    time.sleep(delay)
                 try:
                     with self._lock:
-                        self._note(call)
+                        self.sync_calls += is_sync
+                        self._syncs_left -= is_sync
+                        if is_sync and self._syncs_left == 0:
+                            self.has_tripped = True
+                            self._kill()
+                        else:
+                            self._note(call)
                 except (FileNotFoundError, ProcessLookupError, EOFError):
                     pass  # the node was killed meanwhile, or its call fails, too
                 except Exception as error:

@@ -16,7 +16,6 @@ from typing import Final
 from conformance.harness.node.prerequisites import ip_program
 from conformance.outcome import HarnessError
 
-NUMBERS: Final = (1, 2, 3)
 _OWN: Final = "/proc/thread-self/ns/net"
 _NEW_NETWORK: Final = 0x40000000
 """CLONE_NEWNET, which `os` has only on Linux."""
@@ -28,14 +27,17 @@ def address_of(number: int) -> str:
 
 
 class Network:
-    """Three namespaces and their routes. They end with this process."""
+    """A namespace for each node, a new one for this thread, and their routes. They end with this process."""
 
-    def __init__(self) -> None:
+    def __init__(self, size: int) -> None:
+        os.unshare(_NEW_NETWORK)  # an earlier cluster of this case has the same addresses
+        self.size = size
+        self._dropped: set[tuple[int, int]] = set()
         self._home = os.open(_OWN, os.O_RDONLY)
         self._namespaces: dict[int, int] = {}
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1", encoding="ascii")
         _ip(["link set lo up"])
-        for number in NUMBERS:
+        for number in range(1, size + 1):
             os.unshare(_NEW_NETWORK)
             self._namespaces[number] = own = os.open(_OWN, os.O_RDONLY)
             os.setns(self._home)
@@ -70,12 +72,22 @@ class Network:
     @contextlib.contextmanager
     def dropping(self, pairs: Iterable[tuple[int, int]]) -> Generator[None]:
         """Drops all packets from the first to the second node of each pair, during the block."""
-        rules = [f"from {address_of(source)} to {address_of(target)} blackhole" for source, target in pairs]
-        _ip(f"rule add {rule}" for rule in rules)
+        before = self._dropped
+        self.drop_only(before.union(pairs))
         try:
             yield
         finally:
-            _ip(f"rule del {rule}" for rule in rules)
+            self.drop_only(before)
+
+    def drop_only(self, pairs: set[tuple[int, int]]) -> None:
+        """From now on, drops the packets of these pairs and of no others."""
+        changes = [("add", pair) for pair in pairs - self._dropped]
+        changes += [("del", pair) for pair in self._dropped - pairs]
+        _ip(
+            f"rule {verb} from {address_of(one)} to {address_of(other)} blackhole"
+            for verb, (one, other) in changes
+        )
+        self._dropped = set(pairs)
 
 
 def _ip(commands: Iterable[str]) -> None:

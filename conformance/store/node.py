@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -53,6 +54,8 @@ class StoreNode:
         """Some stores refuse a mount point."""
         self.data.mkdir(mode=0o700)
         self.log = self.disk.folder.with_name("stderr.txt")
+        self.joins = 0
+        """How often it has begun again with an empty directory."""
         self._env = env
         self._network = network
         self._is_followed = is_followed
@@ -86,7 +89,8 @@ class StoreNode:
             with self._network.inside(self.number):
                 self._process = subprocess.Popen(
                     command,
-                    env=environment_of(self.number, self.data),
+                    env=environment_of(self.number, self._network.size, self.data)
+                    | {"STORE_JOINS": str(self.joins)},
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -115,7 +119,7 @@ class StoreNode:
     async def kill(self, *, cuts_power: bool = False) -> None:
         """Kills the node, and waits until none of its threads can write any more."""
         self.check_foreground()
-        if (status := self.exit_status) is not None:
+        if (status := self.exit_status) is not None and not self.disk.has_tripped:
             self._mark("note", f"had ended by itself with status {status}")
             self._env.notes.append(f"{self.name} has ended by itself with status {status}")
         if self._process is not None:
@@ -130,6 +134,16 @@ class StoreNode:
         _reap(killed)
         if cuts_power:
             self.disk.cut_power()
+
+    async def erase(self) -> None:
+        """Kills a node that is no member any more, and empties its directory. It may have ended by itself."""
+        if not self.runs:
+            self._process = None
+        self.disk.trip(0)
+        await self.kill(cuts_power=self.disk.has_tripped)
+        shutil.rmtree(self.data)
+        self.data.mkdir(mode=0o700)
+        self.joins += 1
 
     def _mark(self, event: str, text: str = "") -> None:
         self._env.trace.append(Marked(self._env.trace.now(), self.name, event, text))

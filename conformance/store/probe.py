@@ -15,10 +15,10 @@ from conformance.store.adapter import AdapterClient, Greeting
 def greeting_of(command: Sequence[str], scale: float) -> Greeting:
     """Starts a client without a network. Raises AdapterError. Without a sandbox, all cases will be skipped."""
     if missing(frozenset({"namespaces"})):
-        return Greeting(shlex.join(command), has_cas=True)
+        return Greeting(shlex.join(command), frozenset({"cas"}))
 
     async def ask(folder: Path) -> Greeting:
-        client = AdapterClient([*UNSHARE, *command], 1, 1, folder, folder / "log.txt", scale)
+        client = AdapterClient([*UNSHARE, *command], 1, 1, 3, folder, folder / "log.txt", scale)
         try:
             return await client.start()
         finally:

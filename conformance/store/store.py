@@ -1,4 +1,4 @@
-"""`Store`: three nodes and their clients, the faults that a case may cause, and the verdict at its end."""
+"""`Store`: the nodes and their clients, the faults that a case may cause, and the verdict at its end."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import itertools
 import signal
 from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from conformance.harness.clients import check_history
 from conformance.harness.env import CaseEnv
@@ -18,7 +18,7 @@ from conformance.history.plan import Plan
 from conformance.outcome import ExpectationFailed, Inconclusive, Unsupported
 from conformance.store import findings
 from conformance.store.adapter import AdapterClient, AdapterError, said
-from conformance.store.network import NUMBERS, Network
+from conformance.store.network import Network
 from conformance.store.node import StoreNode, limit_logs
 from conformance.trace.record import Marked
 
@@ -54,13 +54,15 @@ async def together(works: Iterable[Coroutine[Any, Any, object]]) -> None:
 class Store:
     """The cluster under test. Create it in the sandbox, with `started`."""
 
-    def __init__(self, env: CaseEnv, *, has_power_cuts: bool) -> None:
+    def __init__(self, env: CaseEnv, *, has_power_cuts: bool, size: int) -> None:
         self.env = env
         self._has_power_cuts = has_power_cuts
-        self._network = Network()
-        self.nodes = [StoreNode(env, self._network, number, is_followed=has_power_cuts) for number in NUMBERS]
+        self._network = Network(size)
+        self.nodes = [
+            StoreNode(env, self._network, number, is_followed=has_power_cuts) for number in range(1, size + 1)
+        ]
         self.clients = [self._client(number, node) for number, node in enumerate(2 * self.nodes, 1)]
-        """Two for each node. Under load, the last three only read, so that reads go on while writes hang."""
+        """Two for each node. Under load, the second ones only read, so that reads go on while writes hang."""
         self.history: list[Operation] = []
         self._generation = self._used = 0
         self._plan = Plan(env.rng, self._choose_key)
@@ -72,7 +74,13 @@ class Store:
     def _client(self, number: int, node: StoreNode) -> AdapterClient:
         settings = self.env.settings
         return AdapterClient(
-            settings.command, number, node.number, node.data, self._log(number), settings.scale
+            settings.command,
+            number,
+            node.number,
+            self._network.size,
+            node.data,
+            self._log(number),
+            settings.scale,
         )
 
     def _log(self, number: int) -> Path:
@@ -82,14 +90,14 @@ class Store:
     @classmethod
     @contextlib.asynccontextmanager
     async def started(
-        cls, env: CaseEnv, *, has_power_cuts: bool = False, is_synced: bool = True
-    ) -> AsyncGenerator[Store]:
+        cls, env: CaseEnv, *, has_power_cuts: bool = False, is_synced: bool = True, size: int = 3
+    ) -> AsyncGenerator[Self]:
         """A cluster that serves. After the block all faults end, and the store gets its verdict.
 
         `is_synced`: what the nodes write before the block counts as synced. Raises ExpectationFailed,
         Inconclusive, Unsupported and AdapterError.
         """
-        store = cls(env, has_power_cuts=has_power_cuts)
+        store = cls(env, has_power_cuts=has_power_cuts, size=size)
         env.closing.push_async_callback(store._close)
         await store._form()
         for node in store.nodes if is_synced and has_power_cuts else ():
@@ -176,7 +184,7 @@ class Store:
     @contextlib.contextmanager
     def isolated(self, node: StoreNode, *, sends: bool = False, receives: bool = False) -> Generator[None]:
         """Cuts a node off from the other nodes, in one or both directions. Its clients still reach it."""
-        others = [number for number in NUMBERS if number != node.number]
+        others = [each.number for each in self.nodes if each is not node]
         pairs = [(node.number, other) for other in others if not sends]
         pairs += [(other, node.number) for other in others if not receives]
         text = f"{node.name} {'hears no node' if sends else 'reaches no node' if receives else 'is cut off'}"
@@ -272,7 +280,7 @@ class Store:
         await together(client.ready() for client in self.clients)
         troubles = await self._serve("first", restarts=0)
         if troubles:
-            raise AdapterError("ADAPTER-1", "three nodes through which a put succeeds", "; ".join(troubles))
+            raise AdapterError("ADAPTER-1", "nodes through which a put succeeds", "; ".join(troubles))
         checks: list[tuple[str, str, object, object]] = [("get", "check", None, None)]
         checks += [("put", "check", "a.1", None), ("get", "check", None, "a.1")]
         if "cas" in self.env.settings.caps:

@@ -104,7 +104,7 @@ def _describe_store(settings: Settings) -> Settings | Exit:
         say(f"{shlex.join(settings.command)} client")
         say(printable(str(error)))
         return Exit.HARNESS_ERROR
-    return replace(settings, impl=greeting.name, caps=frozenset({"cas"} if greeting.has_cas else ()))
+    return replace(settings, impl=greeting.name, caps=greeting.caps)
 
 
 def verdict(impl: str, run: Run, status: Exit) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 MODEL_SECONDS: Final = 60
+MIXED_SECONDS: Final = 60
 MODEL_OVERTIME: Final = 3
 """On a busy machine, a case of the group `model` may search so many times longer to play its steps."""
 
@@ -44,6 +45,11 @@ class Settings:
     """How long each case of the group `model` searches."""
     model_plan: str = ""
     """A plan in JSON that a case of the group `model` plays instead of searching."""
+    mixed_seconds: float = MIXED_SECONDS
+    """How long the case `mixed` plays, at least."""
+    mixed_nodes: int = 3
+    mixed_schedule: str = ""
+    """The text of a schedule that `mixed` plays instead of drawing one."""
 
     def as_dict(self) -> dict[str, Any]:
         """The settings as JSON values."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 import signal
 import subprocess
 import sys
@@ -60,11 +61,23 @@ OUTCOMES: Final = [
     ("V-01", "twice", ERROR, "expected one answer for each request"),
     ("V-05", "one-connection", State.INCONCLUSIVE, ONLY_THE_PRIMARY),
     ("V-05", "pid-file", State.INCONCLUSIVE, ONLY_THE_PRIMARY),
+    ("V-09", "no-fsync", State.FAIL, "-- n1 power cut"),
+    ("V-09", "cache-if-late", State.FAIL, "--mixed-schedule="),
+    ("V-09", "no-cas", State.PASS, "cut 1, drop 1"),
+    ("V-09", "helper", State.INCONCLUSIVE, "too few of these have happened: trip"),
+    ("V-09", "no-add", ERROR, 'both "add" and "remove"'),
 ]
+SCHEDULES: Final = {
+    "no-fsync": "power a",
+    "cache-if-late": "pause b; probe b",
+    "no-cas": "cut b ac; drop a e; pause c; probe c; kill d; slow a 20; trip a 3; wait 3000\npower abcde",
+    "helper": "trip b 1; wait 100",
+}
+"""What `mixed` plays, on five nodes. Only n1 syncs."""
 
 
 RULES: Final = {
-    "no-node": "ADAPTER-1", "crash": "ADAPTER-2", "says-failed": "ADAPTER-3",
+    "no-node": "ADAPTER-1", "crash": "ADAPTER-2", "says-failed": "ADAPTER-3", "no-add": "ADAPTER-4",
     "no-log": "DICT-1", "stale-lock": "DICT-2", "unsynced-id": "DICT-3",
 }  # fmt: skip
 """One fault for each rule of spec/store.md."""
@@ -77,7 +90,8 @@ def settings_for(fault: str, out: Path) -> Settings:
 
 @pytest.mark.parametrize(("id", "fault", "state", "words"), OUTCOMES, ids=lambda value: str(value)[:16])
 def test_the_outcome_names_the_fault(id: str, fault: str, state: State, words: str, tmp_path: Path) -> None:
-    outcome = run_case(load()[id], settings_for(fault, tmp_path))
+    settings = replace(settings_for(fault, tmp_path), mixed_nodes=5, mixed_schedule=SCHEDULES.get(fault, ""))
+    outcome = run_case(load()[id], settings)
     text = failure(load()[id], outcome, width=10_000)
     assert outcome.state is state and words in text, text
     if rule := RULES.get(fault):
@@ -93,6 +107,15 @@ def test_files_outside_of_the_data_directory_give_no_verdict(
     for words in ("the power cut has tested nothing", "a value of another case"):
         outcome = run_case(load()["V-08"], settings_for("no-fsync", tmp_path))
         assert outcome.state is ERROR and words in outcome.reason, outcome
+
+
+def test_a_failure_of_mixed_prints_a_command_that_fails_again(tmp_path: Path) -> None:
+    outcome = run_case(load()["V-09"], settings_for("no-log", tmp_path / "first"))
+    assert outcome.state is State.FAIL, outcome
+    _, *arguments = shlex.split(outcome.notes[-1].removeprefix("to play that schedule: "))
+    assert any(each.endswith("fewer.txt") for each in arguments), outcome.notes
+    ended = subprocess.run(suite(*arguments), capture_output=True, encoding="utf-8")
+    assert ended.returncode == 1 and "DICT-1" in ended.stdout + ended.stderr, ended
 
 
 def test_a_long_log_keeps_its_end(tmp_path: Path) -> None:
@@ -147,5 +170,6 @@ def test_nothing_outlives_the_suite(number: signal.Signals, tmp_path: Path) -> N
 
 
 def test_the_adapters_are_short() -> None:
-    lengths = [len(path.read_text().splitlines()) for path in (ROOT / "conformance" / "adapters").glob("*.py")]
-    assert len(lengths) >= 3 and max(lengths) < 60
+    texts = [path.read_text() for path in (ROOT / "conformance" / "adapters").glob("*.py")]
+    assert len(texts) >= 3
+    assert all(text.count("\n") < (120 if '"operations"' in text else 80) for text in texts)

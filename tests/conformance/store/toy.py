@@ -109,7 +109,8 @@ def node() -> None:
 def client() -> None:
     if "helper" in FAULTS:
         subprocess.Popen(["sleep", "600"], start_new_session=True)
-    print("connecting" if "chatty" in FAULTS else json.dumps({"name": "toy", "cas": "no-cas" not in FAULTS}))
+    greeting = {"name": "toy", "cas": "no-cas" not in FAULTS, "operations": ["remove"] * ("no-add" in FAULTS)}
+    print("connecting" if "chatty" in FAULTS else json.dumps(greeting))
     sys.stdout.flush()
     is_broken = False
     for request in map(json.loads, sys.stdin):

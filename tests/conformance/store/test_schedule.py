@@ -1,0 +1,37 @@
+"""The schedules of `mixed` depend only on their seed, have all faults, and survive their text."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from conformance.store.schedule import FAULTS, OPERATIONS, draw, fewer, parse, text_of
+
+
+@settings(max_examples=10)
+@given(st.text(), st.sampled_from([3, 5]), st.sampled_from([(), ("transfer",), OPERATIONS]))
+def test_a_seed_gives_one_schedule_of_all_that_is_offered(
+    seed: str, size: int, offered: tuple[str, ...]
+) -> None:
+    rounds = list(islice(draw(seed, size, offered), 200))
+    assert rounds[:20] == list(islice(draw(seed, size, offered), 20)) != rounds[20:40]
+    assert parse(text_of(rounds[:20]), size) == rounds[:20]
+    verbs = {step.verb for steps in rounds for step in steps}
+    assert verbs & {*FAULTS, *OPERATIONS} >= {*FAULTS, *offered} - {"add"}  # the end of a round adds, too
+    assert verbs.isdisjoint(set(OPERATIONS) - set(offered))
+
+
+def test_fewer_faults_end_with_those_that_matter() -> None:
+    rounds = parse("pause a\ncut a b; kill b; wait 5; power c\nslow a 5\ntrip b 1", 3)
+    while smaller := next((each for each in fewer(rounds) if "kill" in text_of(each)), None):
+        rounds = smaller
+    assert text_of(rounds) == "kill b; wait 5\n"
+
+
+@pytest.mark.parametrize("step", ["jump a", "kill d", "kill", "wait a", "probe ab", "trip a -1"])
+def test_a_wrong_step_is_named(step: str) -> None:
+    with pytest.raises(ValueError, match=f"got `{step}`"):
+        parse(f"wait 1; {step}", 3)
