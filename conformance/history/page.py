@@ -13,6 +13,8 @@ from conformance.trace.record import Record
 
 PIXELS_PER_OPERATION = 120
 WIDTH_MIN, WIDTH_MAX = 900, 24_000
+DRAWN_MAX = 10_000
+"""The most operations in the picture of a history. A browser cannot show many more."""
 LANE, ROW = 26, 18
 """The height of a client's lane, and of a line of band labels"""
 LEFT = 76
@@ -62,7 +64,13 @@ def page(
         parts.append("<p>The outcome of those marked with ? is unknown. No outcome makes the others fit.</p>")
         parts.append(_picture(verdict.operations, marks, verdict))
         parts.append(_table(verdict.operations, verdict))
-    parts += [f"<h2>All {len(operations)} operations</h2>", _picture(operations, marks, verdict)]
+    heading = f"All {len(operations)} operations"
+    if len(operations) > DRAWN_MAX:
+        wrong = None if verdict is None else verdict.impossible
+        moment = operations[-1].called if wrong is None else wrong.called
+        heading = f"{DRAWN_MAX} of {len(operations)} operations, around {moment:.3f} s"
+        operations = sorted(operations, key=lambda each: abs(each.called - moment))[:DRAWN_MAX]
+    parts += [f"<h2>{heading}</h2>", _picture(operations, marks, verdict)]
     head = f'<meta charset="utf-8"><title>{escape(title)}</title><style>{STYLE}</style>'
     return (
         f'<!doctype html>\n<html lang="en"><head>{head}</head>\n<body>\n'

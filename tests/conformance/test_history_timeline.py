@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from conformance.history.checker import check
 from conformance.history.operation import Operation
-from conformance.history.page import page
+from conformance.history.page import DRAWN_MAX, page
 from conformance.history.timeline import Band, bands, text
 from conformance.trace.record import Marked, Record
 from tests.conformance.pages import Outline
@@ -64,3 +64,10 @@ def test_the_page_is_whole_and_needs_nothing_else() -> None:
 
 def test_a_page_of_nothing_is_a_page() -> None:
     assert "ok" not in Outline(page([])).classes
+
+
+def test_the_page_of_a_long_history_shows_the_part_with_the_wrong_answer() -> None:
+    history = [Operation(1, "get", f"k{at}", None, at, at + 0.5, "ok") for at in range(DRAWN_MAX + 500)]
+    history[7].value = "never written"
+    drawn = page(history, (), check(history, seconds=60)).partition("operations, around 7.000 s")[2]
+    assert drawn.count('class="bar ') == DRAWN_MAX and "bar impossible" in drawn
