@@ -62,7 +62,9 @@ class MixedStore(Store):
         self._order = list(self.nodes)
         """The nodes by their letters."""
         self._probers = {node: self._client(2 * size + node.number, node) for node in self.nodes}
-        self._admins = {node: self._client(2 * size + node.number, node) for node in self.nodes}
+        self._admins: dict[StoreNode, AdapterClient] = {
+            node: self._client(2 * size + node.number, node) for node in self.nodes
+        }
         self._turns = defaultdict[AdapterClient, asyncio.Lock](asyncio.Lock)
         self._tasks = asyncio.TaskGroup()
         self._serial = itertools.count()
@@ -447,9 +449,8 @@ async def play_mixed(env: CaseEnv) -> None:
         few = played if settings.mixed_schedule else await _shrink(env, played, failure.rules)
         if few != played:
             (path := env.folder / "fewer.txt").write_text(text_of(few), encoding="utf-8")
-        env.notes.append(
-            f"it has failed in {len(few)} of {len(played)} rounds; the last: {text_of(few[-1:]).strip()}"
-        )
+        sizes = f"{sum(map(len, few))} of the {sum(map(len, played))} steps"
+        env.notes.append(f"it fails with {sizes}; their last round: {text_of(few[-1:]).strip()}")
         options = (
             f"--mixed-nodes={settings.mixed_nodes}",
             f"--mixed-schedule={path}",
