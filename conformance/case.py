@@ -27,7 +27,7 @@ from typing import Final
 
 from conformance._rules import RULES
 from conformance.harness.env import CaseEnv
-from conformance.suite.settings import MODEL_OVERTIME, Settings
+from conformance.suite.settings import Settings
 
 type CaseFunction = Callable[[CaseEnv], Awaitable[None]]
 
@@ -137,7 +137,7 @@ class Case:
 
     def limit(self, settings: Settings) -> float:
         """The time limit on this machine, in seconds."""
-        search = MODEL_OVERTIME * settings.model_seconds if self.group == "model" else 0.0
+        search = settings.model_limit if self.group == "model" else 0.0
         if "mixed" in self.tags and self.profile == "store":
             search = 2 * settings.mixed_seconds + 30 * settings.scale * settings.mixed_schedule.count("\n")
         return self.seconds * settings.scale + search

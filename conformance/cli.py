@@ -151,7 +151,7 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         type=_count,
         default=MODEL_SECONDS,
         metavar="N",
-        help=f"how long each case of the group model searches ({MODEL_SECONDS})",
+        help=f"the steps of each case of the group model, in seconds of an ordinary machine ({MODEL_SECONDS})",
     )
     run.add_argument(
         "--mixed-seconds",

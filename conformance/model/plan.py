@@ -137,12 +137,19 @@ class Dice:
         return Dice(self.seed, str(self.seed)).pick(name, *TASTES)
 
 
-def draw(rng: Random, phases: Iterable[tuple[Weights, int]], *, batches: float, may_trace: bool) -> Plan:
+def draw(
+    rng: Random,
+    phases: Iterable[tuple[Weights, int]],
+    *,
+    batches: float,
+    may_trace: bool,
+    length: int = STEPS_MAX,
+) -> Plan:
     """A plan that goes through the phases again and again. Each has its kinds of steps and its usual length."""
     seed, phases, steps = rng.getrandbits(32), list(phases), list[Step]()
     while len(steps) < STEPS_MAX:
-        for weights, length in phases:
-            for _ in range(round(length * rng.choice((0, 0.3, 1, 1, 2)))):
+        for weights, usual in phases:
+            for _ in range(round(usual * rng.choice((0, 0.3, 1, 1, 2)))):
                 kind = Dice(seed, str(len(steps))).weighted("kind", **weights)
                 sequel = rng.choice(SEQUELS.get(kind, [""])).split()
                 steps += [Step(each, rng.getrandbits(32)) for each in (kind, *sequel)]
@@ -156,7 +163,7 @@ def draw(rng: Random, phases: Iterable[tuple[Weights, int]], *, batches: float, 
         kept_entries=rng.choice((0, 0, 0, 2)),
         is_traced=is_traced,
         is_large=not is_traced and rng.random() < 0.06,
-        steps=tuple(steps[:STEPS_MAX]),
+        steps=tuple(steps[: min(length, STEPS_MAX)]),
     )
 
 

@@ -1,4 +1,4 @@
-"""Plays random plans until one fails or the time is over, and shrinks a failure."""
+"""Plays random plans until one fails or the budget of steps is used, and shrinks a failure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import shutil
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import groupby, pairwise
 from typing import Final
 
@@ -16,14 +16,13 @@ from conformance.model.basics import Violation
 from conformance.model.plan import Dice, Plan, Weights, draw, shrink
 from conformance.model.play import Abandoned, Play, Story
 from conformance.model.stage import Stage
-from conformance.model.steps import KINDS, following
+from conformance.model.steps import EVIDENCE, KINDS, following
 from conformance.outcome import ExpectationFailed, Inconclusive
 from conformance.suite.lag import LagMeter
-from conformance.suite.settings import MODEL_OVERTIME
 from conformance.trace.excerpt import folded
 from conformance.trace.store import Trace
 from conformance.wire.describe import summary
-from conformance.wire.message import Entry, decode, encode
+from conformance.wire.message import Entry, Message, decode, encode
 from conformance.wire.value import pack
 
 PLAN_FILE: Final = "plan.json"
@@ -32,7 +31,7 @@ SHRINK_SECONDS: Final = 25.0
 IMPATIENT_SECONDS: Final = 1.0
 """The time limit of a wait while a plan is shrunk. The result must fail with the full limit, too."""
 REPLAYS: Final = 5
-"""How often a stored plan is played, because the timing of the node differs."""
+"""How often a plan is played if it is stored (the timing of a node differs), or if the suite is late."""
 STORY_MAX: Final = 40
 
 
@@ -43,72 +42,103 @@ class Result:
     plan: Plan
     """The steps that were played."""
     env: CaseEnv
-    story: Story
-    events: list[str]
-    failure: ExpectationFailed | None
+    story: Story = field(default_factory=list[tuple[str, Message | None]])
+    events: list[str] = field(default_factory=list[str])
+    reached: set[str] = field(default_factory=set[str])
+    """The kinds of the steps that have done what they are for."""
+    failure: ExpectationFailed | None = None
+    excuse: str = ""
+    """Why a time limit that has ended proves nothing. The play then shows nothing at all."""
 
 
 class Search:
     """The plays of one case."""
 
     def __init__(self, env: CaseEnv) -> None:
-        self._env = env
+        self._env, self._began = env, time.monotonic()
         self._plays = self._steps = 0
         self._events = Counter[str]()
         self._after: defaultdict[str, set[str]] = defaultdict(set)
         self._triples = set[tuple[str, str, str]]()
 
     async def run(self, phases: Sequence[tuple[Weights, int]], *, batches: float, pace: float) -> None:
-        """Searches for `--model-seconds`, and longer if it has played less than `pace` steps for each of them.
+        """Plays `pace` steps for each of `--model-seconds`, and then the kinds that it has not reached.
 
-        Raises `ExpectationFailed` for the smallest failure, and `Inconclusive` if it could play no step.
+        Raises `ExpectationFailed` for the smallest failure, and `Inconclusive` if the time ends before that.
         """
-        env, settings, began = self._env, self._env.settings, time.monotonic()
+        env, settings = self._env, self._env.settings
         if settings.model_plan:
             for _ in range(REPLAYS):
-                self._report(await self._play(Plan.from_json(settings.model_plan), env.timeout))
+                self._report(await self._decided(Plan.from_json(settings.model_plan)))
             return
         allowed = {name for name, kind in KINDS.items() if settings.caps.issuperset(kind.needs)}
         phases = [({kind: weights[kind] for kind in weights if kind in allowed}, n) for weights, n in phases]
         may_trace = not missing(frozenset({"strace"}))
-
-        def has_time() -> bool:
-            spent = (time.monotonic() - began) / settings.model_seconds
-            return spent < 1 or (spent < MODEL_OVERTIME and self._steps < pace * settings.model_seconds)
-
-        while has_time():
-            plan = draw(env.rng, phases, batches=batches, may_trace=may_trace)
-            result = await self._play(plan, env.timeout, has_time)
+        budget = round(pace * settings.model_seconds)
+        unreached = {kind for weights, _ in phases for kind in weights}
+        while self._steps < budget or unreached:
+            if not self._has_time():
+                kinds = f", but none of the kinds {', '.join(sorted(unreached))}" * bool(unreached)
+                played = f"{self._steps:,} of {budget:,} steps were played in {settings.model_limit:.0f} s"
+                raise Inconclusive(f"{played}{kinds}; is the machine busy? Try --scale")
+            if self._steps < budget:
+                plan = draw(env.rng, phases, batches=batches, may_trace=may_trace, length=budget - self._steps)
+            else:
+                rest = [(dict.fromkeys(sorted(unreached), 1.0), 4), *((weights, 1) for weights, _ in phases)]
+                plan = draw(env.rng, rest, batches=batches, may_trace=False, length=8 + 2 * len(unreached))
+            result = await self._decided(plan)
             self._count(result)
+            unreached -= result.reached
             if result.failure is not None:
-                env.notes.append(f"found after {time.monotonic() - began:.1f} s and {self._steps:,} steps")
+                env.notes.append(
+                    f"found after {time.monotonic() - self._began:.1f} s and {self._steps:,} steps"
+                )
                 self._report(await self._smallest(result))
-        if not self._steps:
-            raise Inconclusive(f"no step was played in {settings.model_seconds} s")
-        env.notes += self._coverage(time.monotonic() - began)
+        env.notes += self._coverage(time.monotonic() - self._began)
+
+    def _has_time(self) -> bool:
+        return time.monotonic() < self._began + self._env.settings.model_limit
+
+    async def _decided(self, plan: Plan) -> Result:
+        """Plays the plan until it has a result that a late suite cannot explain. Raises `Inconclusive` if not.
+
+        Another plan is no substitute: this one may be the only one in which the node hangs.
+        """
+        excuse = ""
+        for _ in range(REPLAYS):
+            result = await self._play(plan, self._env.timeout, self._has_time)
+            is_whole = result.failure is not None or self._has_time()
+            if not result.excuse and (is_whole or not excuse):
+                return result
+            excuse = result.excuse or excuse
+            if not is_whole:
+                break
+        raise Inconclusive(f"a play has no result, because {excuse}")
 
     async def _play(self, plan: Plan, patience: float, has_time: Callable[[], bool] = lambda: True) -> Result:
-        """Plays with a new node. A failure that a late suite can explain is dropped."""
+        """Plays with a new node."""
         outer, self._plays = self._env, self._plays + 1
         folder = outer.folder / "plays" / str(self._plays)
         folder.mkdir(parents=True)
         env = CaseEnv(outer.settings, Trace(), folder, str(plan.seed), outer.fork_server)
-        result, played = Result(plan, env, [], [], None), 0
+        result, played = Result(plan, env), 0
         async with LagMeter() as lag:
             try:
                 play = await _begin(Stage(env, plan), plan, patience, result)
                 for step in plan.steps:
                     if not has_time():
                         break
-                    played, self._steps = played + 1, self._steps + 1
-                    await _take(play, step.kind, Dice(plan.seed, str(step.number)))
+                    played += 1
+                    if await _take(play, step.kind, Dice(plan.seed, str(step.number))):
+                        result.reached.add(step.kind)
                 await play.finish()
                 await play.inspect()
             except Violation as broken:
                 got = broken.got or "the opposite"
                 result.failure = ExpectationFailed(broken.expected, got, rules=(broken.rule,))
             except ExpectationFailed as failure:
-                result.failure = None if lag.excuse(failure, env.timeout) else failure
+                result.excuse = lag.excuse(failure, env.timeout)
+                result.failure = None if result.excuse else failure
             except Abandoned:
                 result.events.append("play abandoned")
             finally:
@@ -162,6 +192,7 @@ class Search:
         raise result.failure
 
     def _count(self, result: Result) -> None:
+        self._steps += len(result.plan.steps)
         self._events.update(result.events)
         events = [event for event, _ in groupby(result.events)]
         self._triples.update(zip(events, events[1:], events[2:], strict=False))
@@ -198,12 +229,16 @@ async def _begin(stage: Stage, plan: Plan, patience: float, result: Result) -> P
     return play
 
 
-async def _take(play: Play, name: str, dice: Dice) -> None:
-    kind = KINDS[name]
+async def _take(play: Play, name: str, dice: Dice) -> bool:
+    """Returns whether the step has done what its kind is for."""
+    kind, events = KINDS[name], play.server.events
     if play.in_flight and not kind.may_burst:
         await play.finish()
         await play.inspect()
-    if play.caps.issuperset(kind.needs):
-        play.read_arrivals()
-        await kind.run(play, dice)
-        await play.inspect()
+    if not play.caps.issuperset(kind.needs):
+        return False
+    play.read_arrivals()
+    before = len(events)
+    await kind.run(play, dice)
+    await play.inspect()
+    return name not in EVIDENCE or any(event.startswith(EVIDENCE[name]) for event in events[before:])

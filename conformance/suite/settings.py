@@ -10,8 +10,6 @@ from typing import Any, Final, Self
 
 MODEL_SECONDS: Final = 60
 MIXED_SECONDS: Final = 60
-MODEL_OVERTIME: Final = 3
-"""On a busy machine, a case of the group `model` may search so many times longer to play its steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +40,7 @@ class Settings:
     selection: tuple[str, ...] = ()
     """The words of the command line that selected the cases; empty for all cases."""
     model_seconds: float = MODEL_SECONDS
-    """How long each case of the group `model` searches."""
+    """Each case of the group `model` plays as many steps as an ordinary machine does in this time."""
     model_plan: str = ""
     """A plan in JSON that a case of the group `model` plays instead of searching."""
     mixed_seconds: float = MIXED_SECONDS
@@ -50,6 +48,11 @@ class Settings:
     mixed_nodes: int = 3
     mixed_schedule: str = ""
     """The text of a schedule that `mixed` plays instead of drawing one."""
+
+    @property
+    def model_limit(self) -> float:
+        """The seconds after which a case of the group `model` gives up. It then has no result."""
+        return (120 + 5 * self.model_seconds) * self.scale
 
     def as_dict(self) -> dict[str, Any]:
         """The settings as JSON values."""

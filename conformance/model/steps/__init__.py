@@ -45,3 +45,24 @@ KINDS: Final = {
         *map(Kind, (crashing.restart, crashing.crash, crashing.tear)),
     )
 }
+
+EVIDENCE: Final = {
+    "answer": "answer",
+    "ballot": "ballot",
+    "campaign": "campaign",
+    "check_quorum": "quorum lost",
+    "contradict": "committed entry defended",
+    "higher_term": "higher term",
+    "late": "late request",
+    "misdirected": "client refused",
+    "reconnect": "peer ",
+    "split_vote": "split vote",
+    "straggle": "late follower",
+    "straw_poll": "pre-votes",
+    "stray_timeout_now": "stray",
+    "tear": "torn write",
+    "timeout": "election timeout",
+    "usurp": "second leader refused",
+    "void_answer": "void answer",
+}
+"""These kinds do nothing in some states. Such a step counts as reached only with an event that begins so."""

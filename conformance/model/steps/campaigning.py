@@ -141,6 +141,7 @@ async def ballot(play: Play, dice: Dice) -> None:
     if not requests or server.role == "leader":
         return
     request = next(iter(requests.values()))
+    server.events.append("ballot")
     peers = some_quorum(play, dice, almost=True) if dice.chance("almost", 0.5) else []
     peers += dice.shuffled("voters", [*play.peers, *play.peers, play.witness])[: dice.number("more", 1, 3)]
     for number, peer in enumerate(peers):
@@ -295,6 +296,7 @@ async def split_vote(play: Play, dice: Dice) -> None:
         await _candidacy(play)
         if voters is few:
             await campaign(play, dice.part("again"))
+    play.server.events.append("split vote")
 
 
 async def timeout(play: Play, dice: Dice) -> None:

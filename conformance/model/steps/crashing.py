@@ -113,7 +113,6 @@ async def tear(play: Play, dice: Dice) -> None:
     play.tell(f"the last {undone} bytes of its last write are lost")
     try:
         await _start(play, "PERSIST-5")
-        play.server.events.append("torn write")
     except ExpectationFailed as failure:
         if REFUSED not in failure.got:
             raise
@@ -121,6 +120,7 @@ async def tear(play: Play, dice: Dice) -> None:
             file[0].write_bytes(after[file])
         play.tell("it refuses to start, and gets them back")
         await _start(play, "PERSIST-1")
+    play.server.events.append("torn write")
     await _find_log(play, peer, old, reign.log, "PERSIST-5")
 
 

@@ -293,6 +293,7 @@ async def misdirected(play: Play, dice: Dice) -> None:
         await _read(play, dice)
     else:
         await _ask(play, "$kv", play.world.operation(dice, is_unique=True))
+    play.server.events.append("client refused")
 
 
 async def change(play: Play, dice: Dice) -> None:
@@ -352,6 +353,7 @@ async def check_quorum(play: Play, dice: Dice) -> None:
         _reply_to_all(play, leadership, few)
         await play.wait_for(("LEADER-4", f"it to step down, of {described(members)}"), began)
         await play.inspect()
+    server.events += ["quorum lost"] * (server.role != "leader")
 
 
 async def _stay(play: Play, leadership: Leadership, group: Sequence[Peer]) -> None:
