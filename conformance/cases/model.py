@@ -30,7 +30,7 @@ LEADING: Final = {
     "answer": 6, "minority": 3, "quorum": 3, "void_answer": 1.5, "command": 3.5, "read": 3.5,
     "change": 1.5, "transfer": 0.25, "compact": 1, "heartbeat": 0.3, "reconnect": 0.3, "pre_vote": 0.3,
     "rival": 0.2, "usurp": 0.2, "late": 0.3, "higher_term": 0.3, "restart": 0.1, "backlog": 1.2,
-    "straggle": 0.8,
+    "straggle": 0.8, "recover": 0.4,
 }  # fmt: skip
 TIMERS: Final = {"timeout": 6, "straw_poll": 5, "check_quorum": 1.5, "ballot": 1, "pre_vote": 2, "rival": 1}
 
@@ -47,7 +47,9 @@ async def mostly_a_follower(env: CaseEnv) -> None:
     await Search(env).run([(FOLLOWING, 30), (CAMPAIGNING, 2), (LEADING, 3)], batches=2, pace=30)
 
 
-@case("Z-02", "COMMIT-1", "MEMBERS-3", "MEMBERS-7", "READ-2", "LEADER-5", seconds=SECONDS, takes=60)
+@case(
+    "Z-02", "COMMIT-1", "MEMBERS-3", "MEMBERS-7", "READ-2", "LEADER-5", "LEADER-13", seconds=SECONDS, takes=60
+)
 async def mostly_a_leader(env: CaseEnv) -> None:
     """In random plays, a node that mostly leads does what the model of the specification allows.
 

@@ -27,6 +27,12 @@ class Ask:
     """The length of the log at that time."""
     read: Read | None = None
     """None unless it reads without an entry."""
+    answer: dict[str, Any] | None = None
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether it has an answer that is no refusal."""
+        return self.answer is not None and ("index" in self.answer or _says_changed(self, self.answer))
 
     @property
     def is_command(self) -> bool:

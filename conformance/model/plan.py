@@ -48,6 +48,7 @@ SEQUELS: Final[Mapping[str, Sequence[str]]] = {
     "quorum": ("change read minority", "", "", "", ""),
     "void_answer": ("minority", "", ""),
     "straggle": ("higher_term", "higher_term", "reconnect", ""),
+    "transfer": ("recover", "quorum recover", "higher_term recover", "", ""),
     "timeout": ("rival usurp", "usurp rival", "late", "stray_timeout_now", ""),
     "straw_poll": ("rival", "usurp", "pre_vote", ""),
 }
@@ -145,7 +146,10 @@ def draw(
     may_trace: bool,
     length: int = STEPS_MAX,
 ) -> Plan:
-    """A plan that goes through the phases again and again. Each has its kinds of steps and its usual length."""
+    """A plan that goes through the phases again and again. Each has its kinds of steps and its usual length.
+
+    It ends with a check of progress.
+    """
     seed, phases, steps = rng.getrandbits(32), list(phases), list[Step]()
     while len(steps) < STEPS_MAX:
         for weights, usual in phases:
@@ -163,7 +167,7 @@ def draw(
         kept_entries=rng.choice((0, 0, 0, 2)),
         is_traced=is_traced,
         is_large=not is_traced and rng.random() < 0.06,
-        steps=tuple(steps[: min(length, STEPS_MAX)]),
+        steps=(*steps[: min(length, STEPS_MAX) - 1], Step("recover", rng.getrandbits(32))),
     )
 
 

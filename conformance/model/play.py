@@ -224,7 +224,7 @@ class Play:
 
     def _read_reply(self, ask: Ask, answer: dict[str, Any]) -> None:
         check_answer(self.server, ask, answer)
-        leadership = ask.leadership
+        ask.answer, leadership = answer, ask.leadership
         if answer.get("code") == "uncertain" or answer.get("result") == "uncertain":
             self._unsure.append(ask)
         if leadership is None or leadership is not self.leadership or leadership.is_asked_to_transfer:

@@ -36,7 +36,7 @@ KINDS: Final = {
         *map(Kind, (leading.answer, leading.void_answer, leading.quorum, leading.minority, leading.heartbeat)),
         *map(Kind, (leading.command, leading.read, leading.misdirected, leading.reconnect)),
         *map(Kind, (leading.backlog, leading.check_quorum, following.overthrow, following.challenge)),
-        *map(Kind, (following.reconfigure, campaigning.split_vote)),
+        *map(Kind, (following.reconfigure, campaigning.split_vote, leading.recover)),
         Kind(leading.straggle, ("snapshot", "introspect")),
         Kind(following.supplant, ("snapshot",)),
         Kind(leading.change, ("members",)),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from conformance.harness.connection import Received
@@ -224,7 +224,7 @@ async def heartbeat(play: Play, dice: Dice) -> None:
     await play.until(debt)
 
 
-async def _ask(play: Play, actor: str, request: dict[str, Any]) -> None:
+async def _ask(play: Play, actor: str, request: dict[str, Any]) -> Ask:
     play.read_arrivals()
     server, leadership = play.server, play.leadership
     ask = Ask(actor, request, leadership, len(server.log))
@@ -239,12 +239,66 @@ async def _ask(play: Play, actor: str, request: dict[str, Any]) -> None:
         await play.linger(APPEND_SECONDS, lambda: id not in play.asks or ask.is_appended(server.log))
     else:
         await play.fence(play.witness.raft)
+    return ask
 
 
 async def command(play: Play, dice: Dice) -> None:
     """A client writes."""
     await lead(play, dice)
     await _ask(play, "$kv", play.world.operation(dice, is_unique=True))
+
+
+async def recover(play: Play, dice: Dice) -> None:
+    """All faults end. The node leads, and then must serve each kind of request (LEADER-13)."""
+    await _insist(play, dice, "$kv", lambda: play.world.operation(dice, is_unique=True))
+    await _insist(play, dice, "$kv", lambda: {"op": "get", "key": dice.pick("key", *KEYS)})
+    if "replicas" in play.caps:
+        await _insist(play, dice, "$log", lambda: {"op": "read"})
+    is_changing = any(ask.actor == "$cluster" for ask in play.asks.values())  # it may wait for a lost server
+    if "members" in play.caps and not is_changing:
+        same: dict[str, Any] = {"op": "change", "add": [], "learn": [], "remove": [], "seconds": 999.0}
+        await _insist(play, dice, "$cluster", lambda: same)
+    play.server.events.append("recovered")
+
+
+async def _healthy(play: Play, dice: Dice) -> Leadership:
+    """A leadership that has no reason to refuse. All followers have answered all its requests."""
+    server, began = play.server, time.monotonic()
+
+    def healthy() -> Leadership | None:
+        now, present = play.leadership, {server.me, *(peer.server for peer in play.peers)}
+        if now is None or server.role != "leader" or now.is_removed:
+            return None
+        is_handing_over = now.is_asked_to_transfer and not play.stage.is_hasty  # only its timer would end that
+        return now if is_quorum(configuration(server.log), present) and not is_handing_over else None
+
+    while True:
+        if healthy() is None:
+            await win(play, dice)
+        assert play.leadership is not None
+        await _serve(play, play.leadership, play.peers)
+        if (leadership := healthy()) is not None:
+            return leadership
+        await play.wait_for(("LEADER-13", "it to lead on, because all servers answer"), began)
+
+
+async def _insist(play: Play, dice: Dice, actor: str, request: Callable[[], dict[str, Any]]) -> None:
+    """Asks until a request succeeds. A single refusal is always allowed."""
+    await _healthy(play, dice)
+    asks, began = list[Ask](), time.monotonic()
+    while True:
+        leadership = await _healthy(play, dice) if asks else play.leadership
+        assert leadership is not None
+        leadership.is_asked_to_change |= actor == "$cluster"
+        asks.append(await _ask(play, actor, request()))
+        await _serve(play, leadership, play.peers)
+        await play.linger(0.02 * len(asks), lambda: any(ask.has_succeeded for ask in asks))
+        if any(ask.has_succeeded for ask in asks):
+            return
+        last = next((said(ask.answer) for ask in reversed(asks) if ask.answer), "silence")
+        await play.wait_for(
+            ("LEADER-13", f"{actor} to serve {asks[0].request['op']} at last, not {last}"), began
+        )
 
 
 async def backlog(play: Play, dice: Dice) -> None:
