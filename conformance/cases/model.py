@@ -44,7 +44,9 @@ async def mostly_a_follower(env: CaseEnv) -> None:
     expect: each answer, and the state after it, as conformance/model/server.py says
     why: most bugs show only after two or three ordinary events in a row
     """
-    await Search(env).run([(FOLLOWING, 30), (CAMPAIGNING, 2), (LEADING, 3)], batches=2, pace=30)
+    await Search(env).run(
+        [(FOLLOWING, 30), (CAMPAIGNING, 2), (LEADING, 3)], cuts=("cut_append", "cut_vote"), batches=2, pace=30
+    )
 
 
 @case(
@@ -58,7 +60,9 @@ async def mostly_a_leader(env: CaseEnv) -> None:
     expect: each request and each answer to a client as conformance/model/leader.py and clients.py say
     why: most bugs show only after two or three ordinary events in a row
     """
-    await Search(env).run([(FOLLOWING, 5), (CAMPAIGNING, 2), (LEADING, 16)], batches=1, pace=20)
+    await Search(env).run(
+        [(FOLLOWING, 5), (CAMPAIGNING, 2), (LEADING, 16)], cuts=("cut_command",), batches=1, pace=20
+    )
 
 
 @case("Z-03", "VOTE-6", "PREVOTE-1", "ELECT-2", "LEADER-4", "MEMBERS-2", seconds=SECONDS, takes=60)
@@ -70,7 +74,9 @@ async def mostly_a_candidate(env: CaseEnv) -> None:
     expect: elections and leaderships begin and end as conformance/model/server.py says
     why: most bugs show only after two or three ordinary events in a row
     """
-    await Search(env).run([(FOLLOWING, 4), (CAMPAIGNING, 4), (TIMERS, 7), (LEADING, 2)], batches=1, pace=8)
+    await Search(env).run(
+        [(FOLLOWING, 4), (CAMPAIGNING, 4), (TIMERS, 7), (LEADING, 2)], cuts=("cut_vote",), batches=1, pace=8
+    )
 
 
 @case("Z-04", "COMMIT-3", "REPLICA-3", "REQUEST-5", "SNAP-8", seconds=SECONDS, takes=60)
@@ -85,4 +91,4 @@ async def mostly_a_state_machine(env: CaseEnv) -> None:
     """
     following = FOLLOWING | {"replicate": 18, "append": 4, "compact": 4, "restart": 1.5}
     leading = LEADING | {"quorum": 10, "command": 9, "compact": 4}
-    await Search(env).run([(following, 14), (leading, 9)], batches=4, pace=20)
+    await Search(env).run([(following, 14), (leading, 9)], cuts=("cut_command",), batches=4, pace=20)

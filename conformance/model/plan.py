@@ -17,6 +17,8 @@ from typing import Final, NamedTuple, Self
 TASTES: Final = (0.15, 1.0, 1.0, 3.0)
 """Each play multiplies each weight by one of these (swarm testing), so that rare events meet in some plays."""
 STEPS_MAX: Final = 160
+RESTARTING: Final = frozenset({"restart", "crash", "timeout", "straw_poll", "check_quorum"})
+"""The kinds of steps that may end the first process."""
 
 SEQUELS: Final[Mapping[str, Sequence[str]]] = {
     "flurry": ("restart", "restart", "restart rival", ""),
@@ -79,6 +81,8 @@ class Plan:
     kept_entries: int = 0
     is_traced: bool = False
     """Whether the first restart is a power cut."""
+    sync_ms: int = 0
+    """How much longer each sync takes until then."""
     is_large: bool = False
     """Whether the state needs several chunks."""
     steps: tuple[Step, ...] = ()
@@ -169,6 +173,17 @@ def draw(
         is_large=not is_traced and rng.random() < 0.06,
         steps=(*steps[: min(length, STEPS_MAX) - 1], Step("recover", rng.getrandbits(32))),
     )
+
+
+def with_outage(rng: Random, plan: Plan, cut: str) -> Plan:
+    """A short plan on a slow disk, in which the power fails during a step of the kind `cut`.
+
+    Only the first process is traced, because a trace must begin with an empty directory.
+    """
+    before = [step for step in plan.steps if step.kind not in RESTARTING][: rng.choice((0, 3, 8, 20))]
+    steps = (*before, Step(cut, rng.getrandbits(32)), *plan.steps[-4:])
+    plan = replace(plan, steps=steps, is_traced=True, sync_ms=rng.choice((15, 40)), is_large=False)
+    return replace(plan, may_be_alone=True, snapshot_every=0) if rng.random() < 0.5 else plan
 
 
 async def shrink(

@@ -16,6 +16,7 @@ from itertools import count
 from typing import Any, Final
 
 from conformance.harness.connection import Connection, Received
+from conformance.harness.node.power_cut import moment
 from conformance.harness.peer.peer import Peer
 from conformance.model.basics import Log, Violation, configuration, configuration_index, require, require_equal
 from conformance.model.clients import Ask, check_answer, is_ahead
@@ -98,7 +99,7 @@ class Play:
         self.compacted = 0
         """No snapshot that a step has caused ends after this index."""
         self.promised = 0
-        """The size of the trace of system calls at the last answer."""
+        """The moment in the trace of system calls of the last answer to a peer or a client."""
         self.leadership: Leadership | None = None
         """That of the current term and boot, also after the node has stepped down."""
         self.followers: dict[Server, Follower] = {}
@@ -151,6 +152,8 @@ class Play:
             raise Violation(received["error"].rule, "a valid frame", got=str(received["error"]))
         if kind == "ASK_RES":
             self._replies[received["id"]] = received
+            if received["id"] in self.asks:
+                self._promise()
         elif kind == "ERROR":
             require(received["code"] != "STALE_DATA", "LEADER-10", "no STALE_DATA, because no data was lost")
         elif kind in _ANSWERS:
@@ -158,10 +161,13 @@ class Play:
             require(sent, "TERM-3", "the seq of a request", "seq")
             if sent is not None and not sent.is_answered:
                 sent.answer = received
-                self.promised = self.stage.calls.stat().st_size if self.stage.node.under else 0
+                self._promise()
         elif kind in (*_OF_LEADERS, "VOTE_REQUEST", "PRE_VOTE_REQUEST", "TIMEOUT_NOW"):
             self.asked.append((received, at))
             self._read_request(received)
+
+    def _promise(self) -> None:
+        self.promised = moment(self.stage.calls) if self.stage.node.under else 0
 
     def _read_request(self, received: Received) -> None:
         server, kind = self.server, received.kind
@@ -331,7 +337,7 @@ class Play:
             term = max(self.server.term, sent.request["term"])
             is_overtaken = any(later.covered or _deposes(later.request, term) for later in self.in_flight[1:])
             if is_overtaken:  # responses have the order of their requests (PERSIST-2)
-                await self.answer_to(self._post_fence(sent.peer.raft))
+                await self.answer_to(self.post_fence(sent.peer.raft))
             answer = sent.answer if is_overtaken and sent.answer else await self.answer_to(sent)
             fields = dict(answer.message.fields)
             if is_overtaken and answer.get("success"):  # a later request may have removed some (APPEND-7)
@@ -343,7 +349,8 @@ class Play:
                 self._judge(sent, message(answer.kind, answer.message.name, **fields))
             del self.in_flight[0]
 
-    def _post_fence(self, via: Connection) -> Sent:
+    def post_fence(self, via: Connection) -> Sent:
+        """Sends a request of term 0. Its denial shows the term, and promises all earlier writes."""
         request = self.witness.request_vote(0, (0, 0), self.server.origin)
         return self.post(self.stage.peers[via.peer], request, via)
 
@@ -386,7 +393,7 @@ class Play:
         """Returns when the node has handled all that was sent on these connections, by default on those that it
         has dialled. The fence is a request of term 0, and its denial shows the term (TERM-2)."""
         server, stage = self.server, self.stage
-        fences = [*map(self._post_fence, dict.fromkeys(connections or map(stage.way_to, stage.peers.values())))]
+        fences = [*map(self.post_fence, dict.fromkeys(connections or map(stage.way_to, stage.peers.values())))]
         term = server.term
         for sent in fences:
             answer = await self.answer_to(sent)
@@ -413,7 +420,7 @@ class Play:
 
     # The state of the node
 
-    def _may_append(self) -> bool:
+    def may_append(self) -> bool:
         """Whether the leader may append an entry without a further event."""
         log = self.server.log
         members = configuration(log)
@@ -431,10 +438,10 @@ class Play:
         if leadership is None or any(_deposes(sent.request, leadership.term) for sent in self.in_flight):
             return
         await self.finish()
-        if self._may_append():
+        if self.may_append():
             sent = self.send(witness, witness.request_vote(server.term + 1, (1, 1), server.origin))
             await self.answer_to(sent)
-            await self.answer_to(self._post_fence(self.stage.way_to(witness)))
+            await self.answer_to(self.post_fence(self.stage.way_to(witness)))
             await self.finish()
             last = len(server.log), server.log[-1].term
             probe = self.post(witness, witness.request_vote(server.term, last, server.origin, pre=True))

@@ -13,7 +13,7 @@ from typing import Final
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.prerequisites import missing
 from conformance.model.basics import Violation
-from conformance.model.plan import Dice, Plan, Weights, draw, shrink
+from conformance.model.plan import Dice, Plan, Weights, draw, shrink, with_outage
 from conformance.model.play import Abandoned, Play, Story
 from conformance.model.stage import Stage
 from conformance.model.steps import EVIDENCE, KINDS, following
@@ -33,6 +33,8 @@ IMPATIENT_SECONDS: Final = 1.0
 REPLAYS: Final = 5
 """How often a plan is played if it is stored (the timing of a node differs), or if the suite is late."""
 STORY_MAX: Final = 40
+STEPS_FOR_AN_OUTAGE: Final = 100
+"""A short play with slow syncs and a power cut is due after so many steps."""
 
 
 @dataclass(slots=True)
@@ -61,9 +63,12 @@ class Search:
         self._after: defaultdict[str, set[str]] = defaultdict(set)
         self._triples = set[tuple[str, str, str]]()
 
-    async def run(self, phases: Sequence[tuple[Weights, int]], *, batches: float, pace: float) -> None:
+    async def run(
+        self, phases: Sequence[tuple[Weights, int]], *, cuts: Sequence[str], batches: float, pace: float
+    ) -> None:
         """Plays `pace` steps for each of `--model-seconds`, and then the kinds that it has not reached.
 
+        `cuts` are the kinds of steps in which the power fails, if this machine allows that.
         Raises `ExpectationFailed` for the smallest failure, and `Inconclusive` if the time ends before that.
         """
         env, settings = self._env, self._env.settings
@@ -73,16 +78,24 @@ class Search:
             return
         allowed = {name for name, kind in KINDS.items() if settings.caps.issuperset(kind.needs)}
         phases = [({kind: weights[kind] for kind in weights if kind in allowed}, n) for weights, n in phases]
-        may_trace = not missing(frozenset({"strace"}))
+        obstacle = missing(frozenset({"strace"}))
+        cuts = () if obstacle else cuts
         budget = round(pace * settings.model_seconds)
-        unreached = {kind for weights, _ in phases for kind in weights}
+        unreached = {kind for weights, _ in phases for kind in weights} | {*cuts}
+        outages = 0
         while self._steps < budget or unreached:
             if not self._has_time():
                 kinds = f", but none of the kinds {', '.join(sorted(unreached))}" * bool(unreached)
                 played = f"{self._steps:,} of {budget:,} steps were played in {settings.model_limit:.0f} s"
                 raise Inconclusive(f"{played}{kinds}; is the machine busy? Try --scale")
-            if self._steps < budget:
-                plan = draw(env.rng, phases, batches=batches, may_trace=may_trace, length=budget - self._steps)
+            is_due = outages < self._steps // STEPS_FOR_AN_OUTAGE and self._steps < budget
+            if due := sorted(unreached.intersection(cuts)) or (cuts if is_due else ()):
+                plan = draw(env.rng, phases, batches=batches, may_trace=True)
+                plan, outages = with_outage(env.rng, plan, due[outages % len(due)]), outages + 1
+            elif self._steps < budget:
+                plan = draw(
+                    env.rng, phases, batches=batches, may_trace=not obstacle, length=budget - self._steps
+                )
             else:
                 rest = [(dict.fromkeys(sorted(unreached), 1.0), 4), *((weights, 1) for weights, _ in phases)]
                 plan = draw(env.rng, rest, batches=batches, may_trace=False, length=8 + 2 * len(unreached))
@@ -94,7 +107,7 @@ class Search:
                     f"found after {time.monotonic() - self._began:.1f} s and {self._steps:,} steps"
                 )
                 self._report(await self._smallest(result))
-        env.notes += self._coverage(time.monotonic() - self._began)
+        env.notes += self._coverage(time.monotonic() - self._began, obstacle)
 
     def _has_time(self) -> bool:
         return time.monotonic() < self._began + self._env.settings.model_limit
@@ -199,12 +212,16 @@ class Search:
         for event, after in pairwise(events):
             self._after[event].add(after)
 
-    def _coverage(self, seconds: float) -> list[str]:
+    def _coverage(self, seconds: float, obstacle: str) -> list[str]:
         """A summary, then each event with those that came directly after it."""
         pairs = sum(map(len, self._after.values()))
+        cuts = self._events["power cut"]
+        why = obstacle or "strace does not show how the node writes"
+        disk = f"power cuts: {cuts}" if cuts else f"NO slow syncs or power cuts were tested: {why}"
         return [
             f"{self._steps:,} steps in {self._plays} plays, {self._steps / seconds:.0f} a second; reached "
-            f"{len(self._events)} kinds of events, {pairs:,} pairs and {len(self._triples):,} triples in a row",
+            f"{len(self._events)} kinds of events, {pairs:,} pairs and {len(self._triples):,} triples in a row"
+            f"; {disk}",
             *(
                 f"{count:,} × {event}, then: {'; '.join(sorted(self._after[event]))}"
                 for event, count in sorted(self._events.items())

@@ -73,7 +73,9 @@ class Stage:
         for peer in self.peers.values():
             env.add_peer(peer)
             peer.requests = self.arrivals
-        self.node = env.node(launch, under=tracing(self.calls) if plan.is_traced else ())
+        self.node = env.node(
+            launch, under=tracing(self.calls, env.scaled(plan.sync_ms / 1000)) if plan.is_traced else ()
+        )
         self.node.fork_server_for_restarts = env.fork_server
         founders = [*self.peers.values()][: self._founders]
         self.cluster = ScriptedCluster(self.node, founders, env.trace, env.rng, env.timeout)

@@ -136,7 +136,8 @@ def test_a_snapshot_must_have_the_store_and_the_dictionary_of_its_log() -> None:
 
 
 def test_every_kind_of_step_is_drawn() -> None:
-    assert FOLLOWING.keys() | CAMPAIGNING.keys() | LEADING.keys() | TIMERS.keys() == KINDS.keys()
+    cuts = {"cut_append", "cut_command", "cut_vote"}
+    assert FOLLOWING.keys() | CAMPAIGNING.keys() | LEADING.keys() | TIMERS.keys() | cuts == KINDS.keys()
     assert {
         kind for sequels in SEQUELS.values() for sequel in sequels for kind in sequel.split()
     } <= KINDS.keys()

@@ -43,10 +43,20 @@ class PowerCut:
     """The last moment with these remains, as a size of the trace in bytes."""
 
 
-def tracing(log: Path) -> tuple[str, ...]:
-    """The prefix of a command whose system calls are to be traced into this file."""
+def tracing(log: Path, sync_seconds: float = 0.0) -> tuple[str, ...]:
+    """The prefix of a command whose system calls are to be traced into this file. Each sync takes
+    `sync_seconds` longer."""
+    slow = ("-e", f"inject=fsync,fdatasync:delay_enter={round(sync_seconds * 1e6)}") if sync_seconds else ()
     options = ("-f", "--seccomp-bpf", "-y", "-s", str(1 << 25), "-e", "raw=read,readv", "-e", "signal=KILL")
-    return ("strace", "-DDD", *options, "-o", str(log), "-e", f"trace={CALLS}")
+    return ("strace", "-DDD", *options, "-o", str(log), "-e", f"trace={CALLS}", *slow)
+
+
+def moment(log: Path) -> int:
+    """The present moment, as a size of the trace. It excludes a call that has begun and not ended."""
+    size = log.stat().st_size
+    with log.open("rb") as file:
+        begin = file.seek(max(0, size - 4096))
+        return begin + file.read(size - begin).rfind(b"\n") + 1
 
 
 async def complete(log: Path, pid: int) -> None:

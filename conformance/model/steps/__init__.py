@@ -43,6 +43,7 @@ KINDS: Final = {
         Kind(leading.transfer, ("members",)),
         Kind(crashing.compact, ("snapshot", "introspect")),
         *map(Kind, (crashing.restart, crashing.crash, crashing.tear)),
+        *map(Kind, (crashing.cut_append, crashing.cut_vote, leading.cut_command)),
     )
 }
 
@@ -52,6 +53,9 @@ EVIDENCE: Final = {
     "campaign": "campaign",
     "check_quorum": "quorum lost",
     "contradict": "committed entry defended",
+    "cut_append": "outage",
+    "cut_command": "outage",
+    "cut_vote": "outage",
     "higher_term": "higher term",
     "late": "late request",
     "misdirected": "client refused",

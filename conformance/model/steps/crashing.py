@@ -15,7 +15,7 @@ from conformance.model.plan import Dice
 from conformance.model.play import Play, judging
 from conformance.model.steps import following
 from conformance.outcome import ExpectationFailed, Unsupported
-from conformance.wire.message import Entry
+from conformance.wire.message import Entry, Message
 from conformance.wire.value import pack
 
 REFUSED = "exit status 78"
@@ -30,7 +30,7 @@ async def compact(play: Play, dice: Dice) -> None:
     server.events.append("whole log compacted" if server.commit == len(server.log) else "log compacted")
 
 
-async def _kill(play: Play, dice: Dice) -> str:
+async def kill(play: Play, dice: Dice) -> str:
     """Kills the node. If it is traced, the power fails. Returns the rule for what survives."""
     stage, node = play.stage, play.stage.node
     pid, is_traced = node.process.pid, bool(node.under)
@@ -43,7 +43,8 @@ async def _kill(play: Play, dice: Dice) -> str:
             cuts = power_cuts(stage.calls, folder)
             contents = (content or b"" for cut in cuts for content in cut.remains.values())
             if not has_ring or any(stage.cluster.cluster_id in content for content in contents):
-                cut = dice.pick("cut", *(cut for cut in cuts if cut.until >= play.promised))
+                cuts = [cut for cut in cuts if cut.until >= play.promised]
+                cut = dice.pick("cut", *cuts, *cuts[:-1], *cuts[1:-1] * 6)  # most often between two syncs
                 shutil.rmtree(folder)
                 restore(cut.remains, folder)
                 rule = "PERSIST-7"
@@ -53,13 +54,30 @@ async def _kill(play: Play, dice: Dice) -> str:
     return rule
 
 
-async def _start(play: Play, rule: str, *, is_hasty: bool = False) -> None:
+async def start(play: Play, rule: str, *, is_hasty: bool = False, told: int = 0) -> None:
+    """Starts the killed node. It may have stored the term `told`, or not."""
     try:
         await play.stage.start_again(is_hasty=is_hasty)
     except ExpectationFailed as failure:
         failure.rules = (rule,) if not play.stage.node.runs else failure.rules
         raise
+    if told and (await play.answer_to(play.post_fence(play.witness.raft)))["term"] == told:
+        play.see_term(told)
     await play.fence()
+
+
+async def _interrupt(play: Play, dice: Dice, peer: Peer, request: Message) -> str:
+    """The node ends while it handles this request, and starts again. Returns the rule for what survives."""
+    promised, sent = play.promised, play.post(peer, request)
+    play.tell(f"{peer.node_id} gets no answer to", sent.request)
+    if play.stage.node.under:  # the trace then has each sync of the request, and the power fails at any of them
+        await play.answer_to(sent)
+        play.promised = promised
+    else:
+        await asyncio.sleep(dice.pick("seconds", 0, 0.001, 0.002))
+    rule = await kill(play, dice)
+    await start(play, rule, told=request["term"])
+    return rule
 
 
 async def restart(play: Play, dice: Dice, *, is_hasty: bool = False) -> None:
@@ -67,7 +85,7 @@ async def restart(play: Play, dice: Dice, *, is_hasty: bool = False) -> None:
     await play.calm_down()
     if play.leadership is not None or play.server.role == "candidate":
         await play.fence(play.witness.raft)  # the answer promises all that it has written (PERSIST-2)
-    await _start(play, await _kill(play, dice), is_hasty=is_hasty)
+    await start(play, await kill(play, dice), is_hasty=is_hasty)
     if is_hasty:
         play.tell(f"its election timeout is {play.stage.election_seconds} s now")
 
@@ -81,17 +99,47 @@ async def crash(play: Play, dice: Dice) -> None:
     """The node is killed while it stores entries."""
     peer, reign = await following.leader(play, dice, change=0.5)
     following.grow(play, dice, reign)
-    play.send(peer, peer.append(reign.term, (0, 0)))
-    await play.finish()
+    if play.server.role != "follower" or dice.chance("knows the term", 0.5):
+        await hear(play, peer, reign.term)
     old, prev = play.server.log, shared(reign.log, play.server.log)
     request = following.entries_request(peer, reign, prev, 99)
-    play.send(peer, request)
-    await asyncio.sleep(dice.pick("seconds", 0, 0.001, 0.002))
-    rule = await _kill(play, dice)
-    await _start(play, rule)
-    await _find_log(play, peer, old, merged(old, prev, tuple(request["entries"])), rule)
+    rule = await _interrupt(play, dice, peer, request)
+    await hear(play, peer, reign.term)
+    await find_log(play, peer, old, merged(old, prev, tuple(request["entries"])), rule)
     known = min(reign.commit, shared(reign.log, play.server.log))  # it may have taken a snapshot of it
     play.server.commit_max = max(play.server.commit_max, known)
+
+
+async def hear(play: Play, peer: Peer, term: int) -> None:
+    """The node follows this leader."""
+    play.send(peer, peer.append(term, (0, 0)))
+    await play.finish()
+
+
+async def cut_append(play: Play, dice: Dice) -> None:
+    """The power fails at some sync while the node stores entries."""
+    if play.stage.node.under:
+        await crash(play, dice)
+        play.server.events.append("outage of a follower")
+
+
+async def cut_vote(play: Play, dice: Dice) -> None:
+    """The power fails at some sync between two votes. Term and vote change together (PERSIST-1)."""
+    if not play.stage.node.under:
+        return
+    await play.calm_down()
+    server, (first, second, *_) = play.server, dice.shuffled("candidates", play.stage.peers.values())
+    last = len(server.log), server.log[-1].term
+    play.send(first, first.request_vote(server.term + 1, last, server.origin))
+    await play.finish()
+    await _interrupt(play, dice, second, second.request_vote(server.term + 1, last, server.origin))
+    play.send(second, second.request_vote(server.term, last, server.origin))
+    try:
+        await play.finish()
+    except ExpectationFailed as failure:
+        failure.rules = failure.rules if failure.seconds else ("PERSIST-1",)  # it has just voted rightly
+        raise
+    server.events.append("outage of a voter")
 
 
 async def tear(play: Play, dice: Dice) -> None:
@@ -105,23 +153,23 @@ async def tear(play: Play, dice: Dice) -> None:
     before = _contents(folder)
     reign.log += (Entry(reign.term, "command", pack({"op": "get", "key": "torn " * 300})),)
     await following.catch_up(play, peer, reign)
-    await _kill(play, dice)
+    await kill(play, dice)
     after, undone = _contents(folder), dice.pick("undone", 1, 60, SECTOR, SECTOR, SECTOR)
     changed = [file for file in before.keys() & after.keys() if before[file] != after[file]]
     for file in changed:
         file[0].write_bytes(torn(before[file], after[file], undone))
     play.tell(f"the last {undone} bytes of its last write are lost")
     try:
-        await _start(play, "PERSIST-5")
+        await start(play, "PERSIST-5")
     except ExpectationFailed as failure:
         if REFUSED not in failure.got:
             raise
         for file in changed:  # it may take this for damage
             file[0].write_bytes(after[file])
         play.tell("it refuses to start, and gets them back")
-        await _start(play, "PERSIST-1")
+        await start(play, "PERSIST-1")
     play.server.events.append("torn write")
-    await _find_log(play, peer, old, reign.log, "PERSIST-5")
+    await find_log(play, peer, old, reign.log, "PERSIST-5")
 
 
 def _contents(folder: str) -> dict[tuple[Path, int], bytes]:
@@ -133,10 +181,14 @@ def _contents(folder: str) -> dict[tuple[Path, int], bytes]:
     return found
 
 
-async def _find_log(play: Play, peer: Peer, old: Log, new: Log, rule: str) -> None:
-    """Asks the node which log it has after an interrupted write: the old one, or a part of the new one."""
+async def find_log(play: Play, peer: Peer, old: Log, new: Log, rule: str) -> None:
+    """Asks the node which log it has after an interrupted write: a part of the new one, or of the old one.
+
+    It must have all that both share.
+    """
     server, same = play.server, shared(old, new)
-    for log in [*(new[:end] for end in range(len(new), same, -1)), old]:
+    logs = [log[:end] for log in (new, old) for end in range(len(log), same, -1)]
+    for log in [*logs, old[:same]]:
         probe = peer.append(server.term, (len(log), log[-1].term))
         if (answer := await play.answer_to(play.post(peer, probe)))["success"]:
             server.log = log
@@ -145,4 +197,4 @@ async def _find_log(play: Play, peer: Peer, old: Log, new: Log, rule: str) -> No
             await play.finish()
             return
         with judging(answer):
-            require(log is not old, rule, f"its old log up to {len(old)}, or new entries", "success")
+            require(len(log) > same, rule, f"entry {same}, which it has promised", "success")

@@ -24,8 +24,9 @@ from conformance.model.clients import Ask
 from conformance.model.leader import Leadership
 from conformance.model.plan import Dice
 from conformance.model.play import Debt, Follower, Play, judging
+from conformance.model.steps import following
 from conformance.model.steps.campaigning import some_quorum, win
-from conformance.model.steps.crashing import compact, restart_hasty
+from conformance.model.steps.crashing import compact, find_log, hear, kill, restart_hasty, start
 from conformance.model.world import KEYS
 from conformance.wire.describe import said
 
@@ -299,6 +300,37 @@ async def _insist(play: Play, dice: Dice, actor: str, request: Callable[[], dict
         await play.wait_for(
             ("LEADER-13", f"{actor} to serve {asks[0].request['op']} at last, not {last}"), began
         )
+
+
+async def cut_command(play: Play, dice: Dice) -> None:
+    """The power fails as soon as a client has its answer. A quorum must have the command (COMMIT-2)."""
+    server, world = play.server, play.world
+    if not play.stage.node.under:
+        return
+    if play.plan.may_be_alone:
+        peer, reign = await following.leader(play, dice)
+        reign.log += (world.members(dice, reign.term, [], votes=True),)
+        await following.catch_up(play, peer, reign)
+    leadership = await _healthy(play, dice)
+    if play.may_append():
+        return
+    old, group, began = server.log, some_quorum(play, dice), time.monotonic()
+    ask = await _ask(play, "$kv", world.operation(dice, is_unique=True))
+    play.tell(f"{names([peer.server for peer in group])} answer all requests")
+    while ask.answer is None:
+        _reply_to_all(play, leadership, group)
+        await play.wait_for(("COMMIT-4", f"an answer to {said(ask.request)}"), began)
+    if not ask.has_succeeded:
+        return
+    play.tell(f"the client gets {said(ask.answer)}")
+    new, is_needed = server.log, not is_quorum(configuration(server.log), {peer.server for peer in group})
+    world.note_leadership(leadership.term, new, server.commit_max)
+    await start(play, await kill(play, dice))
+    peer = following.speaker(play, dice)
+    await hear(play, peer, world.elect(dice, server.term + 1, peer.node_id, new).term)
+    await find_log(play, peer, new if is_needed else old, new, "COMMIT-2" if is_needed else "PERSIST-7")
+    server.commit_max = min(server.commit_max, len(server.log))
+    server.events.append("outage of a leader" if group else "outage of the only voter")
 
 
 async def backlog(play: Play, dice: Dice) -> None:
