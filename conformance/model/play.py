@@ -99,7 +99,7 @@ class Play:
         self.compacted = 0
         """No snapshot that a step has caused ends after this index."""
         self.promised = 0
-        """The moment in the trace of system calls of the last answer to a peer or a client."""
+        """The moment in the trace of system calls of the last `promise`."""
         self.leadership: Leadership | None = None
         """That of the current term and boot, also after the node has stepped down."""
         self.followers: dict[Server, Follower] = {}
@@ -152,8 +152,6 @@ class Play:
             raise Violation(received["error"].rule, "a valid frame", got=str(received["error"]))
         if kind == "ASK_RES":
             self._replies[received["id"]] = received
-            if received["id"] in self.asks:
-                self._promise()
         elif kind == "ERROR":
             require(received["code"] != "STALE_DATA", "LEADER-10", "no STALE_DATA, because no data was lost")
         elif kind in _ANSWERS:
@@ -161,12 +159,13 @@ class Play:
             require(sent, "TERM-3", "the seq of a request", "seq")
             if sent is not None and not sent.is_answered:
                 sent.answer = received
-                self._promise()
+                self.promise()
         elif kind in (*_OF_LEADERS, "VOTE_REQUEST", "PRE_VOTE_REQUEST", "TIMEOUT_NOW"):
             self.asked.append((received, at))
             self._read_request(received)
 
-    def _promise(self) -> None:
+    def promise(self) -> None:
+        """The model relies on what the node has said so far. So the power can fail only later."""
         self.promised = moment(self.stage.calls) if self.stage.node.under else 0
 
     def _read_request(self, received: Received) -> None:

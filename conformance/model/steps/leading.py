@@ -262,6 +262,13 @@ async def recover(play: Play, dice: Dice) -> None:
     play.server.events.append("recovered")
 
 
+async def _make_voter(play: Play, dice: Dice, peers: Sequence[Peer]) -> None:
+    """Another leader sends a configuration in which the node votes, perhaps with some of these peers."""
+    peer, reign = await following.leader(play, dice)
+    reign.log += (play.world.members(dice, reign.term, [each.server for each in peers], votes=True),)
+    await following.catch_up(play, peer, reign)
+
+
 async def _healthy(play: Play, dice: Dice) -> Leadership:
     """A leadership that has no reason to refuse. All followers have answered all its requests."""
     server, began = play.server, time.monotonic()
@@ -275,6 +282,8 @@ async def _healthy(play: Play, dice: Dice) -> Leadership:
 
     while True:
         if healthy() is None:
+            if server.me not in configuration(server.log).voters:  # it would hand over again
+                await _make_voter(play, dice, play.peers)
             await win(play, dice)
         assert play.leadership is not None
         await _serve(play, play.leadership, play.peers)
@@ -303,26 +312,27 @@ async def _insist(play: Play, dice: Dice, actor: str, request: Callable[[], dict
 
 
 async def cut_command(play: Play, dice: Dice) -> None:
-    """The power fails as soon as a client has its answer. A quorum must have the command (COMMIT-2)."""
+    """The power fails when the leader shows that a command is committed. A quorum must have it (COMMIT-2)."""
     server, world = play.server, play.world
     if not play.stage.node.under:
         return
     if play.plan.may_be_alone:
-        peer, reign = await following.leader(play, dice)
-        reign.log += (world.members(dice, reign.term, [], votes=True),)
-        await following.catch_up(play, peer, reign)
+        await _make_voter(play, dice, [])
     leadership = await _healthy(play, dice)
     if play.may_append():
         return
     old, group, began = server.log, some_quorum(play, dice), time.monotonic()
     ask = await _ask(play, "$kv", world.operation(dice, is_unique=True))
     play.tell(f"{names([peer.server for peer in group])} answer all requests")
-    while ask.answer is None:
-        _reply_to_all(play, leadership, group)
-        await play.wait_for(("COMMIT-4", f"an answer to {said(ask.request)}"), began)
-    if not ask.has_succeeded:
+    while ask.answer is None and server.commit <= len(old):
+        if _reply_to_all(play, leadership, group) or not group:
+            await play.inspect()
+        if ask.answer is None and server.commit <= len(old):
+            await play.wait_for(("COMMIT-4", f"an answer to {said(ask.request)}"), began)
+    if server.commit < len(server.log) or server.log == old:
         return
-    play.tell(f"the client gets {said(ask.answer)}")
+    play.promise()
+    play.tell(f"the node shows that entry {server.commit} is committed")
     new, is_needed = server.log, not is_quorum(configuration(server.log), {peer.server for peer in group})
     world.note_leadership(leadership.term, new, server.commit_max)
     await start(play, await kill(play, dice))
