@@ -99,7 +99,8 @@ async def crash(play: Play, dice: Dice) -> None:
     """The node is killed while it stores entries."""
     peer, reign = await following.leader(play, dice, change=0.5)
     following.grow(play, dice, reign)
-    if play.server.role != "follower" or dice.chance("knows the term", 0.5):
+    may_campaign = play.server.role != "follower" or play.server.may_start_election
+    if may_campaign or dice.chance("knows the term", 0.5):
         await hear(play, peer, reign.term)
     old, prev = play.server.log, shared(reign.log, play.server.log)
     request = following.entries_request(peer, reign, prev, 99)

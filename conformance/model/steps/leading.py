@@ -324,10 +324,14 @@ async def cut_command(play: Play, dice: Dice) -> None:
     old, group, began = server.log, some_quorum(play, dice), time.monotonic()
     ask = await _ask(play, "$kv", world.operation(dice, is_unique=True))
     play.tell(f"{names([peer.server for peer in group])} answer all requests")
-    while ask.answer is None and server.commit <= len(old):
+
+    def is_open() -> bool:
+        return ask.answer is None and server.commit <= len(old)
+
+    while is_open():
         if _reply_to_all(play, leadership, group) or not group:
             await play.inspect()
-        if ask.answer is None and server.commit <= len(old):
+        if is_open():
             await play.wait_for(("COMMIT-4", f"an answer to {said(ask.request)}"), began)
     if server.commit < len(server.log) or server.log == old:
         return
