@@ -50,7 +50,16 @@ async def mostly_a_follower(env: CaseEnv) -> None:
 
 
 @case(
-    "Z-02", "COMMIT-1", "MEMBERS-3", "MEMBERS-7", "READ-2", "LEADER-5", "LEADER-13", seconds=SECONDS, takes=60
+    "Z-02",
+    "COMMIT-1",
+    "COMMIT-2",
+    "MEMBERS-3",
+    "MEMBERS-7",
+    "READ-2",
+    "LEADER-5",
+    "LEADER-13",
+    seconds=SECONDS,
+    takes=60,
 )
 async def mostly_a_leader(env: CaseEnv) -> None:
     """In random plays, a node that mostly leads does what the model of the specification allows.
