@@ -79,7 +79,7 @@ def _sentence(results: Json) -> str:
             failed = failed or counts.get(State.NONSTRICT, 0)  # with --strict
             return f"Does not conform: {failed} of {sum(counts.values())} cases failed."
         case 2:
-            return f"No failure was found, but {counts.get(State.INCONCLUSIVE, 0)} cases could not be finished."
+            return "Inconclusive: no failure was found, but some cases have no result."
         case 130:
             return "Interrupted: the result says nothing about the node."
         case _:

@@ -75,7 +75,9 @@ class Run:
             return Exit.HARNESS_ERROR
         if states & failing(strict=strict):
             return Exit.FAILED
-        return Exit.INCONCLUSIVE if State.INCONCLUSIVE in states or self.unplayed(may_skip) else Exit.CONFORMS
+        if State.INCONCLUSIVE in states or self.unplayed(may_skip) or states <= set(_UNPLAYED):
+            return Exit.INCONCLUSIVE
+        return Exit.CONFORMS
 
 
 class ProgressListener(Protocol):

@@ -36,8 +36,9 @@ CLEANUP_SECONDS: Final = 30.0
 
 _SETTINGS: Final = pytest.StashKey[Settings]()
 _FORK_SERVER: Final = pytest.StashKey[ForkServer | None]()
-_FAILED: Final = (State.FAIL, State.XPASS, State.HARNESS_ERROR)
-_SKIPPED: Final = (State.SKIP, State.UNSUPPORTED, State.INCONCLUSIVE, State.XFAIL)
+_FAILED: Final = (State.FAIL, State.XPASS, State.INCONCLUSIVE, State.HARNESS_ERROR)
+"""Tools that read JUnit show a run as green if its cases have passed or were skipped."""
+_SKIPPED: Final = (State.SKIP, State.UNSUPPORTED, State.XFAIL)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -63,8 +63,6 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
         stop_at=failing(strict=options.is_strict) if options.fails_fast else (),
     )
     status = run.status(selected, strict=options.is_strict, may_skip=options.may_skip)
-    if is_store and status is Exit.CONFORMS and len(run.unplayed(())) == selected:
-        status = Exit.INCONCLUSIVE
     reports = write_reports(settings, run, status, catalogue, selected)
     console.end(run.outcomes, run.seconds, verdict(settings.impl, run, status), reports)
     if is_store and status is Exit.CONFORMS:

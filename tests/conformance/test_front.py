@@ -68,6 +68,7 @@ def test_an_outcome_comes_back_as_it_was() -> None:
         ([State.PASS, State.FAIL], False, Exit.FAILED),
         ([State.PASS, State.XPASS], False, Exit.FAILED),
         ([State.PASS, State.INCONCLUSIVE], False, Exit.INCONCLUSIVE),
+        ([State.SKIP, State.UNSUPPORTED], False, Exit.INCONCLUSIVE),
         ([State.FAIL, State.INCONCLUSIVE], False, Exit.FAILED),
         ([State.FAIL, State.HARNESS_ERROR], False, Exit.HARNESS_ERROR),
         ([State.PASS], False, Exit.HARNESS_ERROR),  # two were selected: one never ended
