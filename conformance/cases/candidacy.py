@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 
 from conformance.case import Harm, case
 from conformance.cases.leadership import cut_requests
 from conformance.cases.steps import (
     connect_outsiders,
+    expect_no_victory,
     expect_quorum,
     expect_refusal,
     follow_n2,
@@ -89,23 +91,23 @@ async def majority_of_five_is_three(env: CaseEnv) -> None:
 async def votes_of_an_older_term_do_not_count(env: CaseEnv) -> None:
     """A vote counts only in the term in which it was granted.
 
-    given: n1, a member, restarts. It got no votes in term 2 and asks in term 3
+    given: n1, a member, restarts. It got no votes in term 2 and asks in a later term
     when: n2 and n3 send their votes for term 2
     expect: no AppendEntries
-    why: these voters may have voted for another candidate in term 3
+    why: these voters may have voted for another candidate in the later term
     """
     scripted, n2, n3 = await follow_n2(env)
     await scripted.restart_eager()
     old = await scripted.campaign()
     n2.requests.skip()
-    while (asked := await scripted.campaign())["n2"]["term"] == old["n2"]["term"]:
+    while (await scripted.campaign())["n2"]["term"] == old["n2"]["term"]:
         pass
-    n2.grant(old["n2"])
-    n3.grant(old["n3"])
-    await scripted.fence(n2)
-    await scripted.fence(n3)
-    n2.requests.expect_none("APPEND_ENTRIES_REQ")
-    n2.answer(asked["n2"], vote_granted=False)
+
+    async def vote(_: object) -> None:
+        n2.grant(old["n2"])
+        n3.grant(old["n3"])
+
+    await expect_no_victory(scripted, [n2, n3], vote, "no leader with the votes of an older term")
 
 
 @case("E-18", "FORM-7", "VOTE-6")
@@ -117,15 +119,16 @@ async def votes_of_other_nodes_do_not_count(env: CaseEnv) -> None:
     expect: no AppendEntries
     why: otherwise any node on the network could elect a leader
     """
-    scripted, n2, _ = await follow_n2(env)
+    scripted, *peers = await follow_n2(env)
     await scripted.restart_eager()
     connections = await connect_outsiders(env, scripted)
-    asked = await scripted.campaign()
-    for connection in connections:
-        connection.send(*(_grant(connection.peer, received) for received in asked.values()))
-        await connection.ping()
-    await scripted.fence(n2)
-    n2.requests.expect_none("APPEND_ENTRIES_REQ")
+
+    async def vote(asked: Mapping[str, Received]) -> None:
+        for connection in connections:
+            connection.send(*(_grant(connection.peer, received) for received in asked.values()))
+        await asyncio.gather(*(connection.ping() for connection in connections))
+
+    await expect_no_victory(scripted, peers, vote, "no leader with the votes of n8 and n9")
 
 
 def _grant(name: str, asked: Received) -> Message:
@@ -261,10 +264,11 @@ async def new_connections_are_no_answers(env: CaseEnv) -> None:
     """
     scripted, *peers = await lead(env, election_ms=1000)
     client = await scripted.client()
+    env.require(str((await scripted.status())["role"]).lower() == "leader", "n1 did not lead before the cuts")
     for peer in peers:
         peer.acks_heartbeats = False
     end = env.trace.now() + env.scaled(3)
-    while (status := await scripted.status())["role"] == "leader":
+    while str((status := await scripted.status())["role"]).lower() == "leader":
         if env.trace.now() > end:
             raise ExpectationFailed("n1 to step down after two election timeouts (LEADER-4)", repr(status))
         for peer in peers:

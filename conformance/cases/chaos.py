@@ -22,6 +22,8 @@ from conformance.harness.observer import RAFT
 from conformance.harness.proxy.faults import Delay, Drop, Duplicate, Fault, Hold, Throttle
 from conformance.outcome import ExpectationFailed
 
+COMMANDS_MIN: Final = 50
+TOO_FEW: Final = f"fewer than {COMMANDS_MIN} commands have succeeded between the faults"
 NIGHTLY: Final = ("nightly",)
 LONG_LOAD: Final = replace(LOAD, operations_per_key=40)
 """The load for clusters whose leaders die often. With more keys, each key has fewer operations of unknown
@@ -63,6 +65,7 @@ async def lost_frames_and_cut_connections(env: CaseEnv) -> None:
     """
     async with under_load(env) as (cluster, clients):
         cluster.network.add(Fault(Drop(), kinds=RAFT, probability=0.1))
+        since = env.trace.now()
         for _ in range(8):
             _, leader = await cluster.leader()
             follower = env.rng.choice(cluster.others(leader))
@@ -72,6 +75,7 @@ async def lost_frames_and_cut_connections(env: CaseEnv) -> None:
             await cluster.network.reset(leader, follower)
             cluster.network.remove(under_way)
             await cluster.network.reset(*env.rng.sample(cluster.names, 2))
+        env.require(clients.committed(since), "no command has succeeded while frames were lost")
         cluster.network.heal()
         await clients.progress()
 
@@ -81,8 +85,7 @@ async def doubled_and_late_frames(env: CaseEnv) -> None:
     """Frames that arrive twice, or after their connection was cut, do no harm.
 
     given: three nodes run, and four clients work. 30 % of the Raft frames arrive twice
-    when: six times, frames from one node to another are held, the connections are cut, and then the frames
-        arrive
+    when: six times, frames to or from the leader are held, the connections are cut, and then the frames arrive
     expect: the clients make progress, and no data is lost
     why: a late frame belongs to an older term or an older round
     """
@@ -90,7 +93,8 @@ async def doubled_and_late_frames(env: CaseEnv) -> None:
         doubled = Fault(Duplicate(), kinds=RAFT, probability=0.3)
         cluster.network.add(doubled)
         for _ in range(6):
-            source, target = env.rng.sample(cluster.names, 2)
+            _, leader = await cluster.leader()  # followers send nothing to each other
+            source, target = env.rng.sample([leader, env.rng.choice(cluster.others(leader))], 2)
             held = Fault(Hold(), source, target, kinds=RAFT)
             cluster.network.add(held)
             await cluster.observer.wait_for_frames(env.rng.randint(5, 30))
@@ -194,6 +198,7 @@ async def figure_eight_churn(env: CaseEnv) -> None:
             down.append(leader)
             if len(down) == 2:
                 await cluster.start(down.pop(env.rng.randrange(2)))
+        env.require(clients.committed(0) >= COMMANDS_MIN, TOO_FEW)
         await cluster.start(*down)
         await clients.progress()
     await cluster.expect_consistent(clients)
@@ -221,14 +226,15 @@ async def all_faults_at_once(env: CaseEnv) -> None:
 
     async with cluster.run_clients(replace(LONG_LOAD, clients=5)) as clients:
         await clients.progress()  # formation needs all of them
-        until = env.trace.now() + 60
-        tasks = [asyncio.create_task(cause_faults(until, Random(env.rng.random()))) for _ in range(2)]
+        since = env.trace.now()
+        tasks = [asyncio.create_task(cause_faults(since + 60, Random(env.rng.random()))) for _ in range(2)]
         try:
             await asyncio.gather(*tasks)
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+        env.require(clients.committed(since) >= COMMANDS_MIN, TOO_FEW)
         await clients.progress()
     await cluster.expect_consistent(clients)
 

@@ -11,11 +11,12 @@ from itertools import pairwise
 from random import Random
 from typing import Final
 
-from conformance._protocol import APPEND_ENTRIES_REQ, INSTALL_SNAPSHOT_RES, VOTE_REQUEST
+from conformance._protocol import APPEND_ENTRIES_REQ, INSTALL_SNAPSHOT_REQ, INSTALL_SNAPSHOT_RES, VOTE_REQUEST
 from conformance.case import Harm, Layer, case
 from conformance.cases.steps import INSPECTION, under_load
 from conformance.harness.clients import EXACT, LOAD
 from conformance.harness.env import CLUSTER_MS, CaseEnv
+from conformance.harness.proxy.faults import Drop, Fault
 from conformance.history.client import Client as Hand
 from conformance.history.operation import Operation
 from conformance.outcome import ExpectationFailed, Skip
@@ -226,7 +227,11 @@ async def counts_stay_within_their_bounds(env: CaseEnv) -> None:
         for number in range(1, 5):
             group.create_task(count(number))
         for _ in range(2):
-            await cluster.put("mark", len(counted))
+            before = len(counted)
+            while not any(
+                done.outcome == "ok" for done in counted[before:]
+            ):  # the kill needs something to lose
+                await cluster.put("mark", len(counted))
             _, leader = await cluster.leader()
             await cluster.kill(leader)
             await cluster.leader()
@@ -324,7 +329,7 @@ async def snapshot_arrives_while_leaders_change(env: CaseEnv) -> None:
     """A node that is far behind gets a snapshot, even if the leader dies during the transfer.
 
     given: one of three nodes is down while the others work and compact their logs
-    when: it starts, and the leader is killed and starts again
+    when: it starts. The leader is killed when it has sent a chunk, which is lost, and starts again
     expect: the snapshot is installed; the clients make progress; the states agree
     why: a transfer must end even if each new leader starts it again, and a broken one must leave nothing behind
     """
@@ -337,9 +342,16 @@ async def snapshot_arrives_while_leaders_change(env: CaseEnv) -> None:
             if not (await cluster.raft(name, "snapshot"))["ok"]:
                 raise ExpectationFailed(f"$raft snapshot of {name} to answer ok", "ok false")
         since = cluster.observer.now
-        _, leader = await cluster.leader()
+        cluster.network.add(Fault(Drop(), target=behind, kinds=frozenset({INSTALL_SNAPSHOT_REQ})))
         await cluster.start(behind)
-        await cluster.kill(leader)
+        chunk = await cluster.observer.frame(
+            f"a snapshot for {behind} (SNAP-8)",
+            lambda seen: seen.target == behind,
+            INSTALL_SNAPSHOT_REQ,
+            since=since,
+        )
+        await cluster.kill(leader := chunk.source)
+        cluster.network.heal()
         await clients.progress(5)
         await cluster.start(leader)
         await cluster.observer.frame(

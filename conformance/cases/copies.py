@@ -263,7 +263,9 @@ async def full_list_of_boots_is_full(env: CaseEnv) -> None:
     await scripted.node.kill()
     await scripted.rejoin(*peers)
     hello = latest_hello(scripted)
-    if hello.get("boots") is not None and len(hello["boots"]) != BOOTS_MAX:
+    if hello.get("boots") is None:
+        raise Skip("the node's hello lists no boots, which is optional (HELLO-10)")
+    if len(hello["boots"]) != BOOTS_MAX:
         raise hello.failure(f"{BOOTS_MAX} boots (HELLO-10)", f"{len(hello['boots'])}", "boots")
 
 

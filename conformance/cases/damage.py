@@ -188,6 +188,7 @@ async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
         raise ExpectationFailed(
             "no more acknowledgements when 4 MiB are full", f"{last} entries of 300,000 bytes"
         )
+    env.require(last > 1, "n1 has acknowledged no large entry before it stopped")
     await disk.resize("64m")
     await scripted.rejoin(n2, n3)
     (await n2.ask(n2.append(1, (last, 1)))).expect(success=True, match_index=last)
@@ -272,6 +273,7 @@ async def damaged_file_is_refused_or_not_needed(env: CaseEnv) -> None:
         ("garbage", lambda path: path.write_bytes(b"\xa7" * max(64, path.stat().st_size))),
         ("removed", lambda path: path.unlink()),
     ]
+    env.require([*files(kept)], "the data directory has no file to damage")
     for name in [path.relative_to(kept) for path in files(kept)]:
         for what, damage in damages:
             shutil.rmtree(folder)

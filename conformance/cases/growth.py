@@ -183,8 +183,8 @@ async def compacted_entries_leave_the_disk(env: CaseEnv) -> None:
     hand = Hand(1, untraced, env.trace.now, env.rng, size=1, attempt_seconds=env.timeout)
     sizes: list[int] = []
     for _ in range(2):
-        for _ in range(400):
-            await hand.run("put", "k", env.rng.randbytes(250_000))
+        outcomes = [(await hand.run("put", "k", env.rng.randbytes(250_000))).outcome for _ in range(400)]
+        env.require(outcomes.count("ok") >= 300, f"only {outcomes.count('ok')} of 400 puts have succeeded")
         sizes.append(sum(path.stat().st_size for path in files(cluster.nodes["n1"].launch.data_dir)))
     await hand.close()
     if sizes[1] - sizes[0] > 50_000_000:

@@ -9,10 +9,11 @@ from conformance.case import Harm, Level, case
 from conformance.cases.steps import alone, append_with, expect_kv, follow_n2, heartbeats, lead, put
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
+from conformance.harness.node.disk import has_mapped
 from conformance.harness.node.prerequisites import faketime
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
-from conformance.outcome import ExpectationFailed
+from conformance.outcome import ExpectationFailed, Unsupported
 from conformance.wire.message import encode, message
 
 
@@ -270,6 +271,8 @@ async def _with_wall_clock(env: CaseEnv, *, eager: bool) -> tuple[ScriptedCluste
     clock.write_text("+0\n", encoding="ascii")
     environment = {"LD_PRELOAD": faketime(), "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1"}
     scripted = await env.scripted(eager=eager, environment=environment | {"FAKETIME_DONT_FAKE_MONOTONIC": "1"})
+    if not has_mapped(scripted.node, "faketime"):
+        raise Unsupported("the node does not load libfaketime, so the suite cannot set its wall clock")
     return scripted, clock
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 
 from conformance._protocol import FRAME_BYTES_MAX
 from conformance.case import Harm, Level, case
@@ -358,13 +357,15 @@ async def client_that_only_writes_is_stopped(env: CaseEnv) -> None:
     deaf, other = await scripted.client(), await scripted.client()
     before, grown = memory(scripted.node.process.pid), 0
     deaf.connection.pause()
-    with contextlib.suppress(TimeoutError):  # n1 has stopped reading
-        for _ in range(400):
-            deaf.send_ask("$echo", bytes(MIB))
-            await asyncio.wait_for(deaf.connection.drain(), env.scaled(0.5))
-            grown = memory(scripted.node.process.pid) - before
-            if grown > 200 * MIB or deaf.connection.closed.is_set():
-                break
+    for _ in range(400):
+        deaf.send_ask("$echo", bytes(MIB))
+        draining = asyncio.create_task(deaf.connection.drain())
+        for _ in range(10):
+            if not (await asyncio.wait([draining], timeout=env.scaled(0.05)))[0]:
+                await other.connection.ping()  # a node that does not get the processor reads nothing either
+        grown = memory(scripted.node.process.pid) - before
+        if draining.cancel() or grown > 200 * MIB or deaf.connection.closed.is_set():
+            break
     deaf.connection.reset()
     if grown > 200 * MIB:
         raise ExpectationFailed("less than 200 MiB for a client that does not read", f"{grown // MIB} MiB")

@@ -10,7 +10,7 @@ import shutil
 from dataclasses import replace
 from typing import Final
 
-from conformance._protocol import VOTE_REQUEST
+from conformance._protocol import TIMEOUT_NOW, VOTE_REQUEST
 from conformance.case import Harm, Layer, case
 from conformance.cases.steps import under_load
 from conformance.harness.clients import EXACT
@@ -132,7 +132,9 @@ async def handovers_while_nodes_die(env: CaseEnv) -> None:
     """
     cluster = await env.cluster()
     async with cluster.run_clients() as clients:
-        for _ in range(6):
+        for number in range(18):
+            if number >= 6 and cluster.observer.frames(TIMEOUT_NOW):
+                break
             await clients.progress(5)
             _, leader = await cluster.leader()
             handover = asyncio.create_task(cluster.transfer(env.rng.choice(cluster.others(leader))))
@@ -142,6 +144,7 @@ async def handovers_while_nodes_die(env: CaseEnv) -> None:
             await cluster.leader()
             await cluster.start(victim)
             await handover
+        env.require(cluster.observer.frames(TIMEOUT_NOW), "no leader has sent TIMEOUT_NOW")
         await clients.progress()
     await cluster.expect_consistent(clients)
 

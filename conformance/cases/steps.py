@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
@@ -15,7 +15,7 @@ from conformance.harness.node.contract import Launch
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import EAGER_MS, LEADER_MS, ScriptedCluster
-from conformance.outcome import ExpectationFailed
+from conformance.outcome import ExpectationFailed, Inconclusive
 from conformance.wire.describe import summary
 from conformance.wire.frame import Frame
 from conformance.wire.message import Entry, Message, check, message
@@ -25,6 +25,7 @@ INSPECTION: Final = ("introspect", "snapshot")
 """The capabilities that a case needs to compact a log and to see the result."""
 FENCE: Final = 2**64 - 1
 """The id of the pings that follow golden vectors and malformed frames. No vector has a ping with this id."""
+CANDIDACIES_MAX: Final = 20
 
 
 async def start_n1(env: CaseEnv, *, eager: bool = False) -> tuple[ScriptedCluster, Peer, Peer]:
@@ -85,24 +86,49 @@ async def follow_with(
     return scripted, [*scripted.peers, *scripted.joined]
 
 
+async def expect_no_victory(
+    scripted: ScriptedCluster,
+    voters: Sequence[Peer],
+    vote: Callable[[Mapping[str, Received]], Awaitable[None]],
+    expected: str,
+) -> dict[str, Received]:
+    """The node campaigns, `vote` gets its requests by node id, and the node must not lead. Returns them.
+
+    Votes that come after the end of a candidacy test nothing. Then this is repeated in the next term.
+    """
+    for _ in range(CANDIDACIES_MAX):
+        asked = await scripted.campaign(*voters)
+        await vote(asked)
+        await asyncio.gather(*(received.connection.ping() for received in asked.values()))
+        await asyncio.gather(*map(scripted.fence, voters))
+        await asyncio.gather(*(received.connection.ping() for received in asked.values()))
+        for peer in voters:
+            try:
+                peer.requests.expect_none("APPEND_ENTRIES_REQ")
+            except ExpectationFailed as failure:
+                failure.expected = expected
+                raise
+        last = [each for each in voters[0].requests.all if each.kind.endswith("VOTE_REQUEST")][-1]
+        if last.kind == "VOTE_REQUEST" and all(each["term"] == last["term"] for each in asked.values()):
+            return asked
+        for peer in voters:
+            peer.requests.skip()
+    raise Inconclusive(f"each of {CANDIDACIES_MAX} candidacies had ended before the node got the votes")
+
+
 async def expect_quorum(scripted: ScriptedCluster, few: Sequence[Peer], last: Peer) -> dict[str, Received]:
     """The node campaigns. With the votes of `few` it does not lead, and with that of `last` it does.
 
     Returns its first AppendEntries to each of them, by node id.
     """
-    asked = await scripted.campaign(*few, last)
-    for peer in few:
-        peer.grant(asked[peer.node_id])
-    for peer in few:
-        await scripted.fence(peer)
-    for peer in (*few, last):
-        try:
-            peer.requests.expect_none("APPEND_ENTRIES_REQ")
-        except ExpectationFailed as failure:
-            names = " and ".join(peer.node_id for peer in few) or "no other server"
-            rules = "VOTE-6, MEMBERS-3"
-            failure.expected = f"no leader with the votes of {names}, without {last.node_id} ({rules})"
-            raise
+
+    async def vote(asked: Mapping[str, Received]) -> None:
+        for peer in few:
+            peer.grant(asked[peer.node_id])
+
+    names = " and ".join(peer.node_id for peer in few) or "no other server"
+    expected = f"no leader with the votes of {names}, without {last.node_id} (VOTE-6, MEMBERS-3)"
+    asked = await expect_no_victory(scripted, [*few, last], vote, expected)
     last.grant(asked[last.node_id])
     return await scripted.elect(*few, last)
 

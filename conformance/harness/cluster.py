@@ -13,7 +13,7 @@ from conformance._protocol import APPEND_ENTRIES_RES, VOTE_REQUEST
 from conformance.harness import clients as run_clients
 from conformance.harness.clients import Clients
 from conformance.harness.node.node import Node
-from conformance.harness.observer import RAFT, LeaderTerm, TraceObserver
+from conformance.harness.observer import RAFT, LeaderTerm, Seen, TraceObserver
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.proxy.faults import Drop, Fault
@@ -232,17 +232,15 @@ class Cluster:
     async def expect_equal_states(self) -> None:
         """Returns when all running nodes have applied the same entries and have the same state (R-27).
 
-        Only nodes with the capability `introspect` are compared. With fewer than two of them, a note in the
-        trace says so.
+        Only nodes with the capability `introspect` are compared. The others must acknowledge a new command.
         """
+        running = {name: node.description.caps for name, node in self.nodes.items() if node.runs}
+        if len(running) > 1 and not all(INTROSPECTION in caps for caps in running.values()):
+            await self._expect_caught_up(set(running))
         give_up = self.trace.now() + self.timeout
         while True:
             applied = await self.note_digests()
-            if len(applied) < 2:
-                note = "no states are compared: fewer than two nodes declare introspect"
-                self.trace.append(Marked(self.trace.now(), None, "note", note))
-                return
-            if len({index for index, _ in applied.values()}) == 1:
+            if len({index for index, _ in applied.values()}) <= 1:
                 break
             if self.trace.now() >= give_up:
                 raise ExpectationFailed(
@@ -251,6 +249,17 @@ class Cluster:
             await self.observer.wait_for_frames(1, APPEND_ENTRIES_RES)
         if len(set(applied.values())) > 1:
             raise ExpectationFailed("equal states after the same entries (COMMIT-3)", repr(applied))
+
+    async def _expect_caught_up(self, behind: set[str]) -> None:
+        since, index = self.observer.now, (await self.put("conclusion", "shared")).index or 0
+
+        def is_last(seen: Seen) -> bool:
+            if seen.said["success"] and seen.said["match_index"] >= index:
+                behind.difference_update((seen.source, seen.target))
+            return not behind
+
+        expected = f"each node that runs to acknowledge entry {index}"
+        await self.observer.frame(expected, is_last, APPEND_ENTRIES_RES, since=since)
 
     async def note_digests(self) -> dict[str, tuple[int, str]]:
         """The last applied index and the state digest of each running node with `introspect`. Both are added

@@ -51,6 +51,7 @@ class CaseEnv:
         self.untested: list[str] = []
         """What had to happen for a verdict, and did not. Such a case may still fail, but it cannot pass."""
         self.is_check_deferred = False
+        self._networks: list[Network] = []
 
     @property
     def timeout(self) -> float:
@@ -61,6 +62,14 @@ class CaseEnv:
         """Without this evidence the case goes on, but ends INCONCLUSIVE at best. `otherwise` is the reason."""
         if not evidence:
             self.untested.append(otherwise)
+
+    def missing_evidence(self) -> str:
+        """Why the case cannot pass; empty if it can. Each kind of fault that it has caused must have acted."""
+        idle = [name for network in self._networks for name in network.idle_actions()]
+        missing = [*self.untested, *(f"the fault {name} has affected no frame" for name in idle)]
+        if (hits := [hit for node in self.nodes for hit in node.disk_faults]) and not any(hits):
+            missing.append("no node has synced a file while its disk had a fault")
+        return "; ".join(dict.fromkeys(missing))
 
     def defer_check(self) -> None:
         """Checks the invariants only after the case. The check of one large frame cannot be interrupted."""
@@ -183,6 +192,7 @@ class CaseEnv:
         default, all others that are started. `commands` starts other implementations for some nodes.
         """
         network = Network(self.trace, self.rng)
+        self._networks.append(network)
         self.closing.push_async_callback(network.close)
         names = [f"n{number}" for number in range(1, size + spares + 1)]
         first = names[:size]

@@ -81,12 +81,19 @@ def invalid_requests() -> list[bytes]:
 
 def valid(*files: str) -> list[Vector]:
     """The valid vectors of these files."""
-    return [vector for vector in vectors() if vector.file in {f"valid/{file}" for file in files}]
+    return _of({f"valid/{file}" for file in files})
 
 
 def invalid(*files: str) -> list[Vector]:
     """The invalid vectors of these files."""
-    return [vector for vector in vectors() if vector.file in {f"invalid/{file}" for file in files}]
+    return _of({f"invalid/{file}" for file in files})
+
+
+def _of(files: set[str]) -> list[Vector]:
+    """Raises `HarnessError` for a file without vectors: a case that sends none would pass."""
+    if empty := files - {vector.file for vector in vectors()}:
+        raise HarnessError(f"no golden vectors in {', '.join(sorted(empty))}")
+    return [vector for vector in vectors() if vector.file in files]
 
 
 def _read(file: Path) -> list[Vector]:

@@ -116,8 +116,6 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
     try:
         async with lag, limit, watchdog.watching():
             await case.run(env)
-        if env.untested:
-            raise Inconclusive("; ".join(dict.fromkeys(env.untested)))
     except ExpectationFailed as failure:
         _fail(case, outcome, env, failure, lag.excuse(failure, env.timeout))
     except Skip as reason:
@@ -168,6 +166,8 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
     found = watchdog.finish()
     broken = [each for each in found if not each.harness]
     remarks = [f"{node.node_id}: {remark}" for node in env.nodes for remark in node.remarks] + strays
+    for node in env.nodes if case.group != "model" else ():  # the model judges each end itself
+        remarks += [f"{node.node_id}: it ended by itself with status {status}" for status in node.crashes]
     outcome.invariant = broken[0].invariant if broken else ""
     is_open = outcome.state is State.FAIL and case.group != "model"  # the model knows the one rule
     if is_open and broken and set(broken[0].rules).isdisjoint(outcome.rules):
@@ -186,6 +186,8 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
         expected = "a clean end of every process (LAUNCH-2, LAUNCH-4)"
         _fail(case, outcome, env, ExpectationFailed(expected, remarks.pop(0)))
         outcome.steps.clear()  # they were right
+    elif outcome.state is State.PASS and (reason := env.missing_evidence()):
+        outcome.state, outcome.reason = State.INCONCLUSIVE, reason
     outcome.notes += [f"{each.invariant}: {each.text}" for each in broken[:5]] + remarks
     if own := next((each for each in found if each.harness), None):
         outcome.state, outcome.reason = State.HARNESS_ERROR, f"{own.invariant}: {own.text}"

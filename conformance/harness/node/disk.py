@@ -104,17 +104,16 @@ async def _injected(node: Node, fault: str) -> AsyncGenerator[None]:
     for msync beside synchronous writes: strace then selects calls by their file, and msync names none.
     """
     options = _options(_open_files(node.process.pid), Path(node.launch.data_dir), fault)
-    if not has_io_uring(node) and not ("-P" in options and _has_mapped_file(node)):
-        async with traced(node, *options):
-            yield
-        return
     # Some event loops have a ring, but do not use it for files.
+    may_be_hidden = has_io_uring(node) or ("-P" in options and has_mapped(node))
     with tempfile.NamedTemporaryFile() as log:
         async with traced(node, *options, log=Path(log.name)):
             try:
                 yield
             finally:
-                await _require_injected(Path(log.name))
+                if may_be_hidden:
+                    await _require_injected(Path(log.name))
+        node.disk_faults.append(_has_fault(Path(log.name)))
 
 
 def has_io_uring(node: Node) -> bool:
@@ -122,10 +121,10 @@ def has_io_uring(node: Node) -> bool:
     return _IO_URING in _open_files(node.process.pid).values()
 
 
-def _has_mapped_file(node: Node) -> bool:
-    """Whether the running node has mapped a file of its data directory into its memory."""
-    folder = os.fsencode(Path(node.launch.data_dir).resolve())
-    return folder + b"/" in Path(f"/proc/{node.process.pid}/maps").read_bytes()
+def has_mapped(node: Node, part: str = "") -> bool:
+    """Whether the running node has mapped a file whose path has this part; by default, one of its data."""
+    part = part or f"{Path(node.launch.data_dir).resolve()}/"
+    return os.fsencode(part) in Path(f"/proc/{node.process.pid}/maps").read_bytes()
 
 
 def _options(files: Mapping[Path, str], data_dir: Path, fault: str) -> list[str]:

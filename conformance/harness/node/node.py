@@ -35,6 +35,10 @@ class Node:
         """A prefix of the node's command, such as a tracer."""
         self.remarks: list[str] = []
         """Problems with the end or the output of its processes."""
+        self.crashes: list[int] = []
+        """The exit status of each process that has failed while the case did not wait for its end."""
+        self.disk_faults: list[bool] = []
+        """For each time that its syncs were made to be slow or to fail: whether it has made one."""
         self.store_id: bytes | None = None
         """From its latest hello."""
         self.fork_server_for_restarts: ForkServer | None = None
@@ -46,6 +50,7 @@ class Node:
         self._environment = dict(environment)
         self._fork_server = fork_server
         self._process: NodeProcess | None = None
+        self._is_end_seen = False
 
     @property
     def node_id(self) -> str:
@@ -100,6 +105,7 @@ class Node:
 
     async def kill(self) -> None:
         """Sends SIGKILL and waits for the end of the process."""
+        self._note_crash()
         self._mark("kill")
         self.process.signal(signal.SIGKILL)
         await self.process.exited(self._ready_seconds)
@@ -117,6 +123,7 @@ class Node:
         """Waits until the process ends by itself; returns its exit status. Raises `ExpectationFailed` if that
         takes too long."""
         status = await self.process.exited(seconds)
+        self._is_end_seen = True
         self._mark("exit", f"status {status}")
         return status
 
@@ -138,10 +145,16 @@ class Node:
         """The last lines of its standard error, or the first ones of a crash."""
         return last_words(self.folder / "stderr.txt", lines)
 
+    def _note_crash(self) -> None:
+        if (status := self.process.status) and not self._is_end_seen:
+            self.crashes.append(status)
+        self._is_end_seen = True
+
     async def _bury(self) -> None:
         if self._process is not None:
+            self._note_crash()
             self.remarks += await self._process.end()
-            self._process = None
+            self._process, self._is_end_seen = None, False
 
     def _mark(self, event: str, text: str = "") -> None:
         self._trace.append(Marked(self._trace.now(), self.node_id, event, text))

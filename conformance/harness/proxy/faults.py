@@ -137,11 +137,14 @@ class Faults:
     def __init__(self, rng: Random) -> None:
         self._base = rng.getrandbits(64)
         self._added = 0
+        self.has_acted: dict[type[Action], bool] = {}
+        """For each kind of action that was ever added: whether it has affected a frame."""
         self._serials: dict[Fault, int] = {}
         self._rngs: dict[tuple[Fault, Way], Random] = {}
 
     def add(self, fault: Fault) -> None:
         self._added += 1
+        self.has_acted.setdefault(type(fault.action), False)
         self._serials[fault] = self._added
 
     def remove(self, fault: Fault) -> None:
@@ -171,6 +174,7 @@ class Faults:
         plan = Plan(data)
         for fault in self._fitting(way, kind):
             if fault.probability == 1 or self._random(fault, way).random() < fault.probability:
+                self.has_acted[type(fault.action)] = True
                 _apply(plan, fault, self._random(fault, way), is_frame=kind is not None)
                 if isinstance(fault.action, FINAL):
                     break

@@ -55,6 +55,10 @@ class Network:
         for fault in self._faults:
             self.remove(fault)
 
+    def idle_actions(self) -> list[str]:
+        """The kinds of faults that were added, and have never affected a frame."""
+        return [kind.__name__ for kind, has_acted in self._faults.has_acted.items() if not has_acted]
+
     def partition(self, *groups: Iterable[str]) -> list[Fault]:
         """Drops all frames between nodes of different groups; returns the faults that do it.
 
