@@ -256,7 +256,7 @@ def test_a_missing_tool_is_a_reason_to_skip(tmp_path: Path, options: tuple[str, 
         found = shutil.which(program)
         assert found is not None
         (bare / program).symlink_to(found)
-    ended = conformance_run(tmp_path, ["P-06"], fake_node("always_grants"), *options, PATH=str(bare))
+    ended = conformance_run(tmp_path, ["E-01", "P-06"], fake_node("always_grants"), *options, PATH=str(bare))
     assert ended.status == status
     assert "1 × SKIP: strace is not installed" in ended.out
     told = "conformance: P-06 did not run, but the baseline requires it: SKIP: strace is not installed"
