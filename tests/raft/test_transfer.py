@@ -84,7 +84,7 @@ def test_the_voter_with_the_longest_log_is_chosen() -> None:
 
 def test_a_leader_whose_successor_does_not_appear_leads_on() -> None:
     """TRANSFER-1: "It leads on if it does not learn of a higher term within an election timeout". The other
-    server may still get the request, and take over."""
+    server may still get the request, and take over. LEADER-13: the refusals end with the transfer."""
     n1 = steady(1)
     n1.hands_over(N3)
     for _ in range(4):
