@@ -30,7 +30,7 @@ from casty.log.proposals import check_size
 from casty.network.endpoint import Endpoint
 from casty.network.gate import Gate
 from casty.network.node import Node
-from casty.replicated.actor import Query, ReplicatedRef, is_query
+from casty.replicated.actor import ReplicatedRef, is_query
 from casty.replicated.context_variables import encode_context
 from casty.replicated.layout import address_of
 from casty.replicated.namesakes import AskedNamesakes
@@ -178,7 +178,7 @@ class ReplicaClient:
                 raise NotExecutedError("this node has not started")
             if self.session.ended is not None or self._endpoint.is_ending:
                 await self._endpoint.require_running("ask()")
-            if isinstance(message, Query):
+            if is_query(message):
                 response = await self._query(address, data, context, seconds)
             else:
                 response = await self.session.call(address, data, context, seconds, key)
