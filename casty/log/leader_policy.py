@@ -53,7 +53,8 @@ class LeaderPolicy:
 
     def _tick(self) -> None:
         self._gains.append(Counter())
-        health, mine, raft = self._health, self._health.condition, self._loop.raft
+        health, mine = self._health, self._health.condition
+        raft = self._loop.raft
         has_committed = raft is not None and raft.log.term_at(raft.commit_index) == raft.term
         self._unready_ticks = self._unready_ticks + 1 if mine.is_unready and has_committed else 0
 
