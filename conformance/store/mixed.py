@@ -48,8 +48,15 @@ SHRINK_SECONDS: Final = 90.0
 SINGLE_WRITES: Final = 3
 """After an error or a long wait, so many writes of that client get keys of their own."""
 _WRITES: Final = "writes under faults"
+_READS: Final = "reads"
+_SWAPS: Final = "successful cas"
 _CHANGES: Final = "changes of the leader"
 _PROBES: Final = "fresh reads through cut-off or resumed nodes"
+_ERASED: Final = "the suite has emptied removed nodes; an early `ok` for `remove` breaks any store (ADAPTER-4)"
+
+
+def _without(node: StoreNode) -> str:
+    return f"writes without {node.name}"
 
 
 class MixedStore(Store):
@@ -114,7 +121,10 @@ class MixedStore(Store):
             await together(each.close() for each in [*self._probers.values(), *self._admins.values()])
         counts = ", ".join(f"{what} {count:,}" for what, count in sorted(self._seen.items()) if count)
         env.notes.append(f"played on {len(self.nodes)} nodes: {counts}")
+        if not self._syncs():
+            env.notes.append("the nodes call almost no sync, so `trip` and `slow` have tested nothing")
         verbs = None if seconds is not None else {step.verb for steps in played for step in steps}
+        env.require(verbs is None or not verbs.isdisjoint(FAULTS + OPERATIONS), "the schedule has no fault")
         if lacking := self._lacking(verbs):
             self.env.untested.append(f"too few of these have happened: {', '.join(lacking)}")
         if self._leaving | self._joining:
@@ -135,13 +145,19 @@ class MixedStore(Store):
         """The evidence that a pass still needs. `verbs` are those of a given schedule."""
         caps = self.env.settings.caps
         needed = dict.fromkeys([*FAULTS, *(each for each in OPERATIONS if each in caps)], 1)
-        if sum(node.disk.sync_calls for node in self.nodes) < self._seen[_WRITES] / 10:
-            del needed["trip"], needed["slow"]  # its writes call no sync, as with O_DSYNC
+        if not self._syncs():
+            del needed["trip"], needed["slow"]
         if verbs is None:
             needed |= {"rounds": ROUNDS_MIN, _WRITES: WRITES_MIN, _PROBES: 2, _CHANGES: 3 * ("leader" in caps)}
+            needed |= {_READS: WRITES_MIN, _SWAPS: WRITES_MIN * ("cas" in caps)}
+            needed |= {_without(node): 1 for node in self.nodes}  # a single copy passes all else
         else:
             needed = {verb: 1 for verb in needed if verb in verbs}
         return [what for what, count in needed.items() if self._seen[what] < count]
+
+    def _syncs(self) -> bool:
+        """Whether the writes of the store call a sync. With O_DSYNC they do not."""
+        return sum(node.disk.sync_calls for node in self.nodes) >= self._seen[_WRITES] / 10
 
     def _has_failed(self) -> bool:
         """Checks the keys of this round. A read may have seen an open write, so its key must wait."""
@@ -154,12 +170,15 @@ class MixedStore(Store):
     async def run(self, client: AdapterClient, op: str, key: str, argument: object = None) -> Operation:
         async with self._turns[client]:
             self._writing[key] += op != "get"
-            was_faulty = self._is_faulty()
+            was_faulty, was_awake = self._is_faulty(), self._awake()
             done = await super().run(client, op, key, argument)
             self._writing[key] -= op != "get"
+        self._seen[_READS] += done.outcome == "ok" and op == "get"
         if done.outcome == "ok" and findings.written(done) is not None:
             self._newest = key
+            self._seen[_SWAPS] += op == "cas"
             self._seen[_WRITES] += was_faulty and self._is_faulty()
+            self._seen.update(_without(node) for node in set(self.nodes).difference(was_awake, self._awake()))
         return done
 
     def _is_faulty(self) -> bool:
@@ -394,6 +413,8 @@ class MixedStore(Store):
             return False
         self._resume([node])
         await node.erase()
+        if _ERASED not in self.env.notes:
+            self.env.notes.append(_ERASED)
         node.start()
         self._leaving.remove(node)
         self._joining.add(node)
@@ -445,6 +466,8 @@ async def play_mixed(env: CaseEnv) -> None:
             rounds = draw(str(env.rng.random()), settings.mixed_nodes, settings.caps)
             await _play(env, rounds, played, settings.mixed_seconds)
     except ExpectationFailed as failure:
+        if not played:
+            raise
         (path := env.folder / "schedule.txt").write_text(text_of(played), encoding="utf-8")
         few = played if settings.mixed_schedule else await _shrink(env, played, failure.rules)
         if few != played:
@@ -454,6 +477,7 @@ async def play_mixed(env: CaseEnv) -> None:
         options = (
             f"--mixed-nodes={settings.mixed_nodes}",
             f"--mixed-schedule={path}",
+            f"--scale={settings.scale:g}",
             f"--out={settings.out}-again",
         )
         command = ["conformance", "run", "--profile=store", "mixed", *options, "--", *settings.command]

@@ -23,7 +23,7 @@ FORMS: Final = {
 FAULTS: Final = ("cut", "drop", "pause", "kill", "power", "trip", "slow")
 OPERATIONS: Final = ("snapshot", "transfer", "remove", "add")
 """Steps that need the operation of that name from the adapter."""
-ROUNDS_MIN: Final = 9
+ROUNDS_MIN: Final = 10
 """So many rounds of `draw` have each kind of round."""
 
 
@@ -67,7 +67,7 @@ def draw(seed: str, size: int, offered: Collection[str]) -> Iterator[Round]:
     rng = Random(seed)
     author = _Author(rng, size)
     kinds: list[Callable[[], Iterator[str]]] = [author.deposed, author.sleeper, author.duel, author.duel]
-    kinds += [author.blackout, author.laggard, author.storm, author.hunt]
+    kinds += [author.blackout, author.laggard, author.storm, author.hunt, author.tour]
     kinds += [author.members] * ("remove" in offered)
     while True:
         for kind in rng.sample(kinds, len(kinds)):
@@ -166,6 +166,12 @@ class _Author:
             yield self._rng.choice([f"cut a {rest}", f"drop a {rest}", self._crash("a"), "pause a"])
             yield f"start {rest}; resume {rest}; join {rest} {rest}; find a {rest}; {self._wait(100)}"
         yield "probe b"
+
+    def tour(self) -> Iterator[str]:
+        """The others go on without each node. The leader's cut outlasts the usual timeouts of a store."""
+        yield f"cut a {self.all}; wait 15000; probe a; join a {self.all}; wait 1000"
+        for one in self.all:
+            yield f"pause {one}; cut {one} {self.all}; probe {one}; join {one} {self.all}; wait 500"
 
     def members(self) -> Iterator[str]:
         """The members change, also on both sides of a partition."""

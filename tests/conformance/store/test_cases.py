@@ -65,6 +65,7 @@ OUTCOMES: Final = [
     ("V-09", "cache-if-late", State.FAIL, "--mixed-schedule="),
     ("V-09", "no-cas", State.PASS, "cut 1, drop 1"),
     ("V-09", "helper", State.INCONCLUSIVE, "too few of these have happened: trip"),
+    ("V-09", "pid-file", State.INCONCLUSIVE, "the schedule has no fault"),
     ("V-09", "no-add", ERROR, 'both "add" and "remove"'),
 ]
 SCHEDULES: Final = {
@@ -72,6 +73,7 @@ SCHEDULES: Final = {
     "cache-if-late": "pause b; probe b",
     "no-cas": "cut b ac; drop a e; pause c; probe c; kill d; slow a 20; trip a 3; wait 3000\npower abcde",
     "helper": "trip b 1; wait 100",
+    "pid-file": "find a abcde; wait 100",
 }
 """What `mixed` plays, on five nodes. Only n1 syncs."""
 
@@ -116,6 +118,13 @@ def test_a_failure_of_mixed_prints_a_command_that_fails_again(tmp_path: Path) ->
     assert any(each.endswith("fewer.txt") for each in arguments), outcome.notes
     ended = subprocess.run(suite(*arguments), capture_output=True, encoding="utf-8")
     assert ended.returncode == 1 and "DICT-1" in ended.stdout + ended.stderr, ended
+
+
+def test_a_store_with_one_copy_does_not_pass_mixed(tmp_path: Path) -> None:
+    """Its history is linearizable, and it serves again after each round."""
+    outcome = run_case(load()["V-09"], replace(settings_for("", tmp_path), mixed_seconds=1, scale=0.2))
+    assert outcome.state is State.INCONCLUSIVE and "writes without n1" in outcome.reason, outcome
+    assert "without n2" not in outcome.reason
 
 
 def test_a_long_log_keeps_its_end(tmp_path: Path) -> None:
