@@ -53,7 +53,8 @@ class ExpectationFailed(AssertionError):
 
     `frame` and its bytes from `start` to `end` show the failure, if a frame does. `seconds` is the time limit
     that ended, if the node was too late. `is_cut_off`: the node closed the connection on which the case waited.
-    `rules` are the rules that it certainly breaks; without them, `conformance.suite.blame` decides.
+    `rules` are the rules that it certainly breaks, and `candidates` those that may have caused it. Without
+    both, `conformance.suite.blame` decides.
     """
 
     def __init__(
@@ -66,6 +67,7 @@ class ExpectationFailed(AssertionError):
         end: int = 0,
         seconds: float = 0.0,
         rules: tuple[str, ...] = (),
+        candidates: tuple[str, ...] = (),
     ) -> None:
         if min(len(expected), len(got)) > _ALIKE_MIN:
             expected, got = _from_the_difference(expected, got)
@@ -77,6 +79,7 @@ class ExpectationFailed(AssertionError):
         self.end = end
         self.seconds = seconds
         self.rules = rules
+        self.candidates = candidates
         self.is_cut_off = False
         self.steps: list[str] = []
         """What led to the failure, if the case can say that better than the last messages."""

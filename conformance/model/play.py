@@ -282,11 +282,13 @@ class Play:
     async def wait_for(self, owed: tuple[str, str], began: float) -> None:
         """Waits a moment for what the node owes since `began`. Raises `ExpectationFailed` if it is too late."""
         (rule, expected), limit = owed, self.patience
+        # Silence tests no rule: a stopped timer causes it, too, or a request that is not repeated.
+        rules = (rule, *(("LEADER-1", "LEADER-7") if self.server.role == "leader" else ("ELECT-1",)))
         if not self.stage.node.runs:
             got = f"the end of the node, with status {self.stage.node.process.status}"
-            raise ExpectationFailed(expected, got, rules=(rule,))
+            raise ExpectationFailed(expected, got, candidates=rules)
         if time.monotonic() > began + limit:
-            raise ExpectationFailed(expected, f"not within {limit:.1f} s", seconds=limit, rules=(rule,))
+            raise ExpectationFailed(expected, f"not within {limit:.1f} s", seconds=limit, candidates=rules)
         await self.stage.wait(POLL_SECONDS)
         self.read_arrivals()
 

@@ -55,6 +55,8 @@ def cited(text: str) -> list[str]:
 def blame(case: Case, failure: ExpectationFailed, records: Iterable[Record]) -> Blame:
     """The blame for a failure of the case, after these records."""
     about, named = case.rules, cited(failure.expected)
+    if failure.candidates and not failure.rules:
+        return Blame([], [*dict.fromkeys(failure.candidates)])
     if failure.rules or (named and not _is_shared(case, failure)):
         return Blame([*failure.rules] or named, [])
     step = [*named]
