@@ -146,20 +146,25 @@ async def snapshot_of_known_entries_waits_for_the_log(env: CaseEnv) -> None:
 async def replaced_entry_is_not_acknowledged(env: CaseEnv) -> None:
     """A follower acknowledges an entry when that one is durable, and not when the one that it replaced is.
 
-    given: n1, a follower with entry 1, needs a second more for each sync. It writes entry 2 of term 1
+    given: n1, a follower with entry 2 of term 1, needs a second more for each sync. It writes term 2
     when: half a second later, n3, the leader of term 2, replaces that entry, and sends heartbeats after (2, 2)
     expect: match_index 2 after a whole sync
     why: until then a power cut brings the old entry back, and n3 may have committed the new one
     """
     scripted, n2, n3 = await follow_n2(env)
     client = await scripted.client()
+    await scripted.replicate(n2, (1, 1), entries(1))
     async with slow(scripted.node, DELAY):
-        n2.request(n2.append(1, (1, 1), entries(1)))
+        n3.request(n3.append(2, (1, 1)))  # in one write with the entry, the term would hold all answers back
         await client.value("$sleep", DELAY / 2)
         watch = Stopwatch()
         n3.request(n3.append(2, (1, 1), entries(2)))
         await n3.raft.ping()
-        while (received := await n3.ask(n3.append(2, (2, 2)))).expect(success=True)["match_index"] < 2:
+        while True:  # `ask` would skip the early responses
+            seq = n3.request(n3.append(2, (2, 2)))
+            received = (await n3.raft.receive("APPEND_ENTRIES_RES", seq=seq)).expect(success=True)
+            if (received["term"], received["match_index"]) == (2, 2):
+                break
             await client.value("$sleep", 0.05)
         watch.expect_waited("the acknowledgement", received, "match_index")
 

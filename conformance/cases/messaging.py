@@ -8,7 +8,7 @@ from conformance._protocol import FRAME_BYTES_MAX
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import alone, expect_kv, follow_n2, start_n1, value_of, with_client
 from conformance.harness.env import CaseEnv
-from conformance.harness.node.process import memory
+from conformance.harness.node.process import memory, peak
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import encode, message
 from conformance.wire.msgpack_writer import Raw
@@ -327,15 +327,14 @@ async def client_that_does_not_read_is_bounded(env: CaseEnv) -> None:
     await expect_kv(other, None, "put", "k", value=b"x" * MIB)
     deaf = await scripted.client()
     await deaf.connection.ping()
-    before = memory(scripted.node.process.pid)
+    before = peak(scripted.node.process.pid)
     deaf.connection.pause()
     for _ in range(800):
         deaf.send_ask("$kv", {"op": "get", "key": "k"})
-    most = before
     for _ in range(20):
         await other.ask("$sleep", 0.05)
         await other.ask("$kv", {"op": "get", "key": "none"})
-        most = max(most, memory(scripted.node.process.pid))
+    most = peak(scripted.node.process.pid)  # a node may end the connection, and free it all between two asks
     deaf.connection.reset()
     await asyncio.wait_for(deaf.connection.closed.wait(), env.timeout)
     if most - before > 400 * MIB:
