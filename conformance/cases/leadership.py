@@ -182,6 +182,48 @@ async def lost_connection_restarts_replication(env: CaseEnv) -> None:
     )
 
 
+@case("R-62", "LEADER-1", harm=Harm.LIVENESS)
+async def full_window_stops_no_heartbeat(env: CaseEnv) -> None:
+    """A follower gets heartbeats however many requests it has left unanswered.
+
+    given: n1 leads. n2 keeps its connection, and answers nothing
+    when: n3 acknowledges 300 commands, one after the other
+    expect: three more AppendEntries to n2
+    why: if its answers are lost, only a heartbeat keeps n2 from an election, and frees the window
+    """
+    scripted, n2, n3 = await lead(env)
+    n2.acks_heartbeats = False
+    client = await scripted.client()
+    for index in range(2, 302):
+        await put(scripted, client, n3, index)
+    await heartbeats(scripted, n2)
+
+
+@case("R-63", "LEADER-7", harm=Harm.LIVENESS, seconds=90)
+async def lost_connection_empties_the_window(env: CaseEnv) -> None:
+    """Bytes that were in flight on a lost connection do not count against later requests.
+
+    given: n1 leads. n3 acknowledges more bytes than may be in flight, and n2 answers nothing
+    when: n2 cuts the connection, and then answers all requests
+    expect: n2 gets the whole log
+    why: a window that stays full starves n2, and nothing is committed when n3 fails
+    """
+    scripted, n2, n3 = await lead(env)
+    n2.acks_heartbeats = False
+    client = await scripted.client()
+    last = 3 + INFLIGHT_BYTES_MAX // 900_000
+    for index in range(2, last + 1):
+        await put(scripted, client, n3, index, b"x" * 900_000)
+    cut_requests(n2)
+    end = env.trace.now() + env.timeout
+    while (stored := n2.stored) < last:
+        n2.follow(await n2.requests.receive("APPEND_ENTRIES_REQ"))
+        if n2.stored > stored:
+            end = env.trace.now() + env.timeout
+        elif env.trace.now() > end:
+            raise ExpectationFailed(f"entry {stored + 1} for n2", "only heartbeats", seconds=env.timeout)
+
+
 @case("R-38", "LEADER-8", harm=Harm.PROTOCOL)
 async def batches_keep_their_limit(env: CaseEnv) -> None:
     """AppendEntries with more than one entry has at most batch_bytes_max.
