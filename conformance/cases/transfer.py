@@ -173,23 +173,31 @@ async def learner_is_no_successor(env: CaseEnv) -> None:
 async def leader_goes_on_without_a_successor(env: CaseEnv) -> None:
     """A leader whose successor does not campaign accepts commands again.
 
-    given: n1, with an election timeout of 400 ms, leads n2 and n3, which acknowledge all entries
-    when: a client asks n1 to hand over to n3. n3 gets TIMEOUT_NOW, and does nothing
-    expect: n1 goes on in its term, and a put succeeds again
+    given: n1, with an election timeout of 400 ms, leads n2 and n3. n3 lacks the last entry
+    when: a client asks n1 to hand over to n3, which does not catch up. Later n3 has all entries, and the client
+        asks again. n3 gets TIMEOUT_NOW, and does nothing
+    expect: both times n1 goes on in its term, and a put succeeds again
     why: otherwise one lost frame leaves the cluster with a leader that accepts nothing
     """
-    scripted, _, n3 = await lead(env)
-    acknowledge_all(scripted)
+    scripted, n2, n3 = await lead(env)
     client = await scripted.client()
+
+    async def expect_put() -> None:
+        deadline = env.trace.now() + env.timeout
+        while not (answer := await client.kv("put", "k", value=1))["ok"]:
+            if env.trace.now() > deadline:
+                expected = "$kv put to succeed again after an election timeout (TRANSFER-1)"
+                raise ExpectationFailed(expected, f"{answer}")
+            await client.value("$sleep", 0.05)
+
+    await put(scripted, client, n2, 2)
+    n2.stored = ALL
+    await client.cluster_answer(client.send_transfer("n3"))
+    await expect_put()
+    acknowledge_all(scripted)
     client.send_transfer("n3")
     await n3.requests.receive("TIMEOUT_NOW")
-    deadline = env.trace.now() + env.timeout
-    while not (answer := await client.kv("put", "k", value=1))["ok"]:
-        if env.trace.now() > deadline:
-            raise ExpectationFailed(
-                "$kv put to succeed again after an election timeout (TRANSFER-1)", f"{answer}"
-            )
-        await client.value("$sleep", 0.05)
+    await expect_put()
     (await n3.requests.receive("APPEND_ENTRIES_REQ")).expect(term=scripted.term)
 
 
