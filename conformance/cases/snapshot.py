@@ -301,6 +301,29 @@ async def installed_snapshot_survives(env: CaseEnv) -> None:
         await expect_values(scripted, a=1, b="two", c=3)
 
 
+@case("S-72", "PERSIST-1", "VOTE-2", harm=Harm.DURABILITY, capabilities=INSPECTION, seconds=90)
+async def vote_outlives_a_long_log(env: CaseEnv) -> None:
+    """A vote is still there when a long log after it has been compacted.
+
+    given: n1 has voted for n3 in term 2
+    when: n3 commits 36 MB. n1 takes a snapshot, is killed and starts again. n2 asks for its vote in term 2
+    expect: vote_granted false
+    why: a vote that is stored in the log is deleted with the oldest file
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=True)
+    scripted.term, last = 2, (1, 1)
+    large = Entry(2, "command", command(value=bytes(900_000)))
+    for index in range(2, 42):
+        await scripted.replicate(n3, last, [large], commit=index)
+        last = index, 2
+    await scripted.applied(last[0])
+    await (await scripted.client()).raft("snapshot")
+    await scripted.replicate(n3, last, entries(2, first=42))
+    await scripted.restart()
+    (await n2.ask(n2.request_vote(2, (42, 2), scripted.members))).expect(term=2, vote_granted=False)
+
+
 @case("E-42", "ELECT-3", capabilities=CAPS)
 async def candidate_names_the_end_of_its_snapshot(env: CaseEnv) -> None:
     """A candidate whose whole log is in a snapshot asks for votes with the snapshot's last entry.
