@@ -52,6 +52,7 @@ EVIDENCE: Final = {
     "ballot": "ballot",
     "campaign": "campaign",
     "check_quorum": "quorum lost",
+    "compact": "log compacted",
     "contradict": "committed entry defended",
     "cut_append": "outage",
     "cut_command": "outage",

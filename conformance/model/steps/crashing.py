@@ -23,11 +23,13 @@ REFUSED = "exit status 78"
 
 async def compact(play: Play, dice: Dice) -> None:
     """The node takes a snapshot."""
+    if play.plan.may_be_alone and play.leadership is not None and play.may_append():
+        return  # the only voter may commit and discard an entry before the model has seen it
     play.tell("the node is told to compact its log")
     await play.introspect({"op": "snapshot"})
     server = play.server
     play.compacted, server.causes.log, server.receiving = max(play.compacted, server.commit_max), "SNAP-9", None
-    server.events.append("whole log compacted" if server.commit == len(server.log) else "log compacted")
+    server.events.append("log compacted wholly" if server.commit == len(server.log) else "log compacted")
 
 
 async def kill(play: Play, dice: Dice) -> str:
