@@ -149,14 +149,17 @@ async def conflicting_entry_removes_the_log(env: CaseEnv) -> None:
 
     given: n1, a follower, has entries of term 1 up to 6, and only entry 1 is committed
     when: n3, the leader of term 2, sends a snapshot up to (4, 2)
-    expect: installed true; there is no entry 5 or 6; an entry after (4, 2) is accepted
+    expect: installed true; there is no entry 5 or 6, also after a restart; an entry after (4, 2) is accepted
     why: the old entries do not belong to the snapshot, and would be counted as replicated (Figure 13, step 7)
     """
     scripted, _, n3 = await follow_n2(env, entries(1, 1, 1, 1, 1))
     scripted.term = 2
     await install(scripted, n3, (4, 2))
-    for prev in (5, 6):
-        (await n3.ask(n3.append(2, (prev, 1)))).expect(success=False)
+    for restarts in (True, False):
+        for prev in (5, 6):
+            (await n3.ask(n3.append(2, (prev, 1)))).expect(success=False)
+        if restarts:
+            await scripted.restart()
     await scripted.replicate(n3, (4, 2), entries(2, first=5))
 
 
