@@ -10,6 +10,7 @@ from typing import Final
 
 from conformance.case import case
 from conformance.harness.env import CaseEnv
+from conformance.model.plan import FLOODS
 from conformance.model.search import Search
 
 SECONDS: Final = 150.0
@@ -30,7 +31,7 @@ LEADING: Final = {
     "answer": 6, "minority": 3, "quorum": 3, "void_answer": 1.5, "command": 3.5, "read": 3.5,
     "change": 1.5, "transfer": 0.25, "compact": 1, "heartbeat": 0.3, "reconnect": 0.3, "pre_vote": 0.3,
     "rival": 0.2, "usurp": 0.2, "late": 0.3, "higher_term": 0.3, "restart": 0.1, "backlog": 1.2,
-    "straggle": 0.8, "recover": 0.4,
+    "straggle": 0.8, "recover": 0.4, "endure": 0.4,
 }  # fmt: skip
 TIMERS: Final = {"timeout": 6, "straw_poll": 5, "check_quorum": 1.5, "ballot": 1, "pre_vote": 2, "rival": 1}
 
@@ -69,8 +70,9 @@ async def mostly_a_leader(env: CaseEnv) -> None:
     expect: each request and each answer to a client as conformance/model/leader.py and clients.py say
     why: most bugs show only after two or three ordinary events in a row
     """
+    leading = LEADING | dict.fromkeys(FLOODS, 0.15)
     await Search(env).run(
-        [(FOLLOWING, 5), (CAMPAIGNING, 2), (LEADING, 16)], cuts=("cut_command",), batches=1, pace=20
+        [(FOLLOWING, 5), (CAMPAIGNING, 2), (leading, 16)], cuts=("cut_command",), batches=1, pace=20
     )
 
 

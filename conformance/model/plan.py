@@ -19,6 +19,8 @@ TASTES: Final = (0.15, 1.0, 1.0, 3.0)
 STEPS_MAX: Final = 160
 RESTARTING: Final = frozenset({"restart", "crash", "timeout", "straw_poll", "check_quorum"})
 """The kinds of steps that may end the first process."""
+FLOODS: Final = ("flood", "flood_bytes")
+"""These kinds make each later step slow, so only their sequel follows them."""
 
 SEQUELS: Final[Mapping[str, Sequence[str]]] = {
     "flurry": ("restart", "restart", "restart rival", ""),
@@ -50,9 +52,10 @@ SEQUELS: Final[Mapping[str, Sequence[str]]] = {
     "quorum": ("change read minority", "", "", "", ""),
     "void_answer": ("minority", "", ""),
     "straggle": ("higher_term", "higher_term", "reconnect", ""),
-    "transfer": ("recover", "quorum recover", "higher_term recover", "", ""),
-    "timeout": ("rival usurp", "usurp rival", "late", "stray_timeout_now", ""),
-    "straw_poll": ("rival", "usurp", "pre_vote", ""),
+    "transfer": ("recover", "quorum recover", "higher_term recover", "endure", ""),
+    **dict.fromkeys(FLOODS, ("endure", "compact", "higher_term", "transfer", "restart", "", "", "")),
+    "timeout": ("rival usurp", "usurp rival", "late", "stray_timeout_now", "endure", ""),
+    "straw_poll": ("rival", "usurp", "pre_vote", "endure", ""),
 }
 """One of these sequences follows a step. They are the events that show what a node has got wrong in it."""
 
@@ -161,6 +164,8 @@ def draw(
                 kind = Dice(seed, str(len(steps))).weighted("kind", **weights)
                 sequel = rng.choice(SEQUELS.get(kind, [""])).split()
                 steps += [Step(each, rng.getrandbits(32)) for each in (kind, *sequel)]
+                if kind in FLOODS:
+                    length = min(length, len(steps) + 1)
     may_be_alone, is_traced = rng.random() < 0.15, may_trace and rng.random() < 0.15
     return Plan(
         seed=seed,

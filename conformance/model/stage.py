@@ -113,10 +113,13 @@ class Stage:
         await self.cluster.rejoin(*self.peers.values())
         await self._listen(*self.peers.values())
 
-    async def reconnect(self, peer: Peer, *, has_new_disk: bool) -> None:
-        """The peer restarts. With a new disk, it is another server (FORM-1)."""
+    async def reconnect(self, peer: Peer, loss: str) -> None:
+        """The peer loses its `connections`, also its `process`, or also its `disk` (FORM-1)."""
+        boot_id = peer.boot_id
         await peer.restart()
-        if has_new_disk:
+        if loss == "connections":
+            peer.boot_id = boot_id
+        elif loss == "disk":
             peer.store_id = self.env.rng.randbytes(16)
         await self.cluster.meet(peer)
         await self._listen(peer)

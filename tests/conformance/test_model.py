@@ -24,7 +24,7 @@ from conformance.cases.model import CAMPAIGNING, FOLLOWING, LEADING, TIMERS
 from conformance.model.basics import Log, Violation, is_quorum, merged
 from conformance.model.leader import Leadership
 from conformance.model.machine import Machine
-from conformance.model.plan import SEQUELS, Plan, Step, draw, shrink
+from conformance.model.plan import FLOODS, SEQUELS, Plan, Step, draw, shrink
 from conformance.model.search import PLAN_FILE
 from conformance.model.server import RaftServer
 from conformance.model.steps import KINDS
@@ -137,8 +137,8 @@ def test_a_snapshot_must_have_the_store_and_the_dictionary_of_its_log() -> None:
 
 
 def test_every_kind_of_step_is_drawn() -> None:
-    cuts = {"cut_append", "cut_command", "cut_vote"}
-    assert FOLLOWING.keys() | CAMPAIGNING.keys() | LEADING.keys() | TIMERS.keys() | cuts == KINDS.keys()
+    rare = {"cut_append", "cut_command", "cut_vote", *FLOODS}
+    assert FOLLOWING.keys() | CAMPAIGNING.keys() | LEADING.keys() | TIMERS.keys() | rare == KINDS.keys()
     assert {
         kind for sequels in SEQUELS.values() for sequel in sequels for kind in sequel.split()
     } <= KINDS.keys()

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
+from conformance._protocol import INFLIGHT_BYTES_MAX
 from conformance.harness.connection import Received
 from conformance.harness.peer.peer import Peer
 from conformance.model.basics import (
@@ -32,6 +34,8 @@ from conformance.wire.describe import said
 
 APPEND_SECONDS = 0.05
 """How long a step gives the leader to append a command. A leader may take longer."""
+LARGE_BYTES = 900_000
+"""A command of this size fits into one request."""
 
 
 async def lead(play: Play, dice: Dice) -> Leadership:
@@ -262,6 +266,51 @@ async def recover(play: Play, dice: Dice) -> None:
     play.server.events.append("recovered")
 
 
+async def endure(play: Play, dice: Dice) -> None:
+    """Only a quorum answers. The node must serve, also after a transfer to a silent voter (LEADER-13)."""
+    write = partial(play.world.operation, dice, is_unique=True)
+    await _insist(play, dice, "$kv", write, is_bare=True)
+    group, voters = some_quorum(play, dice), configuration(play.server.log).voters
+    silent = [peer.node_id for peer in play.peers if peer not in group and peer.server in voters]
+    if silent and "members" in play.caps and play.stage.is_hasty and play.leadership is not None:
+        play.leadership.is_asked_to_transfer = True
+        await _ask(play, "$cluster", {"op": "transfer", "to": dice.pick("to", *silent)})
+        await _insist(play, dice, "$kv", write, is_bare=True)
+    await _insist(play, dice, "$kv", lambda: {"op": "get", "key": dice.pick("key", *KEYS)}, is_bare=True)
+
+
+async def flood(play: Play, dice: Dice) -> None:
+    """Some followers answer nothing while more requests go to them than a leader keeps in flight."""
+    await _flood(play, dice, dice.pick("commands", 70, 70, 270), b"")
+
+
+async def flood_bytes(play: Play, dice: Dice) -> None:
+    """The same with more bytes than may be in flight."""
+    await _flood(play, dice, 2 + INFLIGHT_BYTES_MAX // LARGE_BYTES, bytes(LARGE_BYTES))
+
+
+async def _flood(play: Play, dice: Dice, commands: int, filler: bytes) -> None:
+    """The silent followers must get heartbeats (LEADER-1). Then some lose what is in flight (LEADER-7)."""
+    if play.stage.is_hasty or play.stage.node.under:
+        return  # the leader would step down, or the trace would be very large
+    leadership, group = await _healthy(play, dice), some_quorum(play, dice)
+    late = [peer for peer in play.peers if peer not in group and peer.server in leadership.receivers()]
+    if not late or play.asks:
+        return
+    size, answering = f" of {len(filler):,} bytes" * bool(filler), names([peer.server for peer in group])
+    play.tell(f"a client sends {commands} commands{size}, and only {answering} answer")
+    told = len(play.story)
+    for number in range(commands):
+        await _ask(play, "$kv", {"op": "put", "key": "flood", "value": b"%d" % number + filler})
+        await _serve(play, leadership, group)
+        del play.story[told:]
+    await heartbeat(play, dice)
+    for peer in late:
+        if dice.part(peer.node_id).fraction("is lost") < 0.8:
+            await _reconnect(play, peer, dice.part(peer.node_id).weighted("loss", connections=4, process=1))
+    play.server.events.append("flood")
+
+
 async def _make_voter(play: Play, dice: Dice, peers: Sequence[Peer]) -> None:
     """Another leader sends a configuration in which the node votes, perhaps with some of these peers."""
     peer, reign = await following.leader(play, dice)
@@ -269,8 +318,12 @@ async def _make_voter(play: Play, dice: Dice, peers: Sequence[Peer]) -> None:
     await following.catch_up(play, peer, reign)
 
 
-async def _healthy(play: Play, dice: Dice) -> Leadership:
-    """A leadership that has no reason to refuse. All followers have answered all its requests."""
+def _answering(play: Play, dice: Dice, *, is_bare: bool) -> list[Peer]:
+    return some_quorum(play, dice) if is_bare else play.peers
+
+
+async def _healthy(play: Play, dice: Dice, *, is_bare: bool = False) -> Leadership:
+    """A leadership that has no reason to refuse. All followers, or a bare quorum, have answered it."""
     server, began = play.server, time.monotonic()
 
     def healthy() -> Leadership | None:
@@ -286,25 +339,33 @@ async def _healthy(play: Play, dice: Dice) -> Leadership:
                 await _make_voter(play, dice, play.peers)
             await win(play, dice)
         assert play.leadership is not None
-        await _serve(play, play.leadership, play.peers)
+        await _serve(play, play.leadership, _answering(play, dice, is_bare=is_bare))
         if (leadership := healthy()) is not None:
             return leadership
-        await play.wait_for(("LEADER-13", "it to lead on, because all servers answer"), began)
+        await play.wait_for(("LEADER-13", "it to lead on, because a quorum answers"), began)
 
 
-async def _insist(play: Play, dice: Dice, actor: str, request: Callable[[], dict[str, Any]]) -> None:
+async def _insist(
+    play: Play, dice: Dice, actor: str, request: Callable[[], dict[str, Any]], *, is_bare: bool = False
+) -> None:
     """Asks until a request succeeds. A single refusal is always allowed."""
-    await _healthy(play, dice)
+    await _healthy(play, dice, is_bare=is_bare)
     asks, began = list[Ask](), time.monotonic()
     while True:
-        leadership = await _healthy(play, dice) if asks else play.leadership
+        before, told = play.leadership, len(play.story)
+        leadership = await _healthy(play, dice, is_bare=is_bare) if asks else play.leadership
         assert leadership is not None
         leadership.is_asked_to_change |= actor == "$cluster"
         asks.append(await _ask(play, actor, request()))
-        await _serve(play, leadership, play.peers)
-        await play.linger(0.02 * len(asks), lambda: any(ask.has_succeeded for ask in asks))
+        await _serve(play, leadership, group := _answering(play, dice, is_bare=is_bare))
+        if play.leadership is leadership and not asks[-1].has_succeeded:
+            _reply_to_all(play, leadership, group)  # or it steps down, and so forgets why it refuses
+        pause = min(0.02 * len(asks), play.stage.election_seconds / 3)
+        await play.linger(pause, lambda: any(ask.has_succeeded for ask in asks))
         if any(ask.has_succeeded for ask in asks):
             return
+        if play.leadership is before and len(asks) > 1:
+            play.story[told:] = [("the client asks again and again", None)] * (len(asks) == 2)
         last = next((said(ask.answer) for ask in reversed(asks) if ask.answer), "silence")
         await play.wait_for(
             ("LEADER-13", f"{actor} to serve {asks[0].request['op']} at last, not {last}"), began
@@ -421,20 +482,24 @@ async def transfer(play: Play, dice: Dice) -> None:
 
 
 async def reconnect(play: Play, dice: Dice) -> None:
-    """A peer restarts (LEADER-7), perhaps with an empty disk, which makes it another server (FORM-1)."""
-    peer, has_new_disk = dice.pick("peer", *play.peers), dice.chance("new disk", 0.4)
+    """A peer loses its connections or its process (LEADER-7), or its disk (FORM-1)."""
+    loss = dice.weighted("loss", connections=1, process=1, disk=1)
+    await _reconnect(play, dice.pick("peer", *play.peers), loss)
+
+
+async def _reconnect(play: Play, peer: Peer, loss: str) -> None:
     if play.reconnections[peer.node_id] >= 2 or play.server.role == "candidate":
         return  # the node waits longer before each further attempt (PEER-2)
     play.reconnections[peer.node_id] += 1
-    play.tell(f"{peer.node_id} restarts{' with an empty disk' * has_new_disk}")
+    play.tell(f"{peer.node_id} loses its {loss}, and connects again")
     await play.fence(play.stage.way_to(peer))
     if play.leadership is not None:
         play.follower(peer).open.clear()
         play.follower(peer).last_answer = None
-    await play.stage.reconnect(peer, has_new_disk=has_new_disk)
-    if play.leadership is not None and has_new_disk:
+    await play.stage.reconnect(peer, loss)
+    if play.leadership is not None and loss == "disk":
         play.followers[peer.server] = Follower(())
-    play.server.events.append("peer lost its disk" if has_new_disk else "peer restarted")
+    play.server.events.append(f"peer lost its {loss}")
     await play.fence(play.stage.way_to(peer))
 
 
