@@ -1,7 +1,8 @@
 """Plays a schedule on a store under load, and plays a failed one again with fewer faults.
 
-A later write may hide a lost one, and a stale node may never be asked. So each step begins new keys, the first
-writes after an error get keys of their own, and the readers follow the newest write.
+A later write may hide a lost one, and a stale node may never be asked. So each step begins new keys, and the
+first writes after an error or a cut get keys of their own. The readers follow the newest acknowledged write,
+which shows stale reads, and the open write of their node, which shows dirty reads.
 """
 
 from __future__ import annotations
@@ -77,6 +78,8 @@ class MixedStore(Store):
         self._serial = itertools.count()
         self._writing = Counter[str]()
         """The open writes of each key."""
+        self._begun: dict[int, str] = {}
+        """The key of the last write through each node."""
         self._newest = self._probed = "k"
         self._round_began = 0
         """An index of the history."""
@@ -169,7 +172,9 @@ class MixedStore(Store):
 
     async def run(self, client: AdapterClient, op: str, key: str, argument: object = None) -> Operation:
         async with self._turns[client]:
-            self._writing[key] += op != "get"
+            if op != "get":
+                self._writing[key] += 1
+                self._begun[client.node] = key
             was_faulty, was_awake = self._is_faulty(), self._awake()
             done = await super().run(client, op, key, argument)
             self._writing[key] -= op != "get"
@@ -191,12 +196,15 @@ class MixedStore(Store):
         return (await self.run(client, "put", key, f"v{next(self._serial)}")).outcome == "ok"
 
     async def _work(self, client: AdapterClient) -> None:
-        singles = 0
+        singles, cuts = 0, self._cuts
         while not self._is_over:
             await client.ready()
             began = self.env.trace.now()
+            singles, cuts = max(singles, int(cuts != self._cuts)), self._cuts
             if client.number > len(self.nodes):
-                await self.run(client, "get", self._newest)
+                own = self._begun.get(client.node, self._newest)
+                is_dirty = self._writing[own] and self.env.rng.random() < 0.5
+                await self.run(client, "get", own if is_dirty else self._newest)
             elif singles:
                 singles -= await self._put(client, f"k-{next(self._serial)}")
             else:

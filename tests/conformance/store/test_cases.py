@@ -63,6 +63,7 @@ OUTCOMES: Final = [
     ("V-05", "pid-file", State.INCONCLUSIVE, ONLY_THE_PRIMARY),
     ("V-09", "no-fsync", State.FAIL, "-- n1 power cut"),
     ("V-09", "cache-if-late", State.FAIL, "--mixed-schedule="),
+    ("V-09", "dirty-read", State.FAIL, "get k-"),
     ("V-09", "no-cas", State.PASS, "cut 1, drop 1"),
     ("V-09", "helper", State.INCONCLUSIVE, "too few of these have happened: trip"),
     ("V-09", "pid-file", State.INCONCLUSIVE, "the schedule has no fault"),
@@ -71,6 +72,7 @@ OUTCOMES: Final = [
 SCHEDULES: Final = {
     "no-fsync": "power a",
     "cache-if-late": "pause b; probe b",
+    "dirty-read": "cut bcde a; wait 4000",
     "no-cas": "cut b ac; drop a e; pause c; probe c; kill d; slow a 20; trip a 3; wait 3000\npower abcde",
     "helper": "trip b 1; wait 100",
     "pid-file": "find a abcde; wait 100",

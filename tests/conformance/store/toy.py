@@ -19,6 +19,7 @@ HOST, HOSTS, DATA = (os.environ[f"STORE_{name}"] for name in ("ADDRESS", "ADDRES
 LOG = Path(os.environ.get("TOY_FOLDER", DATA), "log")
 PRIMARY = HOSTS.split(",")[0]
 values: dict[str, str] = {}
+forwarded: dict[str, str] = {}
 lock = threading.Lock()
 answered_at = 0.0
 
@@ -56,6 +57,10 @@ def forward(request: dict[str, Any], sent: float) -> object:
         return values[key]
     if is_read and "cache-if-late" in FAULTS and time.monotonic() - sent > 0.05:
         return values.get(key)  # the request has waited during a pause
+    if is_read and "dirty-read" in FAULTS and (dirty := forwarded.get(key)):
+        return dirty
+    if key.startswith("k-") and not is_read:  # nobody else writes such a key, so the read is never stale
+        forwarded[key] = request["value"]
     try:
         result = ask(PRIMARY, request, 0.3 if is_read else 1)
     except TimeoutError:
@@ -64,6 +69,9 @@ def forward(request: dict[str, Any], sent: float) -> object:
         if "no-quorum" in FAULTS and time.monotonic() > answered_at + 2:
             return execute(**request)
         raise
+    finally:
+        if not is_read:
+            forwarded.pop(key, None)
     answered_at = time.monotonic()
     if is_read and result is not None:
         values[key] = result
