@@ -187,9 +187,12 @@ def _debt(play: Play, leadership: Leadership, group: Sequence[Peer]) -> Debt:
 
 async def _serve(play: Play, leadership: Leadership, group: Sequence[Peer]) -> None:
     play.tell(f"{names([peer.server for peer in group])} answer all requests")
-    began = time.monotonic()
+    began, tried = time.monotonic(), set[object]()
     play.read_arrivals()
     while (owed := _debt(play, leadership, group)) is not None:
+        places = {(peer, it.get("prev_log_index")) for peer in group for _, it in play.follower(peer).open}
+        if not places <= tried:  # a leader may go back by one entry for each heartbeat
+            began, tried = time.monotonic(), tried | places
         if not _reply_to_all(play, leadership, group) and (play.may_step_down or owed[0] == "COMMIT-1"):
             await play.inspect()
         if (owed := _debt(play, leadership, group)) is not None:
