@@ -114,7 +114,9 @@ class Dice:
 
     def fraction(self, name: str) -> float:
         """From 0 to below 1."""
-        return int.from_bytes(blake2b(f"{self.step}/{name}".encode(), digest_size=6).digest()) / 2**48
+        return (
+            int.from_bytes(blake2b(f"{self.seed}/{self.step}/{name}".encode(), digest_size=6).digest()) / 2**48
+        )
 
     def number(self, name: str, low: int, high: int) -> int:
         """From `low` to `high`, both included."""
@@ -142,7 +144,7 @@ class Dice:
         return max(tasted, key=tasted.__getitem__)
 
     def _taste(self, name: str) -> float:
-        return Dice(self.seed, str(self.seed)).pick(name, *TASTES)
+        return Dice(self.seed, "tastes").pick(name, *TASTES)
 
 
 def draw(

@@ -24,7 +24,7 @@ from conformance.cases.model import CAMPAIGNING, FOLLOWING, LEADING, TIMERS
 from conformance.model.basics import Log, Violation, is_quorum, merged
 from conformance.model.leader import Leadership
 from conformance.model.machine import Machine
-from conformance.model.plan import FLOODS, SEQUELS, Plan, Step, draw, shrink
+from conformance.model.plan import FLOODS, SEQUELS, Dice, Plan, Step, draw, shrink
 from conformance.model.search import PLAN_FILE
 from conformance.model.server import RaftServer
 from conformance.model.steps import KINDS
@@ -134,6 +134,10 @@ def test_a_snapshot_must_have_the_store_and_the_dictionary_of_its_log() -> None:
     assert broken(lambda: state.check_snapshot(state.snapshot()[:12])) == "REQUEST-5"
     assert broken(lambda: state.check_snapshot(Machine((put,)).snapshot())) == "REPLICA-3"
     assert broken(lambda: state.check_snapshot(Machine((batch,)).snapshot())) == "KV-5"
+
+
+def test_each_choice_depends_on_the_seed() -> None:
+    assert {Dice(seed, "stage").pick("is founder", True, False) for seed in range(20)} == {True, False}
 
 
 def test_every_kind_of_step_is_drawn() -> None:
