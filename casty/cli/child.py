@@ -23,7 +23,7 @@ PIPE_SECONDS: Final = 1.0
 @contextlib.contextmanager
 def temporary_folder(prefix: str) -> Generator[Path]:
     """A folder for children. After `kill -9` of this process, it is deleted when they have ended."""
-    with tempfile.TemporaryDirectory(prefix=prefix) as folder:
+    with (temporary := tempfile.TemporaryDirectory(prefix=prefix)) as folder:
         command = ["/bin/sh", "-c", 'read -r _; command -p rm -rf -- "$0"', folder]
         with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as cleaner:
             assert cleaner.stdin is not None
@@ -31,7 +31,10 @@ def temporary_folder(prefix: str) -> Generator[Path]:
             try:
                 yield Path(folder)
             finally:
-                cleaner.kill()
+                try:
+                    temporary.cleanup()  # first, because this process may be killed meanwhile
+                finally:
+                    cleaner.kill()
 
 
 class Child(asyncio.SubprocessProtocol):
