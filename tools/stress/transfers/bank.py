@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from casty import Client, NotSentError
+from casty import ActorFailedError, Client, NotSentError
 from stress.nodes import EXPECTED, CheckError, polls
 from stress.transfers.accounts import ACCOUNTS, Statement, Transfer
 from stress.transfers.books import Books
@@ -31,6 +31,8 @@ class Bank:
         self.books = Books()
         self.charges: list[str] = []
         """The lines that the workers of all nodes have written."""
+        self.unreadable = 0
+        """How many transfers an old version has refused during a deploy."""
         self.is_stopping = False
         self._client = client
         self._charge_lines = Lines(folder, "*.charges")
@@ -52,6 +54,11 @@ class Bank:
             try:
                 answers[each] = await self._client.ref(f"account/{source}").ask(each, timeout=ASK_SECONDS)
                 self._latest = max(self._latest, each.number)
+            except ActorFailedError as error:
+                if error.error_type != "UnreadableState":
+                    raise
+                answers[each] = False  # the old leader had no current voter to hand over to (REPLICA-10)
+                self.unreadable += 1
             except EXPECTED as error:
                 if error.effect == "no":
                     answers[each] = False

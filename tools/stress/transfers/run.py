@@ -15,7 +15,7 @@ version that renames an attribute. The test fails if
 - a job never runs, its attempts have different ids, or its account does not get exactly one `Done`;
 - no order of the other clients' operations explains all that they saw (linearizability);
 - an acknowledged command is lost or was applied twice, or callbacks got different commands or another order;
-- a message fails, or a client does not succeed although a majority of the members is alive;
+- a message fails (but see REPLICA-10), or a client does not succeed although a majority is alive;
 - a change does not succeed when all nodes run again, or the members disagree about their roles;
 - before the first fault, a member is considered dead or the leader changes;
 - the memory or the number of tasks grows on the node that never fails.
@@ -277,6 +277,10 @@ async def run(
     answers = Counter(bank.books.answers.values())
     print(f"{answers[True]:,} transfers were done, {answers[False]:,} refused, {answers[None]:,} unknown")
     print(f"{len(bank.charges):,} charges arrived; {cluster.version} deploys", flush=True)
+    if bank.unreadable:
+        print(f"an old version has refused {bank.unreadable:,} transfers", flush=True)
+        if not cluster.version:
+            raise CheckError("an account was unreadable, although there was no deploy")
     if violation := cluster.history.violation(CHECK_SECONDS):
         raise CheckError(violation)
 
