@@ -55,6 +55,7 @@ async def main(node_id: str, size: str, *seeds: str) -> None:
         node_id=node_id,
         election_timeout=election,
         heartbeat_interval=election / 10,
+        transaction_timeout=10.0,  # the default would follow the short election timeout
         context=[actors.request_id],
     )
     actors.setup(system)

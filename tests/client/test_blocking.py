@@ -43,7 +43,7 @@ def run_program(name: str, seed: str) -> None:
     """Runs a function of `programs.py`. It must end, and no process may print a warning."""
     warnings = ("-Wdefault", "-Wignore:This process:DeprecationWarning")  # of `fork` with threads
     command = [sys.executable, *warnings, "-m", "tests.client.programs", name, seed, name]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=2 * BOUND, check=False, cwd=ROOT)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=8 * BOUND, check=False, cwd=ROOT)
     assert (done.returncode, done.stderr) == (0, "")
 
 
