@@ -52,7 +52,7 @@ _WRITES: Final = "writes under faults"
 _READS: Final = "reads"
 _SWAPS: Final = "successful cas"
 _CHANGES: Final = "changes of the leader"
-_PROBES: Final = "fresh reads through cut-off or resumed nodes"
+_PROBES: Final = "fresh reads sent to cut-off or resumed nodes"
 _ERASED: Final = "the suite has emptied removed nodes; an early `ok` for `remove` breaks any store (ADAPTER-4)"
 
 
@@ -81,6 +81,7 @@ class MixedStore(Store):
         self._begun: dict[int, str] = {}
         """The key of the last write through each node."""
         self._newest = self._probed = "k"
+        self._newest_value: str | None = None
         self._round_began = 0
         """An index of the history."""
         self._leader: StoreNode | None = None
@@ -128,6 +129,8 @@ class MixedStore(Store):
             env.notes.append("the nodes call almost no sync, so `trip` and `slow` have tested nothing")
         verbs = None if seconds is not None else {step.verb for steps in played for step in steps}
         env.require(verbs is None or not verbs.isdisjoint(FAULTS + OPERATIONS), "the schedule has no fault")
+        absent = sorted((verbs or set[str]()).intersection(OPERATIONS) - env.settings.caps)
+        env.require(not absent, f"the adapter does not offer these steps of the schedule: {', '.join(absent)}")
         if lacking := self._lacking(verbs):
             self.env.untested.append(f"too few of these have happened: {', '.join(lacking)}")
         if self._leaving | self._joining:
@@ -179,8 +182,8 @@ class MixedStore(Store):
             done = await super().run(client, op, key, argument)
             self._writing[key] -= op != "get"
         self._seen[_READS] += done.outcome == "ok" and op == "get"
-        if done.outcome == "ok" and findings.written(done) is not None:
-            self._newest = key
+        if done.outcome == "ok" and (written := findings.written(done)) is not None:
+            self._newest, self._newest_value = key, written
             self._seen[_SWAPS] += op == "cas"
             self._seen[_WRITES] += was_faulty and self._is_faulty()
             self._seen.update(_without(node) for node in set(self.nodes).difference(was_awake, self._awake()))
@@ -195,8 +198,16 @@ class MixedStore(Store):
     async def _put(self, client: AdapterClient, key: str) -> bool:
         return (await self.run(client, "put", key, f"v{next(self._serial)}")).outcome == "ok"
 
+    async def _swap(self, client: AdapterClient) -> None:
+        """A `cas` through a node that may be behind. It must succeed on a new key, and may on the newest."""
+        new = f"k-{next(self._serial)}", None
+        key, expected = self.env.rng.choice(
+            [new, new, (self._newest, self._newest_value), (self._newest, None)]
+        )
+        await self.run(client, "cas", key, (expected, f"v{next(self._serial)}"))
+
     async def _work(self, client: AdapterClient) -> None:
-        singles, cuts = 0, self._cuts
+        singles, cuts, may_swap = 0, self._cuts, "cas" in self.env.settings.caps
         while not self._is_over:
             await client.ready()
             began = self.env.trace.now()
@@ -205,6 +216,8 @@ class MixedStore(Store):
                 own = self._begun.get(client.node, self._newest)
                 is_dirty = self._writing[own] and self.env.rng.random() < 0.5
                 await self.run(client, "get", own if is_dirty else self._newest)
+            elif singles and may_swap and self.env.rng.random() < 0.5:
+                await self._swap(client)
             elif singles:
                 singles -= await self._put(client, f"k-{next(self._serial)}")
             else:

@@ -48,18 +48,19 @@ def parse(text: str, size: int) -> list[Round]:
     letter = f"[{LETTERS[:size]}]"
     patterns = {"1": f" {letter}", "*": f" {letter}+", "#": " [0-9]{1,5}"}
 
-    def step_of(words: list[str]) -> Step:
+    shown = {"1": " NODE", "*": " NODES", "#": " INTEGER"}
+
+    def step_of(line: int, words: list[str]) -> Step:
         step = Step(words[0], tuple(words[1:]))
         if step.verb not in FORMS:
-            raise ValueError(f"expected one of the steps {', '.join(FORMS)}, got `{step}`")
-        if not re.fullmatch(
-            pattern := step.verb + "".join(map(patterns.__getitem__, FORMS[step.verb])), str(step)
-        ):
-            raise ValueError(f"expected `{pattern}` for {size} nodes, got `{step}`")
+            raise ValueError(f"line {line}: expected one of the steps {', '.join(FORMS)}, got `{step}`")
+        if not re.fullmatch(step.verb + "".join(patterns[each] for each in FORMS[step.verb]), str(step)):
+            form = step.verb + "".join(shown[each] for each in FORMS[step.verb])
+            raise ValueError(f"line {line}: expected `{form}` with nodes of {LETTERS[:size]}, got `{step}`")
         return step
 
     lines = ([part.split() for part in line.split(";") if part.strip()] for line in text.splitlines())
-    return [tuple(map(step_of, line)) for line in lines if line]
+    return [tuple(step_of(number, words) for words in line) for number, line in enumerate(lines, 1) if line]
 
 
 def draw(seed: str, size: int, offered: Collection[str]) -> Iterator[Round]:

@@ -67,13 +67,17 @@ OUTCOMES: Final = [
     ("V-09", "no-cas", State.PASS, "cut 1, drop 1"),
     ("V-09", "helper", State.INCONCLUSIVE, "too few of these have happened: trip"),
     ("V-09", "pid-file", State.INCONCLUSIVE, "the schedule has no fault"),
+    ("V-09", "daemon", State.INCONCLUSIVE, "does not offer these steps of the schedule: snapshot"),
+    ("V-09", "cas-if-cut-off", State.FAIL, "cas k"),
     ("V-09", "no-add", ERROR, 'both "add" and "remove"'),
 ]
 SCHEDULES: Final = {
     "no-fsync": "power a",
     "cache-if-late": "pause b; probe b",
-    "dirty-read": "cut bcde a; wait 4000",
+    "dirty-read": "cut bcde a; wait 8000",
     "no-cas": "cut b ac; drop a e; pause c; probe c; kill d; slow a 20; trip a 3; wait 3000\npower abcde",
+    "daemon": "snapshot a",
+    "cas-if-cut-off": "cut bcde a; wait 12000",
     "helper": "trip b 1; wait 100",
     "pid-file": "find a abcde; wait 100",
 }

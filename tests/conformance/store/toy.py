@@ -59,13 +59,15 @@ def forward(request: dict[str, Any], sent: float) -> object:
         return values.get(key)  # the request has waited during a pause
     if is_read and "dirty-read" in FAULTS and (dirty := forwarded.get(key)):
         return dirty
-    if key.startswith("k-") and not is_read:  # nobody else writes such a key, so the read is never stale
+    if key.startswith("k-") and request["op"] == "put":  # nobody else writes such a key, so the read is never stale
         forwarded[key] = request["value"]
     try:
         result = ask(PRIMARY, request, 0.3 if is_read else 1)
     except TimeoutError:
         if is_read and "cache-if-cut-off" in FAULTS:
             return values.get(key)
+        if request["op"] == "cas" and "cas-if-cut-off" in FAULTS and time.monotonic() > answered_at + 2:
+            return False
         if "no-quorum" in FAULTS and time.monotonic() > answered_at + 2:
             return execute(**request)
         raise
