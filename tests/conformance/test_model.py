@@ -187,10 +187,8 @@ def test_a_failure_is_shrunk_and_played_again(tmp_path: Path) -> None:
 @pytest.mark.needs("strace")
 def test_the_only_voter_may_commit_an_entry_that_no_peer_has_seen(tmp_path: Path) -> None:
     """A compaction then hid the entry from the model, which blamed the node."""
-    kinds = "vote", "misdirected", "vote", "cut_command", "command", "compact", "command", "recover"
-    numbers = 3207146760, 4146470995, 2164823698, 3736053424, 372854409, 3256678555, 2391568434, 4194069673
-    steps = tuple(map(Step, kinds, numbers))
-    plan = Plan(seed=3737737997, peers=4, batches=4, may_be_alone=True, is_traced=True, sync_ms=15, steps=steps)
+    steps = tuple(map(Step, ["cut_command", *["command", "compact"] * 4, "recover"], range(10)))
+    plan = Plan(seed=2, peers=4, batches=4, may_be_alone=True, is_traced=True, sync_ms=40, steps=steps)
     command = sys.executable, "-m", "casty", "node"
     settings = settings_for(command, tmp_path, caps=frozenset(CAPABILITIES), model_plan=plan.to_json())
     outcome = run_case(load()["Z-04"], settings)

@@ -321,7 +321,7 @@ async def _make_voter(play: Play, dice: Dice, peers: Sequence[Peer]) -> None:
     await following.catch_up(play, peer, reign)
 
 
-def _answering(play: Play, dice: Dice, *, is_bare: bool) -> list[Peer]:
+def _answering(play: Play, dice: Dice, *, is_bare: bool) -> Sequence[Peer]:
     return some_quorum(play, dice) if is_bare else play.peers
 
 

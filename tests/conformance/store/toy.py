@@ -59,7 +59,7 @@ def forward(request: dict[str, Any], sent: float) -> object:
         return values.get(key)  # the request has waited during a pause
     if is_read and "dirty-read" in FAULTS and (dirty := forwarded.get(key)):
         return dirty
-    if key.startswith("k-") and request["op"] == "put":  # nobody else writes such a key, so the read is never stale
+    if key.startswith("k-") and request["op"] == "put":  # a key of one write, so no read is stale
         forwarded[key] = request["value"]
     try:
         result = ask(PRIMARY, request, 0.3 if is_read else 1)
