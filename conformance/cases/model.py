@@ -76,7 +76,7 @@ async def mostly_a_leader(env: CaseEnv) -> None:
     )
 
 
-@case("Z-03", "VOTE-6", "PREVOTE-1", "ELECT-2", "LEADER-4", "MEMBERS-2", seconds=SECONDS, takes=60)
+@case("Z-03", "VOTE-6", "PREVOTE-1", "ELECT-2", "LEADER-4", "LEADER-13", "MEMBERS-2", seconds=SECONDS, takes=60)
 async def mostly_a_candidate(env: CaseEnv) -> None:
     """In random plays, a node with short timeouts does what the model of the specification allows.
 
