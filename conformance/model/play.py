@@ -143,7 +143,12 @@ class Play:
         for id in [id for id in self.asks if id in self._replies]:
             with judging(self._replies[id]):
                 answer = self._value(id)
-                if self.server.role != "leader" or not is_ahead(self.server, self.asks[id], answer):
+                server, ask = self.server, self.asks[id]
+                if not is_ahead(server, ask, answer):
+                    self._read_reply(self.asks.pop(id), answer)
+                elif server.role != "leader":
+                    if ask.leadership is not None and configuration(server.log).voters == (server.me,):
+                        raise Abandoned  # it was deposed before a peer saw what it had committed alone
                     self._read_reply(self.asks.pop(id), answer)
 
     def _read(self, received: Received, at: float) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -185,10 +185,28 @@ def test_a_failure_is_shrunk_and_played_again(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.needs("strace")
-def test_the_only_voter_may_commit_an_entry_that_no_peer_has_seen(tmp_path: Path) -> None:
-    """A compaction then hid the entry from the model, which blamed the node."""
-    steps = tuple(map(Step, ["cut_command", *["command", "compact"] * 4, "recover"], range(10)))
-    plan = Plan(seed=2, peers=4, batches=4, may_be_alone=True, is_traced=True, sync_ms=40, steps=steps)
+@pytest.mark.parametrize(
+    ("seed", "peers", "batches", "kinds", "numbers"),
+    [
+        (2, 4, 4, "cut_command " + "command compact " * 4 + "recover", range(10)),
+        (
+            2386599159,
+            2,
+            2,
+            "append cut_append reconnect command append",
+            (1173401111, 132811220, 777946767, 3192722116, 638732186),
+        ),
+    ],
+    ids=["compacted", "deposed"],
+)
+def test_the_only_voter_may_commit_an_entry_that_no_peer_has_seen(
+    seed: int, peers: int, batches: int, kinds: str, numbers: Sequence[int], tmp_path: Path
+) -> None:
+    """A compaction or a higher term then hid the entry from the model, which blamed the node."""
+    steps = tuple(map(Step, kinds.split(), numbers))
+    plan = Plan(
+        seed=seed, peers=peers, batches=batches, may_be_alone=True, is_traced=True, sync_ms=40, steps=steps
+    )
     command = sys.executable, "-m", "casty", "node"
     settings = settings_for(command, tmp_path, caps=frozenset(CAPABILITIES), model_plan=plan.to_json())
     outcome = run_case(load()["Z-04"], settings)
