@@ -40,13 +40,14 @@ class Namesakes(LeaderObserver):
         self._moves = moves
         self._listed: dict[str, list[str]] = {}
         leader.subscribe(self)
-        node.on_tick(self._list)  # a program may import modules later
+        node.on_tick(self.store)  # a program may import modules later
 
     def pending_state_begins(self) -> None:
         self._listed = {}
-        self._list()
+        self.store()
 
-    def _list(self) -> None:
+    def store(self) -> None:
+        """Appends the groups that the store lacks, if this node leads."""
         leader = self._leader
         if not leader.is_ready or not self._compatibility.here.classes:
             return

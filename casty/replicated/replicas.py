@@ -118,6 +118,7 @@ class Replicas:
         self._host.peers.note_commands()
         if self._node.is_started:
             self._node.loop.call_soon(self.check.tick)  # several classes together
+            self._node.loop.call_soon(self.namesakes.store)  # after the names that the program registers next
 
     def retire(self, name: str) -> None:
         """See `LogReplicationMixin.retire`."""

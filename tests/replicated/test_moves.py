@@ -21,8 +21,9 @@ from casty import (
     ResultLostError,
     Table,
 )
+from casty.replicated.layout import NAMESAKES
 from casty.testing.cluster import Setup
-from tests.replicated.inside import followers
+from tests.replicated.inside import followers, stored
 from tests.replicated.scripts import World
 
 type Version = dict[str, Any]
@@ -119,6 +120,19 @@ async def test_namesakes_never_mean_each_other(world: World) -> None:
         await ask(client)
     await deploy(world, other | version("c:Parcel"))
     assert await ask(client, 2) == [first["a:Parcel"](1), 2], "one of them may still move"
+
+
+async def test_a_leader_that_gets_its_first_class_stores_its_namesakes_at_once(world: World) -> None:
+    """[VALUE-11]: so they are not younger than its first transaction."""
+    await world.start(lambda system: register(system, version("a:Parcel", "b:Parcel")), trusted_modules=[])
+    await asyncio.sleep(5)
+
+    async def declare_and_ask(system: DistributedActorSystem) -> None:
+        system.replicate("shelf", Shelf)
+        await system.ref("shelf").ask(1)
+
+    await world.cluster.run_on(leader := await world.cluster.leader(), declare_and_ask)
+    assert NAMESAKES + b"Parcel" in stored(world.cluster.systems[leader], NAMESAKES)
 
 
 async def test_old_and_new_workers_run_the_jobs_of_a_moved_class(world: World) -> None:
