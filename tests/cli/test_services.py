@@ -15,6 +15,7 @@ from casty import DistributedActorSystem
 from casty.base import _protocol as p
 from casty.cli.node.services import offer
 from casty.errors import CommitUncertainError, StorageError
+from casty.raft.types import Index
 from tests.cluster.harness import cluster, leader_of, until
 from tests.support.peers import Peer, peer_of
 
@@ -45,7 +46,8 @@ async def test_several_requests_are_in_the_log_at_the_same_time() -> None:
         assert sorted(sums) == list(range(1, 201))
         raft = leader._parts.raft_host.raft
         assert raft is not None
-        assert 200 < leader.commit_index <= 200 + raft.term  # a busy machine may cause another election
+        entries = raft.log.between(Index(1), raft.log.last_index)
+        assert sum(b"incr" in entry.data for entry in entries) == 200
 
 
 async def test_an_invalid_request_is_definitely_without_effect() -> None:
