@@ -116,6 +116,8 @@ class Play:
         """Requests of the leader that continue entries which the model has not seen yet."""
         self._seqs = set[int]()
         self._inspected: object = None
+        self._uninspected: list[tuple[str, str]] = []
+        """For each request since the last inspection, the rules that decided about log and commit index."""
         self._unsure: list[Ask] = []
         """Asks that ended without an outcome. Their entries may be in the node's log, and in no request."""
 
@@ -288,7 +290,9 @@ class Play:
         """Waits a moment for what the node owes since `began`. Raises `ExpectationFailed` if it is too late."""
         (rule, expected), limit = owed, self.patience
         # Silence tests no rule: a stopped timer causes it, too, or a request that is not repeated.
-        rules = (rule, *(("LEADER-1", "LEADER-7") if self.server.role == "leader" else ("ELECT-1",)))
+        others = ["LEADER-1", "LEADER-7"] if self.server.role == "leader" else ["ELECT-1"]
+        others += ["MEMBERS-2"] * rule.startswith("MEMBERS")  # the node may have another configuration
+        rules = tuple(dict.fromkeys([rule, *others]))
         if not self.stage.node.runs:
             got = f"the end of the node, with status {self.stage.node.process.status}"
             raise ExpectationFailed(expected, got, candidates=rules)
@@ -353,6 +357,7 @@ class Play:
                 fields["term"] = min(term, answer["term"])
             with judging(answer):
                 self._judge(sent, message(answer.kind, answer.message.name, **fields))
+            self._uninspected.append((self.server.causes.log, self.server.causes.commit))
             del self.in_flight[0]
 
     def post_fence(self, via: Connection) -> Sent:
@@ -459,6 +464,16 @@ class Play:
         """Compares what `$raft` shows with the model (KV-3)."""
         if "introspect" not in self.caps or self.in_flight:
             return
+        try:
+            await self._compare()
+        except ExpectationFailed as failure:
+            for causes in zip(*self._uninspected, strict=True):
+                if len({*causes}) > 1 and {*causes} & {*failure.rules}:  # any of these requests may be at fault
+                    failure.rules, failure.candidates = (), tuple(dict.fromkeys(causes))
+            raise
+        self._uninspected.clear()
+
+    async def _compare(self) -> None:
         server, began = self.server, time.monotonic()
         while True:
             term, commit = server.term, server.commit

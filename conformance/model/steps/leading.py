@@ -30,6 +30,7 @@ from conformance.model.steps import following
 from conformance.model.steps.campaigning import some_quorum, win
 from conformance.model.steps.crashing import compact, find_log, hear, kill, restart_hasty, start
 from conformance.model.world import KEYS
+from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import said
 
 APPEND_SECONDS = 0.05
@@ -406,7 +407,12 @@ async def cut_command(play: Play, dice: Dice) -> None:
     await start(play, await kill(play, dice))
     peer = following.speaker(play, dice)
     await hear(play, peer, world.elect(dice, server.term + 1, peer.node_id, new).term)
-    await find_log(play, peer, new if is_needed else old, new, "COMMIT-2" if is_needed else "PERSIST-7")
+    try:
+        await find_log(play, peer, new if is_needed else old, new, "COMMIT-2" if is_needed else "PERSIST-7")
+    except ExpectationFailed as failure:
+        if group and failure.rules == ("COMMIT-2",):  # or it has taken these peers alone for a quorum
+            failure.rules, failure.candidates = (), ("COMMIT-2", "COMMIT-1")
+        raise
     server.commit_max = min(server.commit_max, len(server.log))
     server.events.append("outage of a leader" if group else "outage of the only voter")
 
