@@ -52,7 +52,7 @@ _WRITES: Final = "writes under faults"
 _READS: Final = "reads"
 _SWAPS: Final = "successful cas"
 _CHANGES: Final = "changes of the leader"
-_PROBES: Final = "fresh reads sent to cut-off or resumed nodes"
+_PROBES: Final = {op: f"{op} of a fresh value, sent to cut-off or resumed nodes" for op in ("get", "cas")}
 _ERASED: Final = "the suite has emptied removed nodes; an early `ok` for `remove` breaks any store (ADAPTER-4)"
 
 
@@ -71,7 +71,7 @@ class MixedStore(Store):
         """The nodes by their letters."""
         self._probers = {node: self._client(2 * size + node.number, node) for node in self.nodes}
         self._admins: dict[StoreNode, AdapterClient] = {
-            node: self._client(2 * size + node.number, node) for node in self.nodes
+            node: self._client(3 * size + node.number, node) for node in self.nodes
         }
         self._turns = defaultdict[AdapterClient, asyncio.Lock](asyncio.Lock)
         self._tasks = asyncio.TaskGroup()
@@ -154,7 +154,8 @@ class MixedStore(Store):
         if not self._syncs():
             del needed["trip"], needed["slow"]
         if verbs is None:
-            needed |= {"rounds": ROUNDS_MIN, _WRITES: WRITES_MIN, _PROBES: 2, _CHANGES: 3 * ("leader" in caps)}
+            needed |= {"rounds": ROUNDS_MIN, _WRITES: WRITES_MIN, _CHANGES: 3 * ("leader" in caps)}
+            needed |= {_PROBES["get"]: 2, _PROBES["cas"]: int("cas" in caps)}
             needed |= {_READS: WRITES_MIN, _SWAPS: WRITES_MIN * ("cas" in caps)}
             needed |= {_without(node): 1 for node in self.nodes}  # a single copy passes all else
         else:
@@ -266,7 +267,10 @@ class MixedStore(Store):
             case "find":
                 await self._find(nodes[0], others)
             case "probe":
-                await self._probe(nodes[0])
+                await self._probe(nodes[0], "get")
+            case "swap":
+                if "cas" in self.env.settings.caps:
+                    await self._probe(nodes[0], "cas")
             case "audit":
                 await self._audit(nodes[0])
             case "cut" | "drop" | "join":
@@ -371,26 +375,33 @@ class MixedStore(Store):
                 end = min(end, self.env.trace.now() + 0.3)
             await asyncio.sleep(0.02)
 
-    async def _probe(self, node: StoreNode) -> None:
-        """The others overwrite a key that the node knows. Then it gets a read of it, and continues."""
-        key, written = self._probed, asyncio.Event()
+    async def _probe(self, node: StoreNode, op: str) -> None:
+        """The others write. Then the node gets a `get` or `cas` of that value, and continues.
+
+        A `get` is for a key that the node knows. A `cas` is for a key with one write, so it must not lose.
+        """
+        probed, written = self._probed, asyncio.Future[tuple[str, str]]()
         end = self.env.trace.now() + self.env.scaled(ELECTION_SECONDS)
 
         async def write(other: StoreNode) -> None:
-            while not written.is_set() and self.env.trace.now() < end:
-                if await self._put(self._probers[other], key):
-                    written.set()
+            while not written.done() and self.env.trace.now() < end:
+                number = next(self._serial)
+                key, value = probed if op == "get" else f"k-{number}", f"v{number}"
+                done = await self.run(self._probers[other], "put", key, value)
+                if done.outcome == "ok" and not written.done():
+                    written.set_result((key, value))
                 await asyncio.sleep(0.05)
 
         for other in set(self._awake()) - {node}:
             self._tasks.create_task(write(other))
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(written.wait(), end - self.env.trace.now())
-        if written.is_set() and node.runs:
+        await asyncio.wait([written], timeout=end - self.env.trace.now())
+        if written.done() and node.runs:
+            (key, value), client = written.result(), (self._probers if op == "get" else self._admins)[node]
+            argument = None if op == "get" else (value, f"v{next(self._serial)}")
             is_behind = node in self._paused or any(target == node.number for _, target in self._cuts)
-            reading = self._tasks.create_task(self.run(self._probers[node], "get", key))
-            await asyncio.wait([reading], timeout=0.3)
-            self._seen[_PROBES] += is_behind and (reading.done() or self._probers[node].asked_at < end + 1)
+            asking = self._tasks.create_task(self.run(client, op, key, argument))
+            await asyncio.wait([asking], timeout=0.3)
+            self._seen[_PROBES[op]] += is_behind and (asking.done() or client.asked_at < end + 1)
         if node in self._paused:
             self._resume([node])
             await asyncio.sleep(0.2)

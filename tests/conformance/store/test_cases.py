@@ -69,6 +69,7 @@ OUTCOMES: Final = [
     ("V-09", "pid-file", State.INCONCLUSIVE, "the schedule has no fault"),
     ("V-09", "daemon", State.INCONCLUSIVE, "does not offer these steps of the schedule: snapshot"),
     ("V-09", "cas-if-cut-off", State.FAIL, "cas k"),
+    ("V-09", "cas-in-cache", State.FAIL, "cas k-"),
     ("V-09", "no-add", ERROR, 'both "add" and "remove"'),
 ]
 SCHEDULES: Final = {
@@ -78,6 +79,7 @@ SCHEDULES: Final = {
     "no-cas": "cut b ac; drop a e; pause c; probe c; kill d; slow a 20; trip a 3; wait 3000\npower abcde",
     "daemon": "snapshot a",
     "cas-if-cut-off": "cut bcde a; wait 12000",
+    "cas-in-cache": "pause b; swap b",
     "helper": "trip b 1; wait 100",
     "pid-file": "find a abcde; wait 100",
 }

@@ -57,6 +57,8 @@ def forward(request: dict[str, Any], sent: float) -> object:
         return values[key]
     if is_read and "cache-if-late" in FAULTS and time.monotonic() - sent > 0.05:
         return values.get(key)  # the request has waited during a pause
+    if "cas-in-cache" in FAULTS and request.get("expect") and time.monotonic() - sent > 0.05:
+        return False  # the request has waited during a pause, and the cache has no such value
     if is_read and "dirty-read" in FAULTS and (dirty := forwarded.get(key)):
         return dirty
     if key.startswith("k-") and request["op"] == "put":  # a key of one write, so no read is stale
