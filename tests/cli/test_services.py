@@ -16,8 +16,15 @@ from casty.base import _protocol as p
 from casty.cli.node.services import offer
 from casty.errors import CommitUncertainError, StorageError
 from casty.raft.types import Index
+from casty.values.moves import Moves
 from tests.cluster.harness import cluster, leader_of, until
 from tests.support.peers import Peer, peer_of
+
+
+@pytest.fixture(autouse=True)
+def no_namesakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These tests count entries. Other tests load errors with equal names, which a leader stores (VALUE-11)."""
+    monkeypatch.setattr(Moves, "own_groups", lambda self: {})
 
 
 @contextlib.asynccontextmanager
