@@ -50,7 +50,7 @@ SINGLE_WRITES: Final = 3
 """After an error or a long wait, so many writes of that client get keys of their own."""
 _WRITES: Final = "writes under faults"
 _READS: Final = "reads"
-_SWAPS: Final = "successful cas"
+_CAS: Final = "successful cas"
 _CHANGES: Final = "changes of the leader"
 _PROBES: Final = {op: f"{op} of a fresh value, sent to cut-off or resumed nodes" for op in ("get", "cas")}
 _ERASED: Final = "the suite has emptied removed nodes; an early `ok` for `remove` breaks any store (ADAPTER-4)"
@@ -156,7 +156,7 @@ class MixedStore(Store):
         if verbs is None:
             needed |= {"rounds": ROUNDS_MIN, _WRITES: WRITES_MIN, _CHANGES: 3 * ("leader" in caps)}
             needed |= {_PROBES["get"]: 2, _PROBES["cas"]: int("cas" in caps)}
-            needed |= {_READS: WRITES_MIN, _SWAPS: WRITES_MIN * ("cas" in caps)}
+            needed |= {_READS: WRITES_MIN, _CAS: WRITES_MIN * ("cas" in caps)}
             needed |= {_without(node): 1 for node in self.nodes}  # a single copy passes all else
         else:
             needed = {verb: 1 for verb in needed if verb in verbs}
@@ -185,7 +185,7 @@ class MixedStore(Store):
         self._seen[_READS] += done.outcome == "ok" and op == "get"
         if done.outcome == "ok" and (written := findings.written(done)) is not None:
             self._newest, self._newest_value = key, written
-            self._seen[_SWAPS] += op == "cas"
+            self._seen[_CAS] += op == "cas"
             self._seen[_WRITES] += was_faulty and self._is_faulty()
             self._seen.update(_without(node) for node in set(self.nodes).difference(was_awake, self._awake()))
         return done
@@ -199,7 +199,7 @@ class MixedStore(Store):
     async def _put(self, client: AdapterClient, key: str) -> bool:
         return (await self.run(client, "put", key, f"v{next(self._serial)}")).outcome == "ok"
 
-    async def _swap(self, client: AdapterClient) -> None:
+    async def _cas(self, client: AdapterClient) -> None:
         """A `cas` through a node that may be behind. It must succeed on a new key, and may on the newest."""
         new = f"k-{next(self._serial)}", None
         key, expected = self.env.rng.choice(
@@ -208,7 +208,7 @@ class MixedStore(Store):
         await self.run(client, "cas", key, (expected, f"v{next(self._serial)}"))
 
     async def _work(self, client: AdapterClient) -> None:
-        singles, cuts, may_swap = 0, self._cuts, "cas" in self.env.settings.caps
+        singles, cuts, has_cas = 0, self._cuts, "cas" in self.env.settings.caps
         while not self._is_over:
             await client.ready()
             began = self.env.trace.now()
@@ -217,8 +217,8 @@ class MixedStore(Store):
                 own = self._begun.get(client.node, self._newest)
                 is_dirty = self._writing[own] and self.env.rng.random() < 0.5
                 await self.run(client, "get", own if is_dirty else self._newest)
-            elif singles and may_swap and self.env.rng.random() < 0.5:
-                await self._swap(client)
+            elif singles and has_cas and self.env.rng.random() < 0.5:
+                await self._cas(client)
             elif singles:
                 singles -= await self._put(client, f"k-{next(self._serial)}")
             else:
