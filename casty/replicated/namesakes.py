@@ -32,7 +32,7 @@ def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
 
 
 class Namesakes(LeaderObserver):
-    """A leader lists its namesakes before its first transaction, so no value of its version is older."""
+    """A leader lists its namesakes before its first transaction, and later imports at the next tick."""
 
     def __init__(self, node: Node, leader: Leader, compatibility: Compatibility, moves: Moves) -> None:
         self._leader = leader

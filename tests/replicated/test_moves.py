@@ -135,6 +135,21 @@ async def test_a_leader_that_gets_its_first_class_stores_its_namesakes_at_once(w
     assert NAMESAKES + b"Parcel" in stored(world.cluster.systems[leader], NAMESAKES)
 
 
+async def test_a_leader_stores_namesakes_that_it_gets_later(world: World) -> None:
+    """[VALUE-11]"""
+    await start(world, version("a:Parcel"))
+    system = world.cluster.systems[leader := await world.cluster.leader()]
+    await asyncio.sleep(5)
+    assert NAMESAKES + b"Parcel" not in stored(system, NAMESAKES)
+
+    async def load(system: DistributedActorSystem) -> None:
+        register(system, version("b:Parcel"))
+
+    await world.cluster.run_on(leader, load)
+    await asyncio.sleep(2)
+    assert NAMESAKES + b"Parcel" in stored(system, NAMESAKES)
+
+
 async def test_old_and_new_workers_run_the_jobs_of_a_moved_class(world: World) -> None:
     """[ACTOR-94], [VALUE-11]: also one that has waited before there was a queue, or gets its name late."""
     old, new = version("a:Post"), version("b:Post")
