@@ -148,9 +148,10 @@ async def late_pre_vote_disturbs_no_election(env: CaseEnv) -> None:
     scripted, n2, n3 = await follow_n2(env)
     await scripted.restart_eager(election_ms=1000)
     n2.answer(await n2.requests.receive("PRE_VOTE_REQUEST", term=1), term=5, vote_granted=False)
-    asked = await n3.requests.receive("PRE_VOTE_REQUEST", term=5)
-    (await n2.ask(n2.request_vote(5, (1, 1), scripted.members))).expect(vote_granted=True)
-    n3.grant(asked)
+    async with env.in_time(env.scaled(1)):  # n1 ignores the pre-vote anyway after its next round has begun
+        asked = await n3.requests.receive("PRE_VOTE_REQUEST", term=5)
+        (await n2.ask(n2.request_vote(5, (1, 1), scripted.members))).expect(vote_granted=True)
+        n3.grant(asked)
     await asked.connection.ping()
     (await n2.ask(n2.append(5, (1, 1)))).expect(success=True, term=5)
 

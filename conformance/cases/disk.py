@@ -64,7 +64,7 @@ async def vote_waits_for_the_disk(env: CaseEnv) -> None:
     why: if n1 is killed in that second, it votes again
     """
     scripted, _, n3 = await follow_n2(env)
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         watch = Stopwatch()
         for _ in range(2):
             n3.request(n3.request_vote(2, (1, 1), scripted.members))
@@ -84,7 +84,7 @@ async def granted_pre_vote_of_a_fresh_server_waits_for_the_disk(env: CaseEnv) ->
     scripted = await env.scripted()
     n2, _ = scripted.peers
     await scripted.meet()
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         watch = Stopwatch()
         request = n2.request_vote(0, (0, 0), scripted.members, formation=True, pre=True)
         received = (await n2.ask(request)).expect(vote_granted=True)
@@ -101,7 +101,7 @@ async def voter_compares_entries_that_are_not_durable(env: CaseEnv) -> None:
     why: n1 acknowledges the entries after it has voted, and n2 commits them. The leader n3 does not have them
     """
     scripted, n2, n3 = await follow_n2(env)
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         n2.request(n2.append(1, (1, 1), entries(1, 1)))
         await n2.raft.ping()
         (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=False)
@@ -117,7 +117,7 @@ async def acknowledgement_waits_for_the_disk(env: CaseEnv) -> None:
     why: the leader counts these entries, and a power cut could lose them
     """
     scripted, n2, _ = await follow_n2(env)
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         watch = Stopwatch()
         received = await scripted.replicate(n2, (1, 1), entries(1, 1))
         watch.expect_waited("the acknowledgement", received, "match_index")
@@ -135,7 +135,7 @@ async def snapshot_of_known_entries_waits_for_the_log(env: CaseEnv) -> None:
     why: the leader counts the answer as an acknowledgement of the entry
     """
     scripted, n2, _ = await follow_n2(env)
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         watch = Stopwatch()
         n2.request(n2.append(1, (1, 1), entries(1)))
         received = await install(scripted, n2, (2, 1), state_bytes({"k2": "1:2"}))
@@ -154,7 +154,7 @@ async def replaced_entry_is_not_acknowledged(env: CaseEnv) -> None:
     scripted, n2, n3 = await follow_n2(env)
     client = await scripted.client()
     await scripted.replicate(n2, (1, 1), entries(1))
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         n3.request(n3.append(2, (1, 1)))  # in one write with the entry, the term would hold all answers back
         await client.value("$sleep", DELAY / 2)
         watch = Stopwatch()
@@ -179,7 +179,7 @@ async def denial_waits_for_earlier_writes(env: CaseEnv) -> None:
     why: a later response shows that the earlier writes are done
     """
     scripted, n2, n3 = await follow_n2(env)
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         watch = Stopwatch()
         n2.request(n2.append(1, (1, 1), entries(1)))
         await n2.raft.ping()
@@ -198,7 +198,7 @@ async def response_ends_with_its_connection(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await follow_n2(env)
     await n3.dialled()
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         n3.request(n3.request_vote(2, (1, 1), scripted.members))
         await n3.raft.ping()
         await n3.disconnect(n3.raft)
@@ -219,7 +219,7 @@ async def refusal_waits_for_its_term(env: CaseEnv) -> None:
     why: a server that forgets a term may use it twice
     """
     scripted, _, n3 = await follow_n2(env, entries(1))
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         watch = Stopwatch()
         received = (await n3.ask(n3.append(7, (9, 6)))).expect(success=False, term=7)
         watch.expect_waited("term 7", received, "term")
@@ -243,7 +243,7 @@ async def leader_counts_itself_after_its_sync(env: CaseEnv) -> None:
     """
     scripted, n2, _ = await lead(env, election_ms=4000, heartbeat_ms=100)
     client = await scripted.client()
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         watch = Stopwatch()
         id = client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
         n2.acknowledge(await append_with(scripted, n2, 2))
@@ -383,7 +383,7 @@ async def own_vote_waits_for_the_disk(env: CaseEnv) -> None:
     scripted, n2, n3 = await follow_n2(env)
     await scripted.restart_eager(election_ms=4000)
     asked = [await peer.requests.receive("PRE_VOTE_REQUEST", seconds=env.timeout * 2) for peer in (n2, n3)]
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         watch = Stopwatch()
         for peer, received in zip((n2, n3), asked, strict=True):
             peer.grant(received)
@@ -402,7 +402,7 @@ async def entries_after_a_vote_stop_no_election(env: CaseEnv) -> None:
     why: if one write hides what the one before it has saved, n1 waits for its disk for ever
     """
     scripted, (_, n3) = await follow_with(env)
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         n3.request(n3.request_vote(2, (1, 1), scripted.members))
         await n3.raft.ping()
         scripted.term = 2
@@ -474,7 +474,7 @@ async def heartbeats_are_answered_during_a_sync(env: CaseEnv) -> None:
     why: without answers, a slow disk would make the leader step down
     """
     scripted, n2, n3 = await follow_n2(env)
-    async with slow(scripted.node, DELAY):
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
         n2.request(n2.append(1, (1, 1), entries(1, 1)))
         beat = n2.request(n2.append(1, (3, 1)))
         (await n2.raft.receive("APPEND_ENTRIES_RES")).expect(seq=beat, success=True, match_index=1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from typing import Final
 
@@ -11,6 +12,8 @@ from conformance.outcome import ExpectationFailed
 
 ATTEMPTS: Final = 7
 """After so many failed attempts, a node waits about 6.4 s (PEER-2)."""
+EARLY_SECONDS: Final = 3.0
+"""The usual jitter takes at most half of that wait."""
 
 
 @case("D-83", "PEER-19", "PEER-2", level=Level.STRICT, harm=Harm.LIVENESS, seconds=60, takes=5)
@@ -33,12 +36,14 @@ async def hello_ends_the_wait(env: CaseEnv) -> None:
         for connection in [each for each in n2.connections if each.hello is not None]:
             failed[connection.lane] += 1
             await n2.disconnect(connection)
-    n2.answers_hello = True
+    n2.answers_hello, began = True, time.monotonic()
     for _ in range(3):  # n1 notices the failure
         await client.value("$sleep", 0.1)
     own = await n2.dial(scripted.node.address, "n1", "actor")
     for _ in range(15):  # the node measures the time, so a slow one gets more
         await client.value("$sleep", 0.1)
         if n2.connections != [own]:
+            waited = time.monotonic() - began
+            env.require(waited < EARLY_SECONDS, f"n1 has dialled after {waited:.1f} s; its wait may have ended")
             return
     raise ExpectationFailed("n1 to dial n2 at once after the hello of n2", "no connection for 1.5 s")

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from random import Random
 from typing import Final
 
 from conformance.harness.cluster import Cluster
+from conformance.harness.lag import EXCUSE, LagMeter
 from conformance.harness.node.contract import Launch
 from conformance.harness.node.fork_server import ForkServer
 from conformance.harness.node.node import Node
@@ -62,6 +63,17 @@ class CaseEnv:
         """Without this evidence the case goes on, but ends INCONCLUSIVE at best. `otherwise` is the reason."""
         if not evidence:
             self.untested.append(otherwise)
+
+    @asynccontextmanager
+    async def in_time(self, seconds: float) -> AsyncGenerator[None]:
+        """For steps that test something only if they take less than `seconds`, such as those during a sync.
+
+        If the suite itself loses most of that time, the case cannot pass. A node may take as long as it likes.
+        """
+        async with LagMeter() as lag:
+            yield
+            lost = lag.most_lost(seconds)
+        self.require(lost < 0.75 * seconds, f"{EXCUSE} late by {lost:.1f} s in steps that have {seconds:g} s")
 
     def missing_evidence(self) -> str:
         """Why the case cannot pass; empty if it can. Each kind of fault that it has caused must have acted."""

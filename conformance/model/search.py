@@ -11,6 +11,7 @@ from itertools import groupby, pairwise
 from typing import Final
 
 from conformance.harness.env import CaseEnv
+from conformance.harness.lag import LagMeter
 from conformance.harness.node.prerequisites import missing
 from conformance.model.basics import Violation
 from conformance.model.plan import Dice, Plan, Weights, draw, shrink, with_outage
@@ -18,7 +19,6 @@ from conformance.model.play import Abandoned, Play, Story
 from conformance.model.stage import Stage
 from conformance.model.steps import EVIDENCE, KINDS, following
 from conformance.outcome import ExpectationFailed, Inconclusive
-from conformance.suite.lag import LagMeter
 from conformance.trace.excerpt import folded
 from conformance.trace.store import Trace
 from conformance.wire.describe import summary

@@ -16,13 +16,13 @@ from conformance._rules import RULES
 from conformance.case import Case, Layer, Level
 from conformance.harness import process_reaper as reaper
 from conformance.harness.env import CaseEnv
+from conformance.harness.lag import EXCUSE, LagMeter
 from conformance.harness.node.fork_server import ForkServer
 from conformance.harness.node.prerequisites import missing
 from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State, Unsupported
 from conformance.store.sandbox import run_in_sandbox
 from conformance.suite import artifacts, interruption
 from conformance.suite.blame import blame
-from conformance.suite.lag import EXCUSE, LagMeter
 from conformance.suite.settings import Settings
 from conformance.suite.watchdog import Watchdog
 from conformance.trace.excerpt import last_messages

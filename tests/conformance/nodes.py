@@ -18,8 +18,8 @@ import pytest
 
 from conformance.case import Case, load
 from conformance.harness.env import CaseEnv
+from conformance.harness.lag import LagMeter
 from conformance.outcome import Outcome
-from conformance.suite.lag import LagMeter
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
 

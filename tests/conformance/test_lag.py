@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from conformance._protocol import PING_DEAD_SECONDS
+from conformance.harness.lag import LagMeter
 from conformance.outcome import ExpectationFailed
-from conformance.suite.lag import LagMeter
 
 SLOW = ExpectationFailed("an answer", "nothing for 4 s", seconds=4.0)
 WRONG = ExpectationFailed("success true", "success false")
@@ -32,7 +32,7 @@ async def test_a_failure_is_excused_if_the_suite_may_have_caused_it(
 ) -> None:
     """The event loop did not run for `late` seconds before the failure."""
     now = 0.0
-    monkeypatch.setattr("conformance.suite.lag._now", lambda: now)
+    monkeypatch.setattr("conformance.harness.lag._now", lambda: now)
     async with LagMeter() as lag:
         await asyncio.sleep(0)
         now += late

@@ -44,6 +44,26 @@ def test_a_broken_invariant_ends_the_case(tmp_path: Path, monkeypatch: pytest.Mo
     assert outcome.got.startswith("n2 sent COMMITTED_CONFLICT to n1")
 
 
+@pytest.mark.parametrize(("stalls", "is_late"), [([70], False), ([90], True), ([45, 45], True)])
+def test_steps_that_the_suite_plays_too_late_are_no_evidence(
+    stalls: list[int], is_late: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = 0
+    monkeypatch.setattr("conformance.harness.lag._now", lambda: now)
+    monkeypatch.setattr("conformance.harness.lag.TICK_SECONDS", 0)
+
+    async def run(env: CaseEnv) -> None:
+        nonlocal now
+        async with env.in_time(100):
+            for seconds in [0, *stalls, 0]:
+                await asyncio.sleep(0)
+                now += seconds
+
+    outcome = play(run, tmp_path)
+    assert outcome.state is (State.INCONCLUSIVE if is_late else State.PASS)
+    assert ("second try" in "".join(outcome.notes)) is is_late
+
+
 def test_another_error_proves_nothing(tmp_path: Path) -> None:
     async def run(env: CaseEnv) -> None:
         for record in conflict("TWO_LEADERS"):

@@ -1,4 +1,4 @@
-"""`LagMeter` measures how late the suite itself runs, so that a late suite does not blame the node."""
+"""`LagMeter` measures how late the suite itself runs, so that a late suite does not judge the node."""
 
 from __future__ import annotations
 
@@ -48,6 +48,12 @@ class LagMeter:
         now = _now()
         overdue = max(0.0, now - self._due)
         return min(seconds, overdue + sum(late for at, late in self._late if at > now - seconds))
+
+    def most_lost(self, seconds: float) -> float:
+        """The most that the event loop has lost in any `seconds` since the start."""
+        ends = [at for at, _ in self._late]
+        sums = (sum(late for at, late in self._late if end - seconds < at <= end) for end in ends)
+        return max([self.lost(seconds), *sums])
 
     def excuse(self, failure: ExpectationFailed, timeout: float) -> str:
         """Why this failure proves nothing about the node; empty if it does.
