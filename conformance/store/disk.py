@@ -57,7 +57,7 @@ class Disk:
         self.syncs = 0
         """How many calls have made a file of this disk durable."""
         self.delay = 0.0
-        """Each sync waits so many seconds before it begins."""
+        """Each sync waits so many seconds before it begins. 0 also ends the wait of the current one."""
         self.sync_calls = self.delayed = 0
         """How many syncs the node has begun, and how many of them have waited."""
         self.has_tripped = False
@@ -113,7 +113,9 @@ class Disk:
                 is_sync = call.name in _SYNCS
                 if is_sync and (delay := self.delay):
                     self.delayed += 1
-                    time.sleep(delay)
+                    end = time.monotonic() + delay
+                    while self.delay and (left := end - time.monotonic()) > 0:
+                        time.sleep(min(left, 0.1))
                 try:
                     with self._lock:
                         self.sync_calls += is_sync

@@ -1,4 +1,4 @@
-"""Process 1 of a sandbox: runs one case and prints its outcome. It ends with its standard input."""
+"""Process 1 of a sandbox: reads a case from its input, and prints the outcome. It ends with that input."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _end_with_input() -> None:
 
 
 if __name__ == "__main__":
+    given = json.loads(sys.stdin.readline())
     threading.Thread(target=_end_with_input, daemon=True).start()
-    given = json.loads(sys.argv[1])
     found = run_here(load()[given["case"]], Settings.from_dict(given["settings"]), given["repeat"])
     sys.stdout.write(json.dumps(found.as_dict()))

@@ -40,13 +40,13 @@ async def _communicate(order: str, printed: list[bytes]) -> None:
         "-P",
         "-m",
         _MODULE,
-        order,
         stdin=pipe,
         stdout=pipe,
         stderr=pipe,
         process_group=0,
     )
     assert process.stdin is not None and process.stdout is not None and process.stderr is not None
+    process.stdin.write(f"{order}\n".encode())  # a long schedule does not fit into an argument
     try:
         printed += await asyncio.gather(process.stdout.read(), process.stderr.read())
     finally:
