@@ -61,15 +61,13 @@ class Store:
         self.nodes = [
             StoreNode(env, self._network, number, is_followed=has_power_cuts) for number in range(1, size + 1)
         ]
+        self._logs = [node.log for node in self.nodes]
         self.clients = [self._client(number, node) for number, node in enumerate(2 * self.nodes, 1)]
         """Two for each node. Under load, the second ones only read, so that reads go on while writes hang."""
         self.history: list[Operation] = []
         self._generation = self._used = 0
         self._plan = Plan(env.rng, self._choose_key)
-        logs = [node.log for node in self.nodes] + [
-            self._log(number) for number in range(1, len(self.clients) + len(self.nodes) + 1)
-        ]
-        self._limiting = asyncio.create_task(limit_logs(logs))
+        self._limiting = asyncio.create_task(limit_logs(self._logs))
 
     def _client(self, number: int, node: StoreNode) -> AdapterClient:
         settings = self.env.settings
@@ -85,7 +83,8 @@ class Store:
 
     def _log(self, number: int) -> Path:
         (folder := self.env.folder / "clients").mkdir(exist_ok=True)
-        return folder / f"{number}.txt"
+        self._logs.append(log := folder / f"{number}.txt")
+        return log
 
     @classmethod
     @contextlib.asynccontextmanager
@@ -353,6 +352,10 @@ class Store:
             raise AdapterError("ADAPTER-1", "the files of the nodes in STORE_DATA", got)
         if verdict.result is Result.INCONCLUSIVE:
             raise Inconclusive(f"the history is {verdict.text}")
+        has_cas = any(each.op == "cas" and each.outcome == "ok" for each in self.history)
+        env.require(
+            has_cas or "cas" not in env.settings.caps, "the adapter offers cas, but each one has failed"
+        )
         if len(writes) < WRITES_MIN:
             why = next((f"; the last error: {client.error}" for client in self.clients if client.error), "")
             raise Inconclusive(f"{len(writes)} writes were acknowledged, and a verdict needs {WRITES_MIN}{why}")
