@@ -73,6 +73,11 @@ class MixedStore(Store):
         self._admins: dict[StoreNode, AdapterClient] = {
             node: self._client(3 * size + node.number, node) for node in self.nodes
         }
+        self._cas_probers = {
+            node: self._client(4 * size + node.number, node)
+            for node in self.nodes
+            if "cas" in env.settings.caps
+        }
         self._turns = defaultdict[AdapterClient, asyncio.Lock](asyncio.Lock)
         self._tasks = asyncio.TaskGroup()
         self._serial = itertools.count()
@@ -96,9 +101,10 @@ class MixedStore(Store):
     async def play(self, rounds: Iterable[Round], played: list[Round], *, seconds: float | None) -> None:
         """Appends each round that it begins to `played`. Without `seconds`, it plays all rounds."""
         env = self.env
+        helpers = [*self._probers.values(), *self._cas_probers.values(), *self._admins.values()]
         try:
             async with self._tasks:
-                await together(each.ready() for each in [*self._probers.values(), *self._admins.values()])
+                await together(each.ready() for each in helpers)
                 for client in self.clients:
                     self._tasks.create_task(self._work(client))
                 await self.progress("before the first fault", WRITES_MIN)
@@ -122,7 +128,7 @@ class MixedStore(Store):
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
-            await together(each.close() for each in [*self._probers.values(), *self._admins.values()])
+            await together(each.close() for each in helpers)
         counts = ", ".join(f"{what} {count:,}" for what, count in sorted(self._seen.items()) if count)
         env.notes.append(f"played on {len(self.nodes)} nodes: {counts}")
         if not self._syncs():
@@ -150,7 +156,7 @@ class MixedStore(Store):
     def _lacking(self, verbs: set[str] | None = None) -> list[str]:
         """The evidence that a pass still needs. `verbs` are those of a given schedule."""
         caps = self.env.settings.caps
-        needed = dict.fromkeys([*FAULTS, *(each for each in OPERATIONS if each in caps)], 1)
+        needed = dict.fromkeys([*FAULTS, "probe", *(each for each in OPERATIONS if each in caps)], 1)
         if not self._syncs():
             del needed["trip"], needed["slow"]
         if verbs is None:
@@ -267,10 +273,7 @@ class MixedStore(Store):
             case "find":
                 await self._find(nodes[0], others)
             case "probe":
-                await self._probe(nodes[0], "get")
-            case "swap":
-                if "cas" in self.env.settings.caps:
-                    await self._probe(nodes[0], "cas")
+                await self._probe(nodes[0])
             case "audit":
                 await self._audit(nodes[0])
             case "cut" | "drop" | "join":
@@ -375,36 +378,46 @@ class MixedStore(Store):
                 end = min(end, self.env.trace.now() + 0.3)
             await asyncio.sleep(0.02)
 
-    async def _probe(self, node: StoreNode, op: str) -> None:
-        """The others write. Then the node gets a `get` or `cas` of that value, and continues.
+    async def _probe(self, node: StoreNode) -> None:
+        """The others write. Then the node gets a `get` and a `cas` of these values, and continues.
 
-        A `get` is for a key that the node knows. A `cas` is for a key with one write, so it must not lose.
+        The `get` is for a key that the node knows. The `cas` is for a key with one write, so it must not lose.
         """
         probed, written = self._probed, asyncio.Future[tuple[str, str]]()
         end = self.env.trace.now() + self.env.scaled(ELECTION_SECONDS)
 
-        async def write(other: StoreNode) -> None:
+        async def write(client: AdapterClient) -> None:
             while not written.done() and self.env.trace.now() < end:
-                number = next(self._serial)
-                key, value = probed if op == "get" else f"k-{number}", f"v{number}"
-                done = await self.run(self._probers[other], "put", key, value)
-                if done.outcome == "ok" and not written.done():
+                key, value = f"k-{next(self._serial)}", f"v{next(self._serial)}"
+                is_done = await self._put(client, probed)
+                if is_done and self._cas_probers:
+                    is_done = (await self.run(client, "put", key, value)).outcome == "ok"
+                if is_done and not written.done():
                     written.set_result((key, value))
                 await asyncio.sleep(0.05)
 
         for other in set(self._awake()) - {node}:
-            self._tasks.create_task(write(other))
+            self._tasks.create_task(write(self._probers[other]))
         await asyncio.wait([written], timeout=end - self.env.trace.now())
         if written.done() and node.runs:
-            (key, value), client = written.result(), (self._probers if op == "get" else self._admins)[node]
-            argument = None if op == "get" else (value, f"v{next(self._serial)}")
-            is_behind = node in self._paused or any(target == node.number for _, target in self._cuts)
-            asking = self._tasks.create_task(self.run(client, op, key, argument))
-            await asyncio.wait([asking], timeout=0.3)
-            self._seen[_PROBES[op]] += is_behind and (asking.done() or client.asked_at < end + 1)
+            key, value = written.result()
+            requests = [self._send(node, self._probers[node], "get", probed)]
+            if client := self._cas_probers.get(node):
+                requests.append(self._send(node, client, "cas", key, (value, f"v{next(self._serial)}")))
+            await together(requests)
         if node in self._paused:
             self._resume([node])
             await asyncio.sleep(0.2)
+
+    async def _send(
+        self, node: StoreNode, client: AdapterClient, op: str, key: str, argument: object = None
+    ) -> None:
+        """A request of a probe. It is no evidence if the client is busy, or may have to connect first."""
+        is_ready = not client.error and not self._turns[client].locked()
+        is_behind = node in self._paused or any(target == node.number for _, target in self._cuts)
+        await asyncio.wait([self._tasks.create_task(self.run(client, op, key, argument))], timeout=0.3)
+        self._seen["probe"] += is_ready and op == "get"
+        self._seen[_PROBES[op]] += is_ready and is_behind
 
     async def _audit(self, node: StoreNode) -> None:
         """Ends all faults, lets the node lead, and reads there what the round has written."""
@@ -467,6 +480,8 @@ class MixedStore(Store):
         async def serve(node: StoreNode) -> None:
             if await self._retry(lambda: self._put(self._probers[node], self._probed)):
                 waiting.remove(node)
+                if client := self._cas_probers.get(node):  # it connects before the next probe
+                    await self.run(client, "get", self._probed)
 
         for node in sorted(
             self._leaving | self._joining, key=lambda node: (node in self._leaving, node.number)

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 LETTERS: Final = "abcde"
 FORMS: Final = {
-    "turn": "#", "wait": "#", "find": "1*", "probe": "1", "swap": "1", "audit": "1",
+    "turn": "#", "wait": "#", "find": "1*", "probe": "1", "audit": "1",
     "cut": "**", "drop": "**", "join": "**", "pause": "*", "resume": "*",
     "kill": "*", "power": "*", "start": "*", "trip": "*#", "slow": "*#",
     "snapshot": "*", "transfer": "11", "remove": "11", "add": "11",
@@ -170,7 +170,7 @@ class _Author:
 
     def tour(self) -> Iterator[str]:
         """The others go on without each node. The leader's cut outlasts the usual timeouts of a store."""
-        yield f"cut a {self.all}; wait 15000; swap a; probe a; join a {self.all}; wait 1000"
+        yield f"cut a {self.all}; wait 15000; probe a; join a {self.all}; wait 1000"
         for one in self.all:
             yield f"pause {one}; cut {one} {self.all}; probe {one}; join {one} {self.all}; wait 500"
 

@@ -70,6 +70,9 @@ OUTCOMES: Final = [
     ("V-09", "daemon", State.INCONCLUSIVE, "does not offer these steps of the schedule: snapshot"),
     ("V-09", "cas-if-cut-off", State.FAIL, "cas k"),
     ("V-09", "cas-in-cache", State.FAIL, "cas k-"),
+    ("V-09", "talkative", State.INCONCLUSIVE, "too few of these have happened: probe"),
+    ("V-09", "one-connection", State.PASS, "slow 1"),
+    ("V-01", "refuses-cas", State.INCONCLUSIVE, "offers cas, but each one has failed"),
     ("V-09", "no-add", ERROR, 'both "add" and "remove"'),
 ]
 SCHEDULES: Final = {
@@ -79,7 +82,9 @@ SCHEDULES: Final = {
     "no-cas": "cut b ac; drop a e; pause c; probe c; kill d; slow a 20; trip a 3; wait 3000\npower abcde",
     "daemon": "snapshot a",
     "cas-if-cut-off": "cut bcde a; wait 12000",
-    "cas-in-cache": "pause b; swap b",
+    "cas-in-cache": "pause b; probe b",
+    "talkative": "cut a bcde; probe a",
+    "one-connection": "slow a 99999; wait 500" + "; turn 0" * 20_000,
     "helper": "trip b 1; wait 100",
     "pid-file": "find a abcde; wait 100",
 }
