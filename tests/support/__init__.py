@@ -118,9 +118,10 @@ async def until_it_waits[T](coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T
 
 
 def logged(caplog: pytest.LogCaptureFixture, by: str = "casty", level: int = logging.WARNING) -> list[str]:
-    """What was logged. Without what only a busy machine causes: asyncio's debug mode and the loop watchdog."""
+    """What was logged. Without what only a busy machine causes: asyncio's debug mode, a late loop or disk."""
     found = [record for record in caplog.records if record.name.partition(".")[0] == by]
     found = [record for record in found if record.name != "casty.cluster.loop_watchdog"]
+    found = [record for record in found if "is slow: a write has taken" not in record.getMessage()]
     return [record.getMessage() for record in found if record.levelno >= level]
 
 

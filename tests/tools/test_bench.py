@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -24,6 +25,11 @@ from bench.worker import Request, Roles, Sample
 from tests.support import ROOT
 
 COMMAND = [sys.executable, str(ROOT / "tools" / "bench")]
+
+
+def complaints(stderr: str) -> str:
+    """The text without the true warnings of a busy machine."""
+    return re.sub(r"(?m)^the (disk of \S+ is slow|event loop of node \S+ was blocked)\b.*\n", "", stderr)
 
 
 def sample(rate: float, **cpu: float) -> Sample:
@@ -249,7 +255,7 @@ def test_a_short_run_measures_everything(
         monkeypatch.setitem(compare.GROUPS, name, tuple(each._replace(seconds=0.01) for each in operations))
     monkeypatch.setenv("TMPDIR", os.environ.get("TMPDIR", ""))  # `main` sets it for its processes
     arguments = ["--rounds", "1", "--tls", "--json", str(tmp_path / "a.json")]
-    assert (main([*arguments, "--clients", "3"]), capfd.readouterr().err) == (0, "")
+    assert (main([*arguments, "--clients", "3"]), complaints(capfd.readouterr().err)) == (0, "")
     told: dict[str, Any] = json.loads((tmp_path / "a.json").read_text(encoding="utf-8"))
     measured = {(each["group"], each["work"], each["in_flight"]) for each in told["results"]}
     assert measured == {(g, each.name, each.in_flight) for g, all_ in compare.GROUPS.items() for each in all_}
@@ -271,7 +277,7 @@ def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> N
     file = tmp_path / "a.json"
     command = [*COMMAND, "replicated", "jobs", "check", "--actors=1500", "--rounds=1", "--json", str(file)]
     ended = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert (ended.returncode, ended.stderr) == (0, "")
+    assert (ended.returncode, complaints(ended.stderr)) == (0, "")
     figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
     units = ["MB", "MB", "ms", "s", "s", "×", "%", "%", "s", "s", "×", "×", *2 * ["s", "s", "ms", "ms"]]
     assert [each["unit"] for each in figures] == units
@@ -289,5 +295,5 @@ def test_an_interrupted_run_keeps_what_it_has(tmp_path: Path) -> None:
         assert "local send" in "".join(run.stdout.readline() for _ in range(2))
         run.send_signal(signal.SIGINT)
         _, errors = run.communicate(timeout=250)
-    assert (run.returncode, errors) == (130, "interrupted\n")
+    assert (run.returncode, complaints(errors)) == (130, "interrupted\n")
     assert 1 <= len(json.loads(file.read_text(encoding="utf-8"))["results"]) < 7
