@@ -104,7 +104,7 @@ def test_votes_after_the_end_of_a_candidacy_are_repeated(tmp_path: Path) -> None
 
 @pytest.mark.needs("namespaces")
 def test_no_report_of_an_inconclusive_run_says_that_it_conforms(tmp_path: Path) -> None:
-    toy = [sys.executable, "-IS", str(Path(__file__).with_name("store") / "toy.py"), "refuses-cas"]
+    toy = [sys.executable, "-IS", str(Path(__file__).with_name("store") / "toy.py"), "refuses-rivals"]
     ended = conformance_run(tmp_path, ["calm", "contention"], toy, "--profile", "store")
     assert ended.status == 2 and "have no result: INCONCLUSIVE V-02" in ended.out, ended
     reports = [(tmp_path / name).read_text() for name in ("report.html", "results.json")]

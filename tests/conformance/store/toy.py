@@ -133,6 +133,8 @@ def client() -> None:
                 raise ConnectionRefusedError
             if op == "cas" and "refuses-cas" in FAULTS:
                 raise ConnectionRefusedError
+            if op == "cas" and "refuses-rivals" in FAULTS and request["key"][1:].isdigit():  # of `contention`
+                raise ConnectionRefusedError
             answer = {"outcome": "ok", "value": ask(HOST, request, 60)}
         except (OSError, ValueError) as error:
             answer = {"outcome": "failed" if isinstance(error, ConnectionRefusedError) else "unknown"}
