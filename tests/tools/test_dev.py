@@ -112,3 +112,13 @@ def test_two_calls_at_the_same_time_create_one_environment(checkout: Path, machi
         calls = [threads.submit(errors_of, checkout, machine, "demo") for _ in range(4)]
         errors = [call.result() for call in calls]
     assert sum("creating .venv" in error for error in errors) == 1, errors
+
+
+def test_a_missing_python_gives_one_error(checkout: Path, machine: dict[str, str]) -> None:
+    environment = machine | {"CASTY_PYTHON": "python2"}
+    with pytest.raises(subprocess.CalledProcessError) as raised:
+        errors_of(checkout, environment, "demo")
+    assert raised.value.returncode == 1
+    assert raised.value.stderr.splitlines() == [
+        "tools/dev: CASTY_PYTHON=python2: expected Python 3.12 or newer with the venv module"
+    ]
