@@ -16,6 +16,7 @@ from dataclasses import dataclass, is_dataclass
 from functools import cache
 from importlib import import_module
 from itertools import pairwise
+from textwrap import dedent
 from typing import Any, NewType, TypeAliasType, cast, is_typeddict
 
 MODULES = ("casty", "casty.events", "casty.types", "casty.testing", "casty.metrics", "casty.otel")
@@ -228,7 +229,20 @@ def _linked(text: str, owner: str) -> str:
             return match[0]
         return f"{{py:obj}}`{shown} <{name}{'.' * bool(member)}{member}>`"
 
-    return re.sub(r"(?s)```.*?```|`[^`]+`|(?<!\.)\b[A-Z]\w+Error\b", link, text)
+    return re.sub(r"(?s)```.*?```|`[^`]+`|(?<!\.)\b[A-Z]\w+Error\b", link, _with_sections(text))
+
+
+def _with_sections(text: str) -> str:
+    """Convert the Args, Returns and Raises sections of a Google-style docstring to Markdown."""
+
+    def convert(section: re.Match[str]) -> str:
+        title = section[1]
+        body = dedent(section[2])
+        if title != "Returns":
+            body = re.sub(r"(?m)^([\w*]+):", r"- `\1`:", body)
+        return f"**{title}**\n\n{body}"
+
+    return re.sub(r"(?m)^(Args|Returns|Raises):\n((?:    .*\n?)+)", convert, text)
 
 
 def _is_callable(member: Definition) -> bool:
