@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     )
     from casty.client.blocking import connect_blocking
     from casty.client.client import Client, connect
+    from casty.cluster.embedded import embedded
     from casty.cluster.system import DistributedActorSystem
     from casty.errors import (
         ActorFailedError,
@@ -136,6 +137,7 @@ __all__ = [
     "UpToDate",
     "connect",
     "connect_blocking",
+    "embedded",
 ]
 
 
@@ -150,6 +152,7 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
         "replicated.changes.items",
         "network.tls",
         "cluster.system",
+        "cluster.embedded",
         "client.client",
         "client.blocking",
     )

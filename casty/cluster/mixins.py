@@ -58,7 +58,10 @@ class PeerMixin(ClusterSystem):
 
     @property
     def listen(self) -> Address:
-        """The host and port that this node listens on. A port 0 becomes the real one at the start."""
+        """The host and port that this node listens on. A port 0 becomes the real one at the start.
+
+        The port stays 0 on a node that accepts no connections.
+        """
         return self._parts.node.listen
 
     @property

@@ -38,6 +38,7 @@ from casty.network.options import (
     listen_address,
 )
 from casty.network.tls import TLS
+from casty.raft.types import NodeId
 from casty.replicated.own_types import new_registry
 from casty.runtime.message_types import message_hint
 
@@ -56,7 +57,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     """An actor system that is one node of a cluster.
 
     - `host` is the address to listen on. An empty one means all interfaces.
-    - `port` is the port to listen on. With 0, the operating system chooses one.
+    - `port` is the port to listen on. With 0, the operating system chooses one. With None, the node
+      accepts no connections, and must be the only member of its cluster (see `casty.embedded`).
     - `seeds` are addresses of other nodes, such as `"10.0.0.1:8001"`. The node learns the rest from them.
     - `expected_cluster_size` is the number of members that form the cluster; give all of them the same number.
     - `node_id` names this node permanently. Without it, the node uses the name in its `persistence_dir`, else
@@ -111,7 +113,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     def __init__(
         self,
         host: str,
-        port: int,
+        port: int | None,
         seeds: Iterable[str] = (),
         expected_cluster_size: int = 3,
         *,
@@ -141,7 +143,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         # Refs outlive a process. So the next process must not give the same numbers to other actors.
         self._registry.number_actors_from(platform.current().random.getrandbits(48))
         options = NodeOptions(
-            listen=listen_address(host, port),
+            listen=listen_address(host, 0 if port is None else port),
+            accepts_connections=port is not None,
             advertise=parse_address(checked_text("advertise", advertise)) if advertise is not None else None,
             seeds=tuple(map(parse_address, checked_texts("seeds", seeds, "addresses"))),
             directory=absolute(persistence_dir, "persistence_dir") if persistence_dir is not None else None,
@@ -171,6 +174,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         self._parts.node.failure.listen(self._on_failure)
         self._http: list[HttpPort] = []
 
+    _default_node_id: NodeId | None = None
+    """The node id for a new data directory if the user gives none. None derives it from the address."""
     _scope: CancelScope | None = None
     _ended: asyncio.Future[None] | None = None
     """Set by `serve`, which waits for it."""
@@ -218,8 +223,11 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         node.begin()
         token = current_node.set(node.log_name)  # the tasks, threads and connections of the node inherit it
         try:
-            await self._parts.start(self._require_open)
-            logger.info("node %s listens on %s", self.node_id, self.listen)
+            await self._parts.start(self._require_open, self._default_node_id)
+            if node.options.accepts_connections:
+                logger.info("node %s listens on %s", self.node_id, self.listen)
+            else:
+                logger.info("node %s started without a port", self.node_id)
             if node.failure.error is not None:
                 raise node.failure.error
         except BaseException:

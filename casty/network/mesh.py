@@ -186,7 +186,6 @@ class Mesh:
             refuse=self.close_with_error,
             found_own=self._found_own,
         )
-        assert self.listener is not None, "the node listens before it starts"
         me, advertise = self.node.identity, self.node.advertise
         random = random_from(self.node.options.random_seed, me.node_id, "attempts")
         self.address_book = AddressBook(
@@ -194,7 +193,8 @@ class Mesh:
         )
         others = (seed for seed in self.node.options.seeds if seed != advertise)
         self.refusals = Refusals(others, join_only=me.expected_size == JOIN_ONLY)
-        self.listener.start()
+        if self.listener is not None:
+            self.listener.start()
         self._dial_due()
 
     async def end(self) -> None:

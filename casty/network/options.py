@@ -61,6 +61,7 @@ class NodeOptions:
     """
 
     listen: Address
+    accepts_connections: bool
     advertise: Address | None
     seeds: tuple[Address, ...]
     directory: Path | None
@@ -106,6 +107,21 @@ class NodeOptions:
         if self.scrub_rate is not None:
             checked_count("scrub_rate", self.scrub_rate, least=1, unit=" bytes a second")
         _ = self.raft  # the core checks how its options fit together
+        if not self.accepts_connections:
+            self._check_standalone()
+
+    def _check_standalone(self) -> None:
+        """Raise ValueError if an option involves other nodes, which cannot reach a node without a port."""
+        needs_port = {
+            f"expected_cluster_size={self.expected_cluster_size}": self.expected_cluster_size > 1,
+            "seeds": bool(self.seeds),
+            "advertise": self.advertise is not None,
+            "join_only=True": self.join_only,
+            "member=False": not self.member,
+        }
+        for option, is_set in needs_port.items():
+            if is_set:
+                raise ValueError(f"port is None, but a node with {option} must accept connections; pass a port")
 
     @property
     def transaction_seconds(self) -> float:
@@ -120,6 +136,7 @@ class NodeOptions:
         return Options(
             expected_size=JOIN_ONLY if self.join_only else self.expected_cluster_size,
             election_ms=round(self.election_timeout * 1000),
+            is_standalone=not self.accepts_connections,
             heartbeat_ms=round(self.heartbeat_interval * 1000),
             announce_ms=ANNOUNCE_MS,
             kept_entries=self.kept_entries,

@@ -13,6 +13,8 @@ class Options:
     """The number of servers that form the cluster; used until a member list is locked."""
     election_ms: int = 1000
     """Election timeouts are drawn from [election, 2 × election] (spec ELECT-1)."""
+    is_standalone: bool = False
+    """Whether no other server can connect. With no leader to wait for, the first election starts at once."""
     heartbeat_ms: int = 300
     announce_ms: int = 0
     """How long the commit index of a quiet leader waits for entries that carry it (spec COMMIT-7)."""

@@ -76,6 +76,7 @@ class StoreCheck(MeshObserver):
     ) -> None:
         self.obstacle = ""
         """Why the check keeps this member from being ready; empty if it does not."""
+        self._reason_changed = asyncio.Event()
         self._node = node
         self._host = host
         self._remote = remote
@@ -123,6 +124,14 @@ class StoreCheck(MeshObserver):
     def _set_obstacle(self, obstacle: str) -> None:
         self.obstacle = obstacle
         self._host.health.note_check(self._code, is_ready=not obstacle)
+        self._reason_changed.set()
+
+    async def wait_until_passed(self) -> None:
+        """Wait until the compatibility check no longer keeps this member from being ready."""
+        self.tick()
+        while self.obstacle:
+            self._reason_changed.clear()
+            await self._reason_changed.wait()
 
     def peer_up(self, connection: Connection) -> None:
         if connection.server is not None:

@@ -26,6 +26,8 @@ _LOCK = "lock"
 _TEMPORARY = ".tmp"
 _UNFINISHED = re.compile(rf"\d{{10}}[-.\w]*\{_TEMPORARY}")
 
+_IF_LOCKED = "a data directory can only be opened once at a time"
+
 
 class UnfinishedFile:
     """A file with a temporary name. It gets its own name when its content is complete and durable.
@@ -104,7 +106,7 @@ class Directory:
             self._locks.append(disk.lock_file(path / _LOCK))
         except BlockingIOError as error:
             self.close()
-            raise UnusableStorageError(f"{path}: in use {self._holder()}; expected no other") from error
+            raise UnusableStorageError(f"{path}: in use {self._holder()}; {_IF_LOCKED}") from error
         except BaseException:
             self.close()
             raise

@@ -73,6 +73,13 @@ async def started(name: str, folder: Path, command: list[str] | None = None) -> 
         shutil.copy(EXAMPLES / file, folder)
     if command is None:
         command = [*commands_of(name)[0], *FREE_PORTS]
+    async with running(command, folder) as terminal:
+        yield terminal
+
+
+@asynccontextmanager
+async def running(command: list[str], folder: Path) -> AsyncGenerator[Terminal]:
+    """Run a command in a terminal of its own, and interrupt it at the end of the block."""
     keyboard, tty = os.openpty()
     process = await asyncio.create_subprocess_exec(
         *command, cwd=folder, env=_environment(), stdin=tty, stdout=PIPE, stderr=STDOUT, start_new_session=True

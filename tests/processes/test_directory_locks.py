@@ -23,7 +23,10 @@ async def test_a_second_process_on_a_directory_that_is_in_use_is_refused(tmp_pat
             assert await second.ended() == 78
             assert await second.line() == ""
         place = tmp_path / "second" / "n1"
-        said = f"casty node: {place}: in use by process {holder.pid}; expected no other\n"
+        said = (
+            f"casty node: {place}: in use by process {holder.pid}; "
+            "a data directory can only be opened once at a time\n"
+        )
         assert second.log == said
         peer = await holder.connect()
         await peer.greet()

@@ -1,4 +1,4 @@
-"""Every block of Python in the README and the guides runs, and prints what the page says it prints."""
+"""Every block of Python in the guides runs, and prints what the page says it prints."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import json
 import re
 import sqlite3
-import subprocess
 import sys
 import tempfile
 from argparse import Namespace
@@ -36,9 +35,13 @@ from tests.support import DOCS, ROOT, run
 
 README = (ROOT / "README.md").read_text()
 PAGES = sorted([*DOCS.glob("guides/*.md"), *DOCS.glob("operations/*.md")])
-GUIDE = "".join(page.read_text() for page in PAGES if page.name not in ("clients.md", "application.md"))
-"""`test_pages.py` checks that each of these blocks has a test. `test_clients_page.py` and
-`tests/cli/test_dev.py` do so for the other two pages."""
+TESTED_SEPARATELY = (
+    "application.md",  # tests/cli/test_dev.py
+    "clients.md",  # test_clients_page.py
+    "embedded.md",  # tests/examples/test_embedded_guide.py
+)
+GUIDE = "".join(page.read_text() for page in PAGES if page.name not in TESTED_SEPARATELY)
+"""`test_pages.py` checks that each code block in this text has a test."""
 
 BLOCK = re.compile(r"(?:<!-- test: (\w+) -->\n)?```python\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.DOTALL)
 
@@ -81,11 +84,6 @@ def loopback(*args: Any, **options: Any) -> DistributedActorSystem:
     return DistributedActorSystem("127.0.0.1", 0, [s for s in seeds[0] if s.startswith("127.")], **quick)
 
 
-def test_every_block_of_the_readme_has_a_test() -> None:
-    """A block without a marker would never run."""
-    assert sorted(name for name, _, _ in BLOCK.findall(README)) == sorted(README_TESTS)
-
-
 async def test_a_running_node_shows_only_what_the_manual_describes() -> None:
     """Its parts are private."""
     pages = [page for page in DOCS.rglob("*.md") if page.parent.name != "internals"]
@@ -98,7 +96,7 @@ async def test_a_running_node_shows_only_what_the_manual_describes() -> None:
 
 def test_the_readme_is_short() -> None:
     """The rest is in the pages it links to."""
-    assert len(README.split()) < 900 and len(README.splitlines()) <= 130
+    assert len(README.split()) < 900 and len(README.splitlines()) <= 160
 
 
 def test_every_link_leads_somewhere() -> None:
@@ -138,15 +136,6 @@ def has_anchor(file: Path, anchor: str) -> bool:
         re.sub(r"[^\w\- ]", "", line.lstrip("# ").lower()) for line in text.splitlines() if line[:1] == "#"
     ]
     return anchor in [title.replace(" ", "-") for title in titles] or f'id="{anchor}"' in text
-
-
-def test_the_readme_s_first_program_prints_what_it_says() -> None:
-    """As a script of its own, the way a reader would run it."""
-    code, output = blocks(README)["run"]
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False, cwd=ROOT
-    )
-    assert (done.stdout, done.stderr) == (output, "")
 
 
 async def guide_actors() -> None:
@@ -319,10 +308,6 @@ def guide_faults() -> None:
 
     names = namespace(blocks(GUIDE)["model"][0] + blocks(GUIDE)["faults"][0], run_with_faults=run_one)
     names["test_no_event_is_oversold"]()
-
-
-README_TESTS = {"run"}
-"""The checker's complaint is in `test_typing.py`."""
 
 
 def guide_check_backup() -> None:

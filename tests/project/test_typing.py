@@ -23,17 +23,19 @@ def test_mypy_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) 
 
     The only complaint is the one that the README promises.
     """
-    program, _ = blocks(README)["run"]
-    wrong = 'account.ask("two")'
+    programs = blocks(README)
+    wrong = "greeter.send(42)"
     assert f"`{wrong}`" in README
     readme = tmp_path / "readme.py"
-    readme.write_text(program.replace("account.ask(Add(2))", wrong), encoding="utf-8")
+    readme.write_text(programs["local"][0].replace('greeter.send("world")', wrong))
+    (tmp_path / "bank.py").write_text(programs["durable"][0])
+    (tmp_path / "client.py").write_text(programs["cluster"][0])
     # Without a cache, for several runs at a time must not share one; silent about all but the programs.
     mypy = (sys.executable, "-m", "mypy", "--cache-dir=/dev/null", "--follow-imports=silent")
-    found, *_, total = _check(*mypy, str(PROGRAMS), str(readme)).splitlines()
+    found, *_, total = _check(*mypy, str(PROGRAMS), *map(str, tmp_path.glob("*.py"))).splitlines()
     assert found.startswith(f"{readme}:")
-    assert '"ask"' in found and '"str"' in found
-    assert total == "Found 1 error in 1 file (checked 5 source files)"
+    assert '"send"' in found and '"int"' in found
+    assert total == "Found 1 error in 1 file (checked 7 source files)"
 
 
 @pytest.mark.slow

@@ -83,11 +83,11 @@ def test_a_directory_is_used_by_one_process(tmp_path: Path) -> None:
         command_line = [sys.executable, "-c", script, str(path), ME]
         other = subprocess.run(command_line, capture_output=True, text=True, timeout=30, check=False)
         assert (
-            f"UnusableStorageError: {path}: in use by process {os.getpid()}; expected no other" in other.stderr
+            f"UnusableStorageError: {path}: in use by process {os.getpid()}; a data directory" in other.stderr
         )
         (path / "lock").unlink()
         other = subprocess.run(command_line, capture_output=True, text=True, timeout=30, check=False)
-        assert f"UnusableStorageError: {path}: in use by another process; expected no other" in other.stderr
+        assert f"UnusableStorageError: {path}: in use by another process; a data directory" in other.stderr
         (tmp_path / "linked").symlink_to(path)
         for place in (path, tmp_path / "linked"):
             with pytest.raises(UnusableStorageError, match=rf"in use by this process \({os.getpid()}\)"):

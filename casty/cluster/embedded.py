@@ -1,0 +1,114 @@
+"""Embedded mode: a durable one-member cluster that runs inside the caller's process."""
+
+from __future__ import annotations
+
+import errno
+import inspect
+import os
+from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from typing import Any, Final
+
+from casty.base.arguments import shown_value
+from casty.base.platform import absolute
+from casty.cluster.system import DistributedActorSystem, parts_of
+from casty.errors import UnusableStorageError
+from casty.raft.types import NodeId
+
+_FIXED_OPTIONS: Final = ("expected_cluster_size", "join_only", "member", "persistence_dir")
+
+_ALTERNATIVES: Final = (
+    "Either run a single process (for a web server, one worker), or give one process a port with "
+    'casty.embedded(..., port=8001) or `casty node`, and call casty.connect(["127.0.0.1:8001"]) in the others. '
+    "Unrelated applications need separate directories."
+)
+
+
+class _EmbeddedSystem(DistributedActorSystem):
+    # `casty dev` gives its first node the same id.
+    _default_node_id = NodeId("n1")
+
+
+@asynccontextmanager
+async def embedded(
+    directory: str | os.PathLike[str],
+    setup: Callable[[DistributedActorSystem], object],
+    *,
+    host: str = "127.0.0.1",
+    port: int | None = None,
+    **options: Any,
+) -> AsyncGenerator[DistributedActorSystem]:
+    """Run a durable one-member cluster in the current event loop (ACTOR-98).
+
+    Use it as `async with casty.embedded("data", setup) as system:`. Entering the block recovers the stored
+    state and waits until the node is ready. Leaving it shuts the node down gracefully.
+
+    Args:
+        directory: The data directory, which is created if it does not exist. A new directory gets the node id
+            `n1` unless you pass `node_id`; an existing one keeps its id.
+        setup: A function or coroutine function that receives the system before it starts, and registers
+            replicated actors and workers. `casty node` and `casty dev` accept the same function.
+        host: The interface to listen on if `port` is given.
+        port: The TCP port for clients, the `casty` command and other nodes; 0 picks a free one. By default the
+            node accepts no connections.
+        **options: Other keyword arguments of `DistributedActorSystem`, such as `tls` or `transaction_timeout`.
+
+    Returns:
+        An asynchronous context manager that yields the running `DistributedActorSystem`.
+
+    Raises:
+        UnusableStorageError: The directory is in use or damaged, or its cluster has other members and `port`
+            is `None`.
+        StorageError: The disk failed. If this happens inside the block, the block is cancelled first.
+        OSError: The node could not listen on `port`.
+        TypeError: An argument has the wrong type, or an option does not apply to embedded mode.
+        ValueError: An option has an invalid value.
+    """
+    _check_arguments(setup, options)
+    path = absolute(directory, "directory")
+    system = _EmbeddedSystem(host, port, expected_cluster_size=1, persistence_dir=path, **options)
+    async with AsyncExitStack() as stack:
+        # `setup` may spawn actors, which must be stopped even if the node never starts.
+        stack.push_async_callback(system.shutdown)
+        result = setup(system)
+        if inspect.isawaitable(result):
+            await result
+        with _explain_second_process():
+            await stack.enter_async_context(system)
+        await system.wait_ready()
+        await parts_of(system).replicas.check.wait_until_passed()
+        yield system
+
+
+def _check_arguments(setup: object, options: dict[str, Any]) -> None:
+    if not callable(setup):
+        raise TypeError(f"setup must be a function that takes the system, not {shown_value(setup)}")
+    function = inspect.unwrap(setup)
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(
+            f"setup must not yield, but {shown_value(setup)} does; "
+            "open and close resources around the `async with casty.embedded(...)` block instead"
+        )
+    for name in _FIXED_OPTIONS:
+        if name in options:
+            raise TypeError(
+                f"embedded() does not accept {name}={options[name]!r}, because it always starts a one-member "
+                "cluster in `directory`; use DistributedActorSystem to set this option"
+            )
+
+
+@contextmanager
+def _explain_second_process() -> Generator[None]:
+    """Add the alternatives to the errors that a second copy of the application gets at startup."""
+    try:
+        yield
+    except UnusableStorageError as error:
+        is_locked = isinstance(error.__cause__, BlockingIOError)
+        if is_locked:
+            raise UnusableStorageError(f"{error}. {_ALTERNATIVES}") from None
+        raise
+    except OSError as error:
+        # A node binds its port before it locks its directory.
+        if error.errno == errno.EADDRINUSE:
+            error.add_note(f"Is this application already running? {_ALTERNATIVES}")
+        raise

@@ -1,0 +1,94 @@
+"""Follows the guide to embedded mode with real processes, using the code and commands on the page."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from tests.examples.terminal import Terminal, output_of, running
+from tests.support import DOCS
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+PAGE = (DOCS / "guides" / "embedded.md").read_text()
+LIKES, WEB, WITH_PORT, AS_CLIENT = re.findall(r"```python\n(.*?)\n```", PAGE, re.DOTALL)
+SERVE, CURL, BACKUP, JOIN, ADD, MOVE = re.findall(r"```sh\n(.*?)\n```", PAGE, re.DOTALL)
+WITHOUT_PORT = 'casty.embedded("data", setup)'
+
+# The embedded node logs the port that it was given.
+ENABLE_LOG = "\nimport logging\nlogging.basicConfig(level=logging.INFO)\n"
+
+
+class Reader:
+    """Runs the commands of the page, replacing its fixed ports with ephemeral ones."""
+
+    def __init__(self, folder: Path, stack: AsyncExitStack) -> None:
+        self._folder = folder
+        self._stack = stack
+        self._ports: dict[str, str] = {}
+
+    def _with_real_ports(self, text: str) -> str:
+        text = re.sub(r"(?<=port[ =])800\d", "0", text)
+        return re.sub(r"(?<=:)800\d", lambda match: self._ports[match[0]], text)
+
+    async def start(self, command: str) -> Terminal:
+        arguments = shlex.split(self._with_real_ports(command))
+        return await self._stack.enter_async_context(running(arguments, self._folder))
+
+    async def run(self, command: str) -> str:
+        return await output_of(self._with_real_ports(command), self._folder)
+
+    async def start_server(self, call: str) -> Terminal:
+        code = WEB.replace(WITHOUT_PORT, self._with_real_ports(call))
+        (self._folder / "web.py").write_text(code + ENABLE_LOG)
+        server = await self.start(SERVE)
+        if call == WITH_PORT:
+            self._ports["8001"] = (await server.shows(r"n1 listens on [\d.]+:(\d+)"))[1]
+        self._ports["8000"] = (await server.shows(r"running on http://[\d.]+:(\d+)"))[1]
+        return server
+
+    async def start_node(self, command: str) -> Terminal:
+        (port,) = re.findall(r"--port (\d+)", command)
+        node = await self.start(command)
+        self._ports[port] = (await node.shows(r'^READY .*"listen": "[\d.]+:(\d+)"'))[1]
+        return node
+
+    async def like(self) -> int:
+        *_, method, url = self._with_real_ports(CURL).split()
+        async with aiohttp.request(method, url, raise_for_status=True) as response:
+            return int(await response.text())
+
+
+async def test_fastapi_application_survives_a_kill_and_grows_to_three_nodes(tmp_path: Path) -> None:
+    """[ACTOR-98]"""
+    (tmp_path / "likes.py").write_text(LIKES)
+    async with AsyncExitStack() as stack:
+        reader = Reader(tmp_path, stack)
+        server = await reader.start_server(WITHOUT_PORT)
+        assert await reader.like() == 1
+
+        second_server = await reader.start(SERVE)
+        await second_server.shows(rf"in use by process {server.process.pid}.*one worker")
+        server.process.kill()
+        await server.process.wait()
+
+        server = await reader.start_server(WITH_PORT)
+        assert await reader.like() == 2
+        await reader.run(BACKUP)
+        for command in JOIN.splitlines():
+            await reader.start_node(command)
+        assert "3 of 3 voters" in await reader.run(ADD)
+        assert await reader.like() == 3
+
+        server.process.terminate()
+        await server.shows("Application shutdown complete")
+        first_node = await reader.start_node(MOVE)
+        await reader.start_server(AS_CLIENT)
+        assert await reader.like() == 4
+        first_node.process.kill()
+        assert await reader.like() == 5

@@ -1,0 +1,58 @@
+"""Runs the three programs of the README as scripts, the way a reader would."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.examples.terminal import FREE_PORTS, KILLED, output_of, running
+from tests.project.test_docs import BLOCK, README, blocks
+
+pytestmark = pytest.mark.processes
+
+PROGRAMS = blocks(README)
+
+# Crashes as soon as the program prints its reply, so that no graceful shutdown can save anything.
+KILL_AT_PRINT = """
+import os, runpy, signal
+
+def print_and_crash(reply):
+    print(reply, flush=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+runpy.run_path("bank.py", {"print": print_and_crash}, "__main__")
+"""
+
+
+def test_every_program_is_tested() -> None:
+    assert [name for name, _, _ in BLOCK.findall(README)] == ["local", "durable", "cluster"]
+
+
+async def test_local_actor_prints_its_greeting(tmp_path: Path) -> None:
+    code, output = PROGRAMS["local"]
+    (tmp_path / "hello.py").write_text(code)
+    assert await output_of("python hello.py", tmp_path) == output.strip()
+
+
+async def test_durable_actor_keeps_its_state_across_sigkill(tmp_path: Path) -> None:
+    """[ACTOR-98]"""
+    (tmp_path / "bank.py").write_text(PROGRAMS["durable"][0])
+    async with running(["python", "-c", KILL_AT_PRINT], tmp_path) as crashing:
+        await crashing.ends(-9)
+        assert crashing.output == "50\n"
+    assert await output_of("python bank.py", tmp_path) == "100"
+
+
+async def test_cluster_keeps_its_state_when_the_leader_is_killed(tmp_path: Path) -> None:
+    (tmp_path / "bank.py").write_text(PROGRAMS["durable"][0])
+    (command,) = re.findall(r"`(casty dev [^`]+)`", README)
+    async with running([*command.split(), *FREE_PORTS], tmp_path) as dev:
+        seeds = (await dev.shows(r"CASTY_SEEDS=(\S+)"))[1].split(",")
+        client = re.sub(r'\["127.*?\]', repr(seeds), PROGRAMS["cluster"][0])
+        (tmp_path / "client.py").write_text(client)
+        assert await output_of("python client.py", tmp_path) == "50"
+        dev.type("kill")
+        await dev.shows(KILLED)
+        assert await output_of("python client.py", tmp_path) == "100"
