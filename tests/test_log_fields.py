@@ -43,6 +43,7 @@ def test_every_logger_adds_the_fields() -> None:
     assert users == {"logs.py", "computers.py", "process.py"}
 
 
+@pytest.mark.extended
 async def test_each_record_names_the_node_that_wrote_it(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -125,6 +126,7 @@ async def fail_twice(cluster: Cluster) -> None:
         await (await system.spawn(Failing)).ask("buy")
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("root")
 async def test_the_fields_of_the_application_stay(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     old = logging.getLogRecordFactory()
@@ -141,6 +143,7 @@ async def test_the_fields_of_the_application_stay(cluster: Cluster, caplog: pyte
     assert {record.filename for record in caplog.records}.isdisjoint({"logs.py", "limited_logger.py"})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("error", [ValueError, asyncio.CancelledError])
 @pytest.mark.parametrize("part", ["factory", "filter", "emit", "format"])
 async def test_logging_never_raises_into_casty(

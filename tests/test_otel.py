@@ -143,6 +143,7 @@ def payment(start: str) -> list[str]:
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("caller", ["leader", "follower", "client"])
 async def test_one_trace_covers_every_way_of_a_request(cluster: Cluster, traces: Traces, caller: str) -> None:
     """Each step has one span, although three members apply it and one replays it."""
@@ -183,6 +184,7 @@ async def test_one_trace_covers_every_way_of_a_request(cluster: Cluster, traces:
     assert traces.paths() == sorted(expected)
 
 
+@pytest.mark.extended
 async def test_each_attempt_continues_the_trace_under_the_next_leader(cluster: Cluster, traces: Traces) -> None:
     await cluster.start(3, setup, interceptor=traces.spans)
     async with cluster.connect(interceptor=traces.spans) as client:
@@ -200,6 +202,7 @@ async def test_each_attempt_continues_the_trace_under_the_next_leader(cluster: C
     assert (second.attributes or {})["messaging.destination.name"] == "account/flaky"
 
 
+@pytest.mark.extended
 async def test_members_with_and_without_spans_have_one_state(cluster: Cluster, traces: Traces) -> None:
     """The jobs hold contexts, which a member without `Spans` stores like any other."""
     await cluster.start(3, setup, interceptor=traces.spans)

@@ -74,6 +74,7 @@ async def failures(system: DistributedActorSystem, count: int) -> None:
     )
 
 
+@pytest.mark.extended
 async def test_a_seed_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     """For any number of attempts; and again if it was up in between."""
     caplog.set_level(logging.INFO)

@@ -33,6 +33,8 @@ from casty.values.value_codec import ValueCodec
 from tests.cli.page import COMMAND
 from tests.support import DOCS
 
+pytestmark = pytest.mark.extended
+
 EVIL = "\x1b[2J\x9b\x7f\r\u202e"
 VARYING = re.compile(r"\S+Z|\d+ s|\d+\.\d+")
 """Times and stamps."""

@@ -73,6 +73,7 @@ def test_mistakes_are_explained(
     assert (make(tmp_path, ""), "casty[certificates]" in capsys.readouterr().err) == (127, True)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 async def test_the_commands_obey_the_roles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """HELLO-9, HELLO-15: they need no node id. The status shows a short-lived certificate only near its end."""

@@ -40,6 +40,7 @@ def test_without_uvloop_a_node_runs_on_asyncio(monkeypatch: pytest.MonkeyPatch) 
         settings_from(parse(["node", "--event-loop", "uvloop"]), {})
 
 
+@pytest.mark.extended
 @pytest.mark.event_loops
 async def test_a_cluster_elects_commits_and_answers_on_each_loop(tmp_path: Path) -> None:
     """ELECT-1, COMMIT-1, MSG-3: also after the leader has ended."""

@@ -35,6 +35,8 @@ from tests.cli.test_actors import EVIL, casty
 from tests.monitoring.test_metrics import scrape
 from tests.support import DOCS
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass(frozen=True)
 class Charge(Job[None]):

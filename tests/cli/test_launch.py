@@ -46,6 +46,7 @@ async def ready(process: NodeProcess) -> Any:
     return said
 
 
+@pytest.mark.extended
 async def test_a_node_prints_ready_ends_on_sigterm_and_keeps_its_id(tmp_path: Path) -> None:
     """LAUNCH-2, LAUNCH-3, LAUNCH-4, LAUNCH-6, KV-1: one line on standard output, and status 0."""
     options = "--persistence-dir", str(tmp_path / "d"), *ALONE

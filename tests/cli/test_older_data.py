@@ -62,6 +62,7 @@ def test_check_backup_refuses_the_backup(old: Path) -> None:
         check_backup(old / "backup", lambda system: None)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 async def test_a_new_backup_does_not_replace_the_old_one(old: Path, tmp_path: Path) -> None:
     """It may be the only way back to the older version."""

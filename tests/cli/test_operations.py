@@ -23,6 +23,7 @@ pytestmark = pytest.mark.processes
 MINIMAL = ROOT / "conformance" / "minimal"
 
 
+@pytest.mark.extended
 async def test_what_is_wrong_is_said_and_changes_nothing(tmp_path: Path) -> None:
     """Each exit status has one meaning (casty/docs/operations/status.md)."""
     os.mkfifo(tmp_path / "pipe")
@@ -64,6 +65,7 @@ async def test_what_is_wrong_is_said_and_changes_nothing(tmp_path: Path) -> None
             assert f"{n1.listen} and this node refuse each other" in done.out
 
 
+@pytest.mark.extended
 async def test_a_node_without_operations_can_take_over(tmp_path: Path) -> None:
     """TRANSFER-2: the capability `members` is not needed for that. The command asks the others who leads."""
     async with node(tmp_path, "--expected-cluster-size", "2", *STABLE) as n1:
@@ -78,6 +80,7 @@ async def test_a_node_without_operations_can_take_over(tmp_path: Path) -> None:
             assert (done.status, done.out, done.err) == (0, "n2 leads\n", "")
 
 
+@pytest.mark.extended
 async def test_a_learner_gets_a_vote_and_loses_it(tmp_path: Path) -> None:
     """MEMBERS-7: each command prints the members as they are afterwards."""
     async with node(tmp_path, "--expected-cluster-size", "1", *STABLE) as n1:
@@ -94,6 +97,7 @@ async def test_a_learner_gets_a_vote_and_loses_it(tmp_path: Path) -> None:
             assert (done.status, "n1 is a member already" in done.err) == (1, True)
 
 
+@pytest.mark.extended
 async def test_no_command_acts_on_one_of_two_clusters(tmp_path: Path) -> None:
     """One wrong seed is enough for that. A backup would have the state of either."""
     async with node(tmp_path, *ALONE) as n1, node(tmp_path, *ALONE, node_id="x1") as x1:
@@ -114,6 +118,7 @@ async def test_no_command_acts_on_one_of_two_clusters(tmp_path: Path) -> None:
         assert not (tmp_path / "file").exists()
 
 
+@pytest.mark.extended
 async def test_a_command_without_a_cluster_says_why() -> None:
     """Nothing listens there; no address is given; the line is wrong."""
     address = f"127.0.0.1:{free_port()}"
@@ -124,6 +129,7 @@ async def test_a_command_without_a_cluster_says_why() -> None:
     assert (await casty("members", "--seeds", address)).status == 64
 
 
+@pytest.mark.extended
 async def test_the_commands_use_tls(tmp_path: Path) -> None:
     """LAUNCH-7, HELLO-9: with the options of a node. Its certificate may have to name the command."""
     ca = authority(tmp_path / "ca")
@@ -146,6 +152,7 @@ async def test_the_commands_use_tls(tmp_path: Path) -> None:
             assert text in done.err
 
 
+@pytest.mark.extended
 async def test_a_watch_ends_with_the_interrupt(tmp_path: Path) -> None:
     """It prints reports until then, and no traceback."""
     async with node(tmp_path, *ALONE) as n1:
@@ -163,6 +170,7 @@ async def test_a_watch_ends_with_the_interrupt(tmp_path: Path) -> None:
         assert (watching.returncode, errors) == (130, b"")
 
 
+@pytest.mark.extended
 async def test_a_restored_cluster_has_the_state_of_the_backup(tmp_path: Path) -> None:
     """KV-5: also what was committed just before."""
     file, place = str(tmp_path / "backup"), tmp_path / "new"

@@ -38,6 +38,8 @@ from tests.replicated.inside import calls_of, now, stored, until
 from tests.replicated.scripts import ADD, COUNT, NOTES, STOP, Scripted, do, note
 from tests.support import DOCS
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass(frozen=True)
 class Mail(Job[None]):

@@ -72,6 +72,7 @@ async def test_a_cluster_without_an_application_is_backed_up(cluster: Cluster, t
     assert b"reports" in (await cluster.run_on("n1", hold))[0]
 
 
+@pytest.mark.extended
 async def test_a_leader_that_lacks_the_callback_gives_no_backup(cluster: Cluster, tmp_path: Path) -> None:
     """Its state ends before the first value. Another member gives the backup."""
 

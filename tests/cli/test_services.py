@@ -44,6 +44,7 @@ async def kv(peer: Peer, **request: object) -> dict[str, Any]:
     return value
 
 
+@pytest.mark.extended
 async def test_several_requests_are_in_the_log_at_the_same_time() -> None:
     """KV-1."""
     async with served(3) as (leader, peer):

@@ -19,6 +19,8 @@ from casty.types import LogPosition
 from tests.log.members import Members, Notes, Values, commit
 from tests.replicated.inside import host_of
 
+pytestmark = pytest.mark.extended
+
 
 class Faulty(Values):
     """Its commands make it fail in the ways that they name."""

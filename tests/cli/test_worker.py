@@ -109,6 +109,7 @@ def worker(folder: Path, function: str, *options: str) -> AbstractAsyncContextMa
     return node(folder, "worker", f"{__name__}:{function}", *options, node_id="w", module="casty.__main__")
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 async def test_it_waits_for_the_cluster_and_ends_its_attempt_at_a_signal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -164,6 +165,7 @@ async def test_neither_a_handler_that_hangs_nor_a_refusal_keeps_it_alive(tmp_pat
             assert "CLUSTER_MISMATCH" in stranger.log.splitlines()[-1]
 
 
+@pytest.mark.extended
 async def test_mistakes_are_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert main(["certificates", str(tmp_path), "--client", "web", "--administrator", "ops"]) == 0
     monkeypatch.setattr("casty.cli.node.signals.NUMBERS", ())  # the command runs in a thread

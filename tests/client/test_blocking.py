@@ -47,6 +47,7 @@ def run_program(name: str, seed: str) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.extended
 def test_it_has_the_calls_of_the_async_client(client: BlockingClient) -> None:
     """[ACTOR-68] With their results and errors. Only the async client has workers and dead letters."""
     assert {name for name in vars(casty.Client) if not name.startswith("_")} - set(dir(client)) == {
@@ -74,6 +75,7 @@ def test_it_has_the_calls_of_the_async_client(client: BlockingClient) -> None:
     assert (second.token > lease.token, client.leader_id) == (True, "n1")
 
 
+@pytest.mark.extended
 def test_threads_share_a_new_client(seed: str) -> None:
     """[ACTOR-68] Each has its own context variables, and a lease excludes the others."""
     inside, start = list[int](), threading.Barrier(16)
@@ -113,6 +115,7 @@ def test_an_interceptor_cannot_wait_for_its_own_client(seed: str) -> None:
         hooked.ref("counter/hook", Counter).send(Add())
 
 
+@pytest.mark.extended
 def test_each_call_ends_although_the_thread_hangs(seed: str) -> None:
     """[ACTOR-68] A call that has not begun by then never does."""
     goes_on = threading.Event()
@@ -135,11 +138,13 @@ def test_each_call_ends_although_the_thread_hangs(seed: str) -> None:
         assert ref.ask(Add(), timeout=BOUND) == 1
 
 
+@pytest.mark.extended
 def test_a_dropped_client_frees_everything(seed: str) -> None:
     """[ACTOR-68] Its refs, iterators and leases keep it."""
     run_program("drop", seed)
 
 
+@pytest.mark.extended
 def test_close_ends_the_calls_of_other_threads(client: BlockingClient) -> None:
     """[ACTOR-68] It does not give a lease back whose block still runs."""
     ref = client.ref("counter/close", Counter)
@@ -155,6 +160,7 @@ def test_close_ends_the_calls_of_other_threads(client: BlockingClient) -> None:
         ref.ask(Add())
 
 
+@pytest.mark.extended
 async def test_a_lost_lease_shows_in_is_held_and_at_the_end_of_the_block() -> None:
     """[ACTOR-69]"""
     with members(1) as started, casty.connect_blocking([started["n1"].address]) as client:
@@ -166,6 +172,7 @@ async def test_a_lost_lease_shows_in_is_held_and_at_the_end_of_the_block() -> No
             block.__exit__(None, None, None)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "program", ["fork_before_use", "fork_after_use", "fork_in_a_lease", "fork_without_hooks"]
 )
@@ -174,6 +181,7 @@ def test_a_forked_child_is_another_client(program: str, seed: str) -> None:
     run_program(program, seed)
 
 
+@pytest.mark.extended
 def test_ctrl_c_ends_a_call(seed: str) -> None:
     """[ACTOR-68]"""
     run_program("ctrl_c", seed)
@@ -186,6 +194,7 @@ def test_an_exception_at_any_line_leaves_the_client_whole(seed: str) -> None:
     run_program("exception_at_each_line", seed)
 
 
+@pytest.mark.extended
 def test_the_exit_loses_no_message_and_frees_leases(seed: str, client: BlockingClient) -> None:
     """[ACTOR-68] Also without the hooks of the exit."""
     run_program("exit_without_hooks", seed)

@@ -21,6 +21,8 @@ from tests.client.actors import Add, Counter, Do, Get, Keep, Read, request_id
 from tests.replicated.inside import calls_of, stored, until
 from tests.support import for_each
 
+pytestmark = pytest.mark.extended
+
 type Call = Callable[[Client], Awaitable[object]]
 
 

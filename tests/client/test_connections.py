@@ -19,6 +19,8 @@ from casty.wire.messages import MessageCodec, Requests, Responses
 from tests.client.actors import Add, Counter, Do, Get, Read, seeds_of, setup
 from tests.replicated.inside import calls_of
 
+pytestmark = pytest.mark.extended
+
 
 def connections(cluster: Cluster) -> dict[str, int]:
     """How many light clients each member has, if it has any."""

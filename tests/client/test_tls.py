@@ -14,6 +14,7 @@ from tests.cluster.harness import CLUSTER, node
 from tests.network.test_tls import authority
 
 
+@pytest.mark.extended
 async def test_certificates_are_checked_and_each_refusal_is_explained(tmp_path: Path) -> None:
     """[ACTOR-64] CLIENT-3, HELLO-9."""
     ca, stranger = authority(tmp_path), authority(tmp_path / "other", "other")

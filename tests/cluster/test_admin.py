@@ -28,6 +28,8 @@ from tests.cluster.harness import (
     within,
 )
 
+pytestmark = pytest.mark.extended
+
 
 def voters(system: Any) -> list[str]:
     return [member.node_id for member in system.members if member.role == "voter"]

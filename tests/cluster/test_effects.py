@@ -130,6 +130,7 @@ async def test_an_ask_that_is_on_its_way_at_the_shutdown_may_have_an_effect(clus
     assert (begun, raised.value.effect, copy.copy(raised.value).effect) == ([1], "maybe", "maybe")
 
 
+@pytest.mark.extended
 async def test_a_proxy_says_that_no_leader_has_taken_the_message(cluster: Cluster) -> None:
     """REPLICA-13."""
     system = await cluster.start(3, with_notes)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from casty import Actor, Context
 from casty.cluster.events import View, changes
 from casty.events import LeaderChanged, MembersChanged, NodeDown, NodeLeaving, NodeUp, ReadinessChanged
@@ -27,6 +29,7 @@ def test_the_events_lead_from_one_view_to_the_next() -> None:
     assert list(changes(now, now)) == []
 
 
+@pytest.mark.extended
 async def test_a_node_reports_its_view_and_then_each_change() -> None:
     """Also a node that is no member. The iterator ends with its node."""
     async with cluster() as nodes, client(nodes[0], node_id="c") as outside:
@@ -77,6 +80,7 @@ async def test_a_node_tells_that_it_leaves_before_its_actors_end() -> None:
         await ending
 
 
+@pytest.mark.extended
 async def test_a_node_tells_whether_it_is_ready() -> None:
     """[ACTOR-38]: once it has applied what was committed before it knew its leader; never without a leader."""
     async with cluster() as nodes:

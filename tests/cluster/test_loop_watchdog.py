@@ -40,6 +40,7 @@ async def test_other_code_that_blocks_the_loop_is_named(caplog: pytest.LogCaptur
     assert "the machine is overloaded, or code outside of actors takes too long (" in blocks(caplog, "")[0]
 
 
+@pytest.mark.extended
 async def test_the_log_names_the_actor_that_blocks_the_loop(caplog: pytest.LogCaptureFixture) -> None:
     """A blocked leader loses its leadership, and only this line says why."""
     variable = ContextVar[str]("variable")  # the code that sets it is not to blame

@@ -47,6 +47,7 @@ async def recover(directory: Path) -> None:
     assert await asyncio.to_thread(main, ["recover", str(directory), "--new-cluster", "--yes"]) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_snapshot", [False, True])
 async def test_sessions_and_tokens_of_a_new_cluster_are_new(
     tmp_path: Path, has_snapshot: bool, caplog: pytest.LogCaptureFixture
@@ -75,6 +76,7 @@ async def test_sessions_and_tokens_of_a_new_cluster_are_new(
         assert tokens[0] < tokens[1] < await token(n1)
 
 
+@pytest.mark.extended
 async def test_a_client_refuses_another_cluster_at_the_address_of_its_own(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -58,6 +58,7 @@ async def test_actors_can_use_the_network_until_they_have_stopped() -> None:
             await b.spawn(Echo)
 
 
+@pytest.mark.extended
 async def test_open_asks_and_lookups_and_commands_end_with_the_node() -> None:
     """Rule 24: each exception says whether the call may have had an effect."""
     async with cluster(2) as nodes:
@@ -253,6 +254,7 @@ async def _life(directory: Path) -> None:
             await peer.ask("nobody", 1)
 
 
+@pytest.mark.extended
 async def test_a_shutdown_leaves_nothing_open(tmp_path: Path) -> None:
     """No task, no thread of the store, no socket, and no warning of asyncio's debug mode."""
     loop = asyncio.get_running_loop()

@@ -23,6 +23,8 @@ from casty.types import DeadLetter, Lease
 from tests.cluster.harness import BOUND, client, cluster, meshed, node, others, until, within
 from tests.support import logged
 
+pytestmark = pytest.mark.extended
+
 type Message = str
 
 

@@ -93,6 +93,7 @@ def test_the_node_is_told_in_any_of_three_ways(command: tuple[str, ...], tmp_pat
     play("L-10", command, tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.needs("strace")
 @pytest.mark.parametrize("id", ["P-06", pytest.param("P-32", marks=pytest.mark.slow)])
 def test_the_disk_of_a_node_on_uvloop_can_be_slow(id: str, tmp_path: Path) -> None:

@@ -49,6 +49,7 @@ MISTAKES: Final = (
 """Of a fake node, in a case, with some words of what the case got."""
 
 
+@pytest.mark.extended
 @pytest.mark.needs("proc")
 @pytest.mark.parametrize(("name", "case", "got"), MISTAKES)
 def test_each_mistake_is_told_and_nothing_is_left(
@@ -141,6 +142,7 @@ def test_a_command_that_cannot_be_tested_is_told_at_once(
     assert not out.exists()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "got"),
     [("never_ready", "got silence; its last words: thinking about it"), ("exits_at_once", "got exit status 3")],
@@ -237,6 +239,7 @@ def test_a_worker_that_is_killed_is_the_suite_s_trouble(tmp_path: Path) -> None:
     assert "had to be ended after the run: " in err
 
 
+@pytest.mark.extended
 def test_a_run_without_its_packages_says_what_to_install(tmp_path: Path) -> None:
     (tmp_path / "xdist.py").write_text("raise ModuleNotFoundError('No module named xdist', name='xdist')")
     path = f"{tmp_path}:{os.environ.get('PYTHONPATH', '')}"

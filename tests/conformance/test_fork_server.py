@@ -176,6 +176,7 @@ def test_the_status_of_a_fork_that_ends_at_once_is_no_process_id(status: int, sc
         assert not server.can_start([str(script)])
 
 
+@pytest.mark.extended
 @pytest.mark.needs("proc")
 def test_a_fork_that_the_node_leaves_behind_fails_the_case(
     command: list[str], server: ForkServer, tmp_path: Path
@@ -261,6 +262,7 @@ def test_only_the_reference_node_is_preloaded_by_default(command: list[str], tmp
         assert preload(other, None, 4.0) == ()
 
 
+@pytest.mark.extended
 @pytest.mark.needs("proc")
 @pytest.mark.parametrize(
     ("options", "status", "said"),

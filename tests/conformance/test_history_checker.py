@@ -299,6 +299,7 @@ def test_the_checker_agrees_with_all_orders_there_are(history: list[Operation]) 
         assert not brute_force(verdict.operations), "the few that are left contradict each other"
 
 
+@pytest.mark.extended
 @examples(300)
 @given(histories())
 def test_what_is_left_out_as_needless_was_needless(history: list[Operation]) -> None:
@@ -343,6 +344,7 @@ def simulated(
     return found
 
 
+@pytest.mark.extended
 def test_a_text_that_was_read_tells_in_which_order_it_grew() -> None:
     """A cut-off leader leaves many appends whose effect and time are unknown."""
     chance = random.Random(2)

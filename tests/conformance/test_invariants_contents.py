@@ -202,6 +202,7 @@ def test_a_long_trace_takes_the_memory_of_a_short_one(
     assert checker.violations == []
 
 
+@pytest.mark.extended
 def test_disks_that_are_made_anew_again_and_again_do_not_fill_the_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -224,6 +225,7 @@ def test_disks_that_are_made_anew_again_and_again_do_not_fill_the_memory(
     assert [kept[name] for name in ("Known", "_TermHistory", "_Promise")] == [6, 6, 6]
 
 
+@pytest.mark.extended
 def test_requests_that_wait_for_answers_are_kept_without_what_they_carry() -> None:
     """Thousands of requests may be open, with megabytes each."""
     checker, script = Checker(), formed()
@@ -238,6 +240,7 @@ def test_requests_that_wait_for_answers_are_kept_without_what_they_carry() -> No
     assert sum(type(thing) is Entry for thing in gc.get_objects()) < 30
 
 
+@pytest.mark.extended
 def test_connections_whose_ends_were_not_seen_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     """The connections that were silent longest are forgotten first. Frames on the others are checked as
     before."""

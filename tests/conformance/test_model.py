@@ -148,6 +148,7 @@ def test_every_kind_of_step_is_drawn() -> None:
     } <= KINDS.keys()
 
 
+@pytest.mark.extended
 @given(st.integers(), st.sets(st.integers(0, 99), min_size=1, max_size=4))
 def test_a_plan_shrinks_to_the_steps_that_fail(seed: int, places: set[int]) -> None:
     plan = draw(Random(seed), [(FOLLOWING, 9)], batches=1, may_trace=True)

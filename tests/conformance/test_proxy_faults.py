@@ -115,6 +115,7 @@ async def test_a_throttled_frame_takes_its_time() -> None:
         assert 0.15 < time.monotonic() - began < BOUND / 2
 
 
+@pytest.mark.extended
 async def test_a_throttled_direction_stops_the_reading_from_its_sender() -> None:
     async with pair() as net:
         near, _ = await net.connect()

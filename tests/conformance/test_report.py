@@ -260,6 +260,7 @@ def test_what_a_node_was_sent_is_sent_to_another(folder: Path, capsys: Any) -> N
     assert ", 1 answers differ from the recording" in other
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("node", "command", "status", "said"),
     [

@@ -57,6 +57,7 @@ def written(path: Path, records: list[Record] = RECORDS) -> Path:
     return path
 
 
+@pytest.mark.extended
 @given(ANY)
 def test_every_record_is_one_line_and_comes_back(record: Record) -> None:
     line = "".join(line_parts(record))

@@ -72,6 +72,7 @@ def test_another_error_proves_nothing(tmp_path: Path) -> None:
     assert play(run, tmp_path).state is State.PASS
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", ["RECORDS_PER_SECOND", "FRAME_BYTES_MAX"])
 def test_a_flood_ends_the_case_and_not_the_disk(
     limit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -179,6 +180,7 @@ def test_repeated_steps_are_folded() -> None:
     assert folded(["start", "start", *beats, *["end"] * 4]) == expected
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_case_that_blocks_the_suite_has_a_result(tmp_path: Path) -> None:
     program = """
@@ -196,6 +198,7 @@ sys.exit(conformance.cli.main())
     assert "the suite was blocked" in outcome["reason"]
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize("workers", ["1", "2"])
 def test_fail_fast_ends_the_run_with_a_verdict(workers: str, tmp_path: Path) -> None:

@@ -98,6 +98,7 @@ def test_any_configuration_is_answered(data: bytes) -> None:
     assert configuration.voters
 
 
+@pytest.mark.extended
 @examples(1000)
 @given(PAYLOADS)
 @example(b"\xc1")

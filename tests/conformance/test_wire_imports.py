@@ -43,6 +43,7 @@ def test_nothing_of_the_library_is_imported(path: Path) -> None:
     assert "casty" not in imported(path) or name_of(path) == "conformance/adapters/casty.py"  # it is under test
 
 
+@pytest.mark.extended
 @for_each("path", [p for p in SUITE if set(p.parts) & set(WITHOUT_PYTEST)], ids=name_of)
 def test_what_wire_dump_stands_on_imports_nothing_of_pytest(path: Path) -> None:
     assert not imported(path) & {"pytest", "_pytest", "xdist", "hypothesis"}

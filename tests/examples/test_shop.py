@@ -42,6 +42,8 @@ from shop import (
 from tests.examples.pages import block_of, commands_of
 from tests.examples.terminal import FREE_PORTS, KILLED, output_of, started
 
+pytestmark = pytest.mark.extended
+
 CART = Checkout("ann", {"tea": 2, "pot": 1}, "visa", "Rome")
 UNTOUCHED = {"tea": 10, "pot": 10, "credit": 500, "charged": 0, "parcels": 0, "open": 0}
 SOLD = {"tea": 8, "pot": 9, "credit": 0, "charged": 2 * 450 + 2900 - 500, "parcels": 1, "open": 0}

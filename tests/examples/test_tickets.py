@@ -49,6 +49,7 @@ async def test_each_seat_is_sold_once_while_the_leader_is_killed(tmp_path: Path)
     )
 
 
+@pytest.mark.extended
 def test_a_leader_that_dies_during_a_payment_loses_nothing() -> None:
     """ACTOR-58, ACTOR-60, ACTOR-80, ACTOR-82: the charge is repeated with its key, and the hold expires."""
     keys: list[str] = []

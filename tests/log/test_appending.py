@@ -38,6 +38,7 @@ class Order:
     item: str
 
 
+@pytest.mark.extended
 async def test_three_nodes_form_one_cluster_and_apply_the_same_commands() -> None:
     """FORM-3, COMMIT-3; wait_ready, is_leader and leader_id say what happened."""
     async with cluster() as nodes:
@@ -53,6 +54,7 @@ async def test_three_nodes_form_one_cluster_and_apply_the_same_commands() -> Non
         assert len({raft_of(each).configuration for each in nodes}) == 1
 
 
+@pytest.mark.extended
 async def test_false_means_certainly_not_appended() -> None:
     """COMMIT-4; rules 27b and 55: on a follower, on a node without Raft, and during the start."""
     async with cluster() as nodes, client(nodes[0]) as outside:
@@ -84,6 +86,7 @@ async def _try_again_and_again(system: DistributedActorSystem) -> None:
         pass
 
 
+@pytest.mark.extended
 async def test_a_leader_without_a_majority_raises_commit_uncertain() -> None:
     """COMMIT-4, LEADER-4: never False; after the timeout, and when it steps down."""
     async with cluster(election_timeout=1.0) as nodes:
@@ -110,6 +113,7 @@ async def test_a_cancelled_append_leaves_no_open_call() -> None:
         assert not alone._parts.raft_host.proposals._appending
 
 
+@pytest.mark.extended
 async def test_a_slow_callback_causes_no_election() -> None:
     """MSG-6, COMMIT-4: callbacks do not run in the step path."""
     async with cluster(election_timeout=0.8) as nodes:
@@ -143,6 +147,7 @@ async def test_a_callback_that_is_set_late_gets_everything_from_the_start() -> N
         assert machine.commands == [*range(200), "last"]
 
 
+@pytest.mark.extended
 async def test_commands_may_be_dataclasses_that_only_the_callbacks_annotation_names() -> None:
     """VALUE-2: every node applies its own decoded copy."""
     async with cluster(trusted_modules=()) as nodes:
@@ -161,6 +166,7 @@ async def test_commands_may_be_dataclasses_that_only_the_callbacks_annotation_na
         assert seen[nodes.index(leader)][0] is not mine
 
 
+@pytest.mark.extended
 async def test_a_command_that_a_node_cannot_read_ends_raft_there() -> None:
     """COMMIT-3: a state that lacks one command must not get the next one."""
     with pytest.raises(StorageError, match=r"entry 2 cannot be decoded.*register_type"):  # noqa: PT012 (the block is what raises)
@@ -179,6 +185,7 @@ async def test_a_command_that_a_node_cannot_read_ends_raft_there() -> None:
                         await call
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", ["function", "partial", "method"])
 async def test_commands_may_be_dataclasses_of_the_callbacks_own_package(form: str, tmp_path: Path) -> None:
     """VALUE-2, COMMIT-3: on the followers, and on each node that reads its own log again."""
@@ -221,6 +228,7 @@ class Offer:
             raise ValueError("the offer has expired")
 
 
+@pytest.mark.extended
 async def test_a_command_that_its_class_refuses_by_now_is_applied_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -249,6 +257,7 @@ async def test_a_command_that_only_its_sender_could_read_is_refused_before_it_is
     assert applied == [{"orders": [Order("tea")]}]
 
 
+@pytest.mark.extended
 async def test_very_many_small_commands_fit_their_frames() -> None:
     """LEADER-8, frame_bytes_max and batch_bytes_max: with the smallest frame that is allowed, too."""
     # Three nodes in one loop that encodes thousands of commands answer late.

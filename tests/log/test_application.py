@@ -14,6 +14,8 @@ from casty.log.proposals import COMMAND_OVERHEAD
 from tests.cluster.harness import Recorder, append, cluster, durable, leader_of, until, within
 from tests.log.members import raft_of
 
+pytestmark = pytest.mark.extended
+
 LIMIT = 64 << 10
 HEADER = 3
 """Bytes that msgpack adds to so many."""

@@ -197,6 +197,7 @@ async def walk(random: Random, covered: Counter[str]) -> None:
         await made.run()
 
 
+@pytest.mark.extended
 @seeds(8)
 def test_both_states_and_all_snapshots_follow_the_log(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """COMMIT-3, STORE-23, SNAP-6, REQUEST-5, ACTOR-74."""

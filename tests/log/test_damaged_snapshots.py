@@ -22,6 +22,7 @@ def flip_last_byte(file: Path) -> None:
     file.write_bytes(content)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("later", [0, 3], ids=["nothing applied since", "later commands"])
 @pytest.mark.parametrize("damage", [flip_last_byte, Path.unlink])
 async def test_a_follower_gets_a_new_snapshot_instead_of_a_damaged_one(

@@ -122,6 +122,7 @@ def test_what_a_peer_chooses_does_not_make_a_notice_a_new_one() -> None:
 # What users see.
 
 
+@pytest.mark.extended
 async def test_a_node_outside_a_formed_cluster_says_so(caplog: pytest.LogCaptureFixture) -> None:
     """Once in the log, and by `wait_ready`. Its seeds accept it, so there is no refusal."""
     async with cluster(3) as nodes, node(nodes[0], node_id="n4") as outside:
@@ -139,6 +140,7 @@ async def test_a_node_outside_a_formed_cluster_says_so(caplog: pytest.LogCapture
         assert not [r for r in caplog.records if "not formed" in r.getMessage()]
 
 
+@pytest.mark.extended
 async def test_members_may_be_restarted_with_another_size(tmp_path: Path) -> None:
     """HELLO-4: it only counts before the cluster has formed."""
     async with cluster(3, each=durable(tmp_path)):

@@ -31,6 +31,8 @@ from casty.storage.files import FileStorage
 from casty.testing import Cluster
 from tests.log.members import commit
 
+pytestmark = pytest.mark.extended
+
 NAMES = ("n1", "n2", "n3")
 SIZE = 1 << 20
 FORGET = "forget"

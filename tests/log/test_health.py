@@ -57,6 +57,7 @@ async def times(system: DistributedActorSystem, seconds: int) -> list[float]:
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("error", [YEAR, -YEAR])
 async def test_the_clock_of_the_leader_alone_does_not_move_the_log(
     cluster: Cluster, error: float, caplog: pytest.LogCaptureFixture
@@ -70,6 +71,7 @@ async def test_the_clock_of_the_leader_alone_does_not_move_the_log(
     assert f"the clock of {leader} is 31,536,000.0 s {'ahead of' if error > 0 else 'behind'}" in caplog.text
 
 
+@pytest.mark.extended
 async def test_a_log_that_is_ahead_of_all_clocks_goes_on(cluster: Cluster) -> None:
     """REQUEST-3: also under the next leader."""
     system = await with_clocks(cluster)
@@ -154,6 +156,7 @@ async def snapshot_and_restart(cluster: Cluster) -> None:
         await cluster.restart(name)
 
 
+@pytest.mark.extended
 async def test_an_unused_callback_does_not_prevent_a_rollback(cluster: Cluster) -> None:
     """REQUEST-5: the snapshots have no state of it."""
     members = Members()
@@ -164,6 +167,7 @@ async def test_an_unused_callback_does_not_prevent_a_rollback(cluster: Cluster) 
     assert await notes.ask(Lines()) == ["kept"]
 
 
+@pytest.mark.extended
 async def test_a_member_without_the_callback_serves_its_store_and_hands_over(cluster: Cluster) -> None:
     """REQUEST-8, ACTOR-74: it alone has the newest entries, so it must be elected."""
     members = Members()

@@ -40,6 +40,7 @@ def on_disk(system: DistributedActorSystem) -> int:
     return raft.log.memory_base - raft.log.base_index
 
 
+@pytest.mark.extended
 async def test_a_follower_that_was_away_gets_old_entries_from_the_disk(tmp_path: Path) -> None:
     """STORE-22, PERSIST-1, LEADER-5: no snapshot exists."""
     async with cluster(each=durable(tmp_path)) as nodes:
@@ -88,6 +89,7 @@ async def in_a_task(system: DistributedActorSystem) -> AsyncIterator[Distributed
         await task
 
 
+@pytest.mark.extended
 async def test_a_leader_that_cannot_read_its_old_entries_lets_another_lead(tmp_path: Path) -> None:
     """STORE-24, PERSIST-4: Raft ends there, and the follower gets the entries from another member."""
     async with contextlib.AsyncExitStack() as stack:

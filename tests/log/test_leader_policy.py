@@ -14,6 +14,8 @@ from casty import ActorFailedError, DistributedActorSystem, ReplicatedActor, Rep
 from casty.cluster.system import parts_of
 from casty.testing import Cluster
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass(frozen=True)
 class Removed:

@@ -17,6 +17,7 @@ from tests.log.appliers import bench
 from tests.log.members import raft_of
 
 
+@pytest.mark.extended
 async def test_a_command_that_would_wait_too_long_is_refused() -> None:
     """COMMIT-4: the caller gets a definite error at once instead of an uncertain one later."""
     async with cluster(1) as (alone,):
@@ -42,6 +43,7 @@ async def sleep_for(seconds: float) -> None:
         await asyncio.sleep(seconds)
 
 
+@pytest.mark.extended
 async def test_under_lasting_overload_accepted_commands_succeed(virtual_time: None) -> None:
     """COMMIT-4: the others are refused. So no caller is left uncertain."""
     outcomes = Counter[str]()
@@ -106,6 +108,7 @@ async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
         b.applier.refuse_load(0, 0.0)
 
 
+@pytest.mark.extended
 async def test_members_take_their_snapshots_at_different_times() -> None:
     """SNAP-9: otherwise equal disks would be full at the same moment."""
     made: list[list[int]] = []

@@ -44,6 +44,7 @@ async def test_two_nodes_need_both() -> None:
             await leader.append_command("y", timeout=0.05)
 
 
+@pytest.mark.extended
 async def test_nodes_that_only_join_form_no_cluster_and_hinder_none() -> None:
     """HELLO-4, FORM-4: they wait until a cluster has formed without them, and can then be added."""
     async with (
@@ -75,6 +76,7 @@ async def test_a_node_that_has_voted_for_a_list_announces_its_size(tmp_path: Pat
         assert n1._parts.node.identity.expected_size == 2
 
 
+@pytest.mark.extended
 async def test_an_extra_node_hosts_actors_and_has_no_log(caplog: pytest.LogCaptureFixture) -> None:
     """MEMBERS-6: it came after the cluster had formed, and is not added."""
     async with cluster() as nodes, node(nodes[0], node_id="extra") as extra:

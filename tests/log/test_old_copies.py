@@ -147,6 +147,7 @@ async def test_a_member_that_lost_data_is_refused(tmp_path: Path, caplog: pytest
         assert await refused(n1, peer.store_id) is None
 
 
+@pytest.mark.extended
 async def test_a_cluster_restored_from_one_backup_forms_again(tmp_path: Path) -> None:
     """HELLO-11: all directories were copied while all nodes were stopped, so none is older than another."""
     data, copies = tmp_path / "data", tmp_path / "copies"

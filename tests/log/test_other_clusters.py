@@ -12,6 +12,7 @@ from tests.cluster.harness import cluster, node, until
 from tests.support.peers import peer_of
 
 
+@pytest.mark.extended
 async def test_a_member_closes_all_connections_with_a_server_of_another_cluster() -> None:
     """MEMBERS-15: also those on which the server has not announced its cluster id."""
     boot_id, store_id = os.urandom(16), os.urandom(16)
@@ -25,6 +26,7 @@ async def test_a_member_closes_all_connections_with_a_server_of_another_cluster(
         assert await actor.refused() == "CLUSTER_MISMATCH"
 
 
+@pytest.mark.extended
 async def test_a_leader_does_not_add_a_server_that_has_joined_another_cluster() -> None:
     """MEMBERS-15: the server had no cluster id at its hello, so HELLO-4 did not refuse it."""
     async with (

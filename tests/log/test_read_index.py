@@ -10,6 +10,7 @@ from casty import NotExecutedError, SystemStoppedError
 from tests.cluster.harness import Recorder, append, client, cluster, others, until, within
 
 
+@pytest.mark.extended
 async def test_only_the_leader_gives_the_index_of_what_is_committed() -> None:
     """READ-1, READ-3: all that was appended before the call lies at or below the index."""
     async with cluster() as nodes, client(nodes[0]) as outsider:

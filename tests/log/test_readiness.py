@@ -50,6 +50,7 @@ def restarted(directory: Path, number: int, *seeds: object) -> tuple[Distributed
     return again, Cart(again)
 
 
+@pytest.mark.extended
 async def test_a_node_that_restarts_alone_is_not_ready_and_says_what_is_missing(tmp_path: Path) -> None:
     """[ACTOR-38], FORM-6: a snapshot shows that the cluster has formed, not that there is a leader.
 
@@ -88,6 +89,7 @@ async def test_a_node_alone_is_ready_when_it_leads_and_has_applied_its_log(tmp_p
             await alone.wait_ready(0)  # a leader knows at once
 
 
+@pytest.mark.extended
 async def test_a_slow_callback_is_waited_for_and_the_timeout_counts(tmp_path: Path) -> None:
     """COMMIT-3: committed is not enough."""
     async with cluster(each=durable(tmp_path)) as nodes:
@@ -126,6 +128,7 @@ async def test_a_slow_callback_is_waited_for_and_the_timeout_counts(tmp_path: Pa
             assert seen == list(range(30))
 
 
+@pytest.mark.extended
 async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
     """[ACTOR-38], PEER-6: it does not have what was committed meanwhile."""
     async with cluster() as nodes:
@@ -150,6 +153,7 @@ async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
         assert machines[late.node_id].commands == ["first", "second"]
 
 
+@pytest.mark.extended
 async def test_each_ready_node_has_all_earlier_commands() -> None:
     """Repeated many times, to find races between the leader's answer and the wait."""
     async with cluster(heartbeat_interval=0.02) as nodes:
@@ -160,6 +164,7 @@ async def test_each_ready_node_has_all_earlier_commands() -> None:
             assert [machine.commands[-1] for machine in machines] == [number] * 3
 
 
+@pytest.mark.extended
 async def test_the_wait_continues_with_a_new_leader() -> None:
     """[ACTOR-38], ELECT-1: the old one was lost during the wait."""
     async with cluster() as nodes:
@@ -177,6 +182,7 @@ async def test_the_wait_continues_with_a_new_leader() -> None:
         assert {each.leader_id for each in left} <= {each.node_id for each in left}
 
 
+@pytest.mark.extended
 async def test_a_leader_without_a_majority_stops_being_ready() -> None:
     """LEADER-4: after the time that the docstring names."""
     async with cluster(2, election_timeout=0.2) as nodes:
@@ -221,6 +227,7 @@ async def test_a_callback_may_shut_its_node_down() -> None:
             await within(alone.append_command("x", timeout=None))
 
 
+@pytest.mark.extended
 async def test_without_a_callback_committed_entries_are_enough() -> None:
     """COMMIT-3."""
     async with cluster() as nodes:
@@ -234,6 +241,7 @@ async def test_without_a_callback_committed_entries_are_enough() -> None:
         assert recorder.commands == ["x"]
 
 
+@pytest.mark.extended
 async def test_a_learner_is_ready_when_it_has_the_log(tmp_path: Path) -> None:
     """FORM-13, MEMBERS-6."""
     async with cluster(each=durable(tmp_path)) as nodes:
@@ -248,6 +256,7 @@ async def test_a_learner_is_ready_when_it_has_the_log(tmp_path: Path) -> None:
             assert recorder.commands == [1]
 
 
+@pytest.mark.extended
 async def test_an_ended_wait_leaves_nothing_open() -> None:
     """After success, timeout and cancellation."""
     async with cluster() as nodes:
@@ -312,6 +321,7 @@ async def test_a_failing_state_machine_ends_the_wait() -> None:
                 go.set()
 
 
+@pytest.mark.extended
 async def test_the_pong_of_a_regular_ping_is_not_an_answer() -> None:
     """PEER-8: it proves nothing about the time since the call."""
     async with cluster() as nodes:

@@ -15,6 +15,8 @@ from tests.cluster.harness import accepted, append, cluster, durable, leader_of,
 from tests.log.members import raft_of
 from tests.support.peers import peer_of
 
+pytestmark = pytest.mark.extended
+
 
 @contextlib.asynccontextmanager
 async def replaced(path: Path) -> AsyncIterator[list[DistributedActorSystem]]:

@@ -26,6 +26,8 @@ from tests.cluster.harness import (
 )
 from tests.log.members import raft_of
 
+pytestmark = pytest.mark.extended
+
 
 async def test_a_restarted_cluster_has_lost_nothing(tmp_path: Path) -> None:
     """PERSIST-1, COMMIT-3, LAUNCH-6: nodes keep their identities, and all commands are applied again."""

@@ -34,6 +34,7 @@ BAD = b"\x92\x01"
 """A value that no member can read."""
 
 
+@pytest.mark.extended
 async def test_a_command_that_no_member_could_read_is_not_appended() -> None:
     """VALUE-8: if it were committed, it would end Raft on every node at every start."""
     async with cluster(1) as (alone,):
@@ -88,6 +89,7 @@ async def until_it_ends(
         await asyncio.sleep(BOUND)
 
 
+@pytest.mark.extended
 async def test_with_the_skip_that_the_error_names_all_members_continue(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -107,6 +109,7 @@ async def test_with_the_skip_that_the_error_names_all_members_continue(
     assert all(name in record.getMessage() for record in said)
 
 
+@pytest.mark.extended
 async def test_a_member_without_the_skip_stops_and_the_others_continue(tmp_path: Path) -> None:
     """COMMIT-5: no member skips an entry by itself."""
     name = await with_bad_entry(tmp_path, 3)
@@ -190,6 +193,7 @@ async def test_a_skip_is_ignored_after_a_snapshot_replaced_the_entry(
                 assert f"entry {name} is not skipped here: the state is that of a snapshot" in caplog.text
 
 
+@pytest.mark.extended
 async def test_a_member_that_gets_a_snapshot_needs_no_skip(tmp_path: Path) -> None:
     """COMMIT-5: it never sees the entry."""
     each = durable(tmp_path)

@@ -22,6 +22,7 @@ async def hold_lease(node: DistributedActorSystem) -> None:
         await asyncio.sleep(3)
 
 
+@pytest.mark.extended
 async def test_only_the_calls_about_the_callback_wait_for_it(cluster: Cluster) -> None:
     """ACTOR-74: messages, queries and leases go on, also on a leader whose callback hangs."""
     members = Members()
@@ -49,6 +50,7 @@ async def test_only_the_calls_about_the_callback_wait_for_it(cluster: Cluster) -
     assert await lines_on(cluster, leader) == ["line"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_on_disk", [False, True])
 async def test_snapshots_are_installed_while_the_callback_has_a_backlog(
     cluster: Cluster, is_on_disk: bool, monkeypatch: pytest.MonkeyPatch

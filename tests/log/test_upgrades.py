@@ -43,6 +43,8 @@ from tests.cluster.harness import (
 )
 from tests.log.members import raft_of
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass(frozen=True)
 class Pay1:

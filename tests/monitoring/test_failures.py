@@ -25,6 +25,8 @@ from tests.replicated.test_admission import fill
 from tests.replicated.test_transactions import Secret
 from tests.test_otel import Traces
 
+pytestmark = pytest.mark.extended
+
 IT = "tests.replicated.scripts.Scripted"
 
 

@@ -78,6 +78,7 @@ async def test_a_member_is_not_ready_while_it_is_behind_or_replays_its_log(clust
     assert cluster.systems["n3"].health().is_ready
 
 
+@pytest.mark.extended
 async def test_after_a_restart_of_all_a_member_waits_for_the_first_commit(cluster: Cluster) -> None:
     """A new leader does not know at once what is committed."""
 
@@ -130,6 +131,7 @@ async def test_a_node_that_is_removed_leaves_or_has_failed_is_not_ready(cluster:
     await cluster.run_on("n1", leave)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_a_member_is_not_ready_while_it_gets_a_snapshot(
     cluster: Cluster, restarts: bool, monkeypatch: pytest.MonkeyPatch

@@ -255,6 +255,7 @@ async def test_a_node_that_is_not_live_does_not_feed_the_watchdog(monkeypatch: p
     assert told == ["READY=1", "STATUS=not ready: no disk", "STOPPING=1"]
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 async def test_casty_node_serves_http_and_tells_systemd(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -148,6 +148,7 @@ class Account(ReplicatedActor[Add]):
         ctx.reply(self.total)
 
 
+@pytest.mark.extended
 async def test_the_metrics_of_a_cluster_follow_its_faults(cluster: Cluster) -> None:
     collectors: dict[object, Collector] = {}
 

@@ -43,6 +43,7 @@ def test_a_failure_must_blame_the_broken_rule(rule: str, remarks: list[str]) -> 
     assert (result.remarks, bool(result.wrong)) == (remarks, bool(remarks))
 
 
+@pytest.mark.extended
 def test_a_mutant_that_cannot_be_imported_is_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Mutant, "changed", lambda _: {"errors.py": "1 / 0"})
     result = run(Mutant("broken", (), killed_by=("E-01",)), 4.0)
@@ -50,6 +51,7 @@ def test_a_mutant_that_cannot_be_imported_is_not_found(monkeypatch: pytest.Monke
     assert "ZeroDivisionError" in result.remarks[0]
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize(("raises", "killers"), [("", ()), ("NameError", ("E-01",))])
 def test_a_mutant_that_no_longer_fits_is_not_found(

@@ -79,6 +79,7 @@ async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
         assert all("ended before this left" in letter.reason for letter in letters)
 
 
+@pytest.mark.extended
 async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -108,6 +109,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
         assert len(letters) == 3
 
 
+@pytest.mark.extended
 async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     """MSG-10: it could not write meanwhile, so nothing says that the peer does not read."""
     monkeypatch.setattr(send_queue, "STALL_SECONDS", 0.2)

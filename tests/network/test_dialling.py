@@ -118,6 +118,7 @@ async def test_an_address_with_a_wrong_certificate_does_not_stop_the_next(
         await within(meshed(a, b))
 
 
+@pytest.mark.extended
 async def test_a_slow_dns_lookup_is_used_by_the_next_attempt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

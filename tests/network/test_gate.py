@@ -83,6 +83,7 @@ def test_a_host_is_an_address_or_an_ipv6_network() -> None:
     assert [parties.index(party) for party in parties] == [0, 0, 2, 3, 3, 5]
 
 
+@pytest.mark.extended
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(1, 1000)), min_size=20))
 def test_a_pool_is_bounded_and_has_room_for_a_modest_party(takes: list[tuple[int, int]]) -> None:
     """CLIENT-5: also if a party opens a new connection for each request."""
@@ -150,6 +151,7 @@ async def test_the_party_with_the_most_connections_loses_one(
         assert refused(n1) == {"connections": 2}
 
 
+@pytest.mark.extended
 async def test_open_asks_and_watches_have_shares(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-5, [ACTOR-87]: an answer, a timeout and the end of the connection give the bytes back."""
     monkeypatch.setattr(gate, "POOL_BYTES", 11 * gate.ASK_BYTES)
@@ -193,6 +195,7 @@ async def test_messages_that_a_member_passes_on_have_a_share(monkeypatch: pytest
         assert (await peer.ask("notes", 9))["value"] == "0123489"
 
 
+@pytest.mark.extended
 async def test_observers_do_not_use_the_share_of_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-5: and those of a connection that has ended count no longer."""
     monkeypatch.setattr(gate, "POOL_BYTES", 4000)
@@ -209,6 +212,7 @@ async def test_observers_do_not_use_the_share_of_requests(monkeypatch: pytest.Mo
         assert refused(n1) == {"observers": 1}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_reply", [False, True])
 async def test_the_party_with_the_largest_buffers_loses_a_connection(
     is_reply: bool, ca: Authority, monkeypatch: pytest.MonkeyPatch
@@ -279,6 +283,7 @@ WEIGHED = st.recursive(
 )
 
 
+@pytest.mark.extended
 @given(WEIGHED, st.binary())
 def test_the_weight_is_that_of_the_specification(weighed: Weighed, garbage: bytes) -> None:
     """CLIENT-6: an invalid body hides nothing that follows it, and raises nothing."""
@@ -297,6 +302,7 @@ def test_small_values_that_cost_much_are_heavy() -> None:
         assert weight_of(msgpack.packb(value), p.WEIGHT_MAX) > p.WEIGHT_MAX
 
 
+@pytest.mark.extended
 async def test_no_heavy_value_of_a_client_is_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-6, [ACTOR-88]: in each place where a frame can have one."""
     heavy, sizes = msgpack.packb(HEAVY), list[int]()
@@ -321,6 +327,7 @@ async def test_no_heavy_value_of_a_client_is_decoded(monkeypatch: pytest.MonkeyP
         assert refused(n1) == {"decoding": 6}
 
 
+@pytest.mark.extended
 async def test_large_messages_work_and_heavy_ones_have_no_effect(cluster: Cluster) -> None:
     """CLIENT-6, [ACTOR-88]: the session continues."""
     await cluster.start(1, setup)
@@ -332,6 +339,7 @@ async def test_large_messages_work_and_heavy_ones_have_no_effect(cluster: Cluste
             assert await ref.ask(message) == len(message)
 
 
+@pytest.mark.extended
 async def test_a_member_sends_values_of_any_weight() -> None:
     """CLIENT-6"""
     async with node(node_id="n1") as n1, peer_of(n1, member=True) as peer:
@@ -427,6 +435,7 @@ async def test_no_text_of_a_client_begins_a_line_of_the_log(caplog: pytest.LogCa
     assert not [line for line in caplog.text.splitlines() if line.startswith("INFO forged")]
 
 
+@pytest.mark.extended
 async def test_a_client_does_not_answer_for_the_actors_of_members(ca: Authority) -> None:
     """HELLO-15, [ACTOR-88]: not with a smaller node id, and not while the member is away."""
     tls = ca.issue("a", role="client")

@@ -26,6 +26,7 @@ async def test_a_new_process_gets_the_node_id_of_a_silent_one(
         assert not a._parts.mesh.routes.in_id_conflict
 
 
+@pytest.mark.extended
 async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
     """HELLO-7: the second one is compared with the first one, which now has the id."""
     monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.5)

@@ -44,6 +44,7 @@ async def one_way() -> AsyncIterator[tuple[DistributedActorSystem, DistributedAc
         yield a, b
 
 
+@pytest.mark.extended
 async def test_a_node_that_cannot_dial_the_others_can_lead(tmp_path: Path) -> None:
     """PEER-13: n1 has an entry that n2 lacks, so only n1 can lead; and only n2 can dial."""
     async with cluster(2, each=durable(tmp_path)) as (n1, n2):
@@ -118,6 +119,7 @@ async def pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
     writer.close()
 
 
+@pytest.mark.extended
 @pytest.mark.needs("loopback")
 async def test_a_node_behind_a_dead_address_is_reached_by_its_own_connection() -> None:
     """PEER-13: after a second, although the attempt to dial still runs."""
@@ -132,6 +134,7 @@ async def test_a_node_behind_a_dead_address_is_reached_by_its_own_connection() -
                 assert await within(asking) == 5
 
 
+@pytest.mark.extended
 @pytest.mark.needs("loopback")
 async def test_the_time_to_dial_begins_again_with_each_connection() -> None:
     """PEER-13: the timer of a connection that has ended says nothing about a later one."""
@@ -192,6 +195,7 @@ async def test_the_node_that_dialled_reads_while_its_own_frames_wait() -> None:
             await within(sending)
 
 
+@pytest.mark.extended
 async def test_a_connection_of_lane_all_carries_both_kinds_of_requests() -> None:
     """PEER-13, PEER-7: a minimal node dials only one connection."""
     hello: dict[str, Any] = {"lane": "all", "member": True, "expected_size": 2, "address": nowhere()}

@@ -347,6 +347,7 @@ async def test_only_a_member_speaks_as_one(role: str, ca: Authority, monkeypatch
                 assert n1._parts.node.refused == {"role": len(hellos)}
 
 
+@pytest.mark.extended
 async def test_a_client_cannot_take_the_id_of_another_certificate(ca: Authority) -> None:
     """HELLO-14, HELLO-7: neither with the boot id of that node, nor with another one."""
     own, evil = (ca.issue(name, role="client") for name in ("web", "evil"))

@@ -119,6 +119,7 @@ def test_idle_connections_take_no_descriptor_that_raft_needs(tmp_path: Path) -> 
     run(main(), timeout=120)
 
 
+@pytest.mark.extended
 def test_a_process_without_descriptors_accepts_again_when_it_has_one(tmp_path: Path) -> None:
     """accept() fails: the connection waits in the kernel, the log has one line, and Raft continues."""
 

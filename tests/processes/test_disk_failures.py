@@ -104,6 +104,7 @@ def test_a_disk_error_is_raised_by_the_block_and_by_all_calls(
 HANGING = "tests.processes.hanging_disk"
 
 
+@pytest.mark.extended
 async def test_a_node_ends_although_its_disk_hangs(tmp_path: Path) -> None:
     """LAUNCH-4: what the disk never stored was not acknowledged."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
@@ -128,6 +129,7 @@ async def test_a_node_ends_although_its_disk_hangs(tmp_path: Path) -> None:
         peer.close()
 
 
+@pytest.mark.extended
 async def test_a_node_ends_although_a_snapshot_hangs(tmp_path: Path) -> None:
     """LAUNCH-4: another thread writes the snapshot."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))

@@ -16,6 +16,7 @@ from tests.support import SEEDS_FACTOR, run
 NEW = frozenset({"n1", "n2", "n4"})
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_no_acknowledged_command_is_lost_when_all_nodes_are_killed(tmp_path: Path) -> None:
     """PERSIST-1, COMMIT-3, COMMIT-4: after True, a command survives SIGKILL of all nodes at once."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import re
 
+import pytest
+
 from tests.support import DOCS, ROOT, syntax_tree
 
 RULE = re.compile(r"\[(ACTOR-\d+)\]")
@@ -26,6 +28,7 @@ def cited() -> set[str]:
     return found
 
 
+@pytest.mark.extended
 def test_every_rule_is_cited_by_a_test_and_every_citation_is_a_rule() -> None:
     """In both directions."""
     assert cited() == set(rules())

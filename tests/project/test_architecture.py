@@ -138,6 +138,7 @@ def _part(module: str) -> tuple[int, str]:
     raise AssertionError(f"{module} has no layer: give it one in LAYERS")
 
 
+@pytest.mark.extended
 def test_imports_point_to_lower_layers() -> None:
     """architecture.md, Layout."""
     edges = {(name, found.of) for name in MODULES for found in _imports(name) if found.of in MODULES}
@@ -266,6 +267,7 @@ def _own_attributes(module: str) -> set[str]:
     return found
 
 
+@pytest.mark.extended
 def test_no_part_assigns_to_an_attribute_of_another() -> None:
     """CONTRIBUTING.md, Style: it calls a method, or subscribes. A module may fill its own records."""
     found: list[str] = []

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.project.costs import FILE, RENEW, allowed, differences, measure, text_of
 
 
+@pytest.mark.extended
 def test_no_operation_costs_more_than_before() -> None:
     """CONTRIBUTING.md, Costs. A change that makes an operation more expensive edits the file on purpose."""
     wrong = differences(measure(), allowed())

@@ -124,6 +124,7 @@ def test_each_row_has_a_test() -> None:
     assert list(CLAIMS) == list(ROWS)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "change", [pytest.param(each, marks=[] if ROWS[each] in FAST else pytest.mark.slow) for each in ROWS]
 )

@@ -54,6 +54,7 @@ def test_the_index_lists_every_page_by_its_title(folder: str) -> None:
     assert sorted(listed) == sorted((page.read_text().splitlines()[0][2:], page.name) for page in pages)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_the_program_prints_what_the_page_says(name: str, tmp_path: Path) -> None:

@@ -40,6 +40,7 @@ def test_with_a_need(): pass
 """
 
 
+@pytest.mark.extended
 def test_each_test_that_does_not_run_fails_in_ci(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -55,13 +56,14 @@ def test_each_test_that_does_not_run_fails_in_ci(
     listed.stdout.fnmatch_lines(["*6 tests did not run*", "1 × tshark is not installed"])
 
 
-def test_a_quick_run_in_ci_may_leave_out_only_slow_tests(pytester: pytest.Pytester) -> None:
+def test_ci_accepts_deselected_tests_but_not_skipped_ones(pytester: pytest.Pytester) -> None:
     pytester.makeini("[pytest]\nmarkers = slow")
     pytester.makepyfile(test_ways=f"{LEFT_OUT}\n@pytest.mark.slow\ndef test_that_is_slow(): pass")
     options = ("-p", "tests.support.skips", "-p", "no:xdist", "-k", "that_is_slow or with_a_mark")
-    pytester.runpytest_inprocess(*options, skips.OPTION, skips.QUICK).assert_outcomes(skipped=1, errors=1)
+    pytester.runpytest_inprocess(*options, skips.OPTION, "-m", "not slow").assert_outcomes(errors=1)
 
 
+@pytest.mark.extended
 def test_pytest_finds_each_function_that_is_called_a_test() -> None:
     """A module of another name, a nested function or a second one of the same name would not be run."""
     lost: list[str] = []

@@ -31,6 +31,7 @@ INVENTED = {"FORM-99", "VOTE-99"}
 # Generated files.
 
 
+@pytest.mark.extended
 def test_no_generated_file_is_stale() -> None:
     """It runs from any directory."""
     command = [sys.executable, str(SPEC / "generate.py"), "--check"]
@@ -38,6 +39,7 @@ def test_no_generated_file_is_stale() -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
+@pytest.mark.extended
 def test_a_stale_file_is_named_with_the_difference(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """--check exits with 1 and writes nothing. Without it all files are written and then up to date."""
     spec = copy_of_spec(tmp_path)
@@ -206,6 +208,7 @@ def test_every_rule_has_an_anchor_on_its_page() -> None:
 # Schemas.
 
 
+@pytest.mark.extended
 def test_every_rule_that_a_file_cites_exists() -> None:
     pages = (DOCS / "reference" / "guarantees.md").read_text() + (DOCS / "internals" / "storage.md").read_text()
     known: set[str] = {*RULES, *re.findall(r"^\*\*\[?([A-Z]+-\d+)", pages, re.MULTILINE)}

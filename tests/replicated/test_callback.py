@@ -48,6 +48,7 @@ async def append(cluster: Cluster, *commands: float) -> None:
     await cluster.run_on(await cluster.leader(), work)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("commands", [[100], [0.5] * 200], ids=["hangs", "slow"])
 @pytest.mark.parametrize("on_leader", [False, True])
 async def test_actors_and_leases_do_not_wait_for_the_callback(
@@ -76,6 +77,7 @@ async def test_actors_and_leases_do_not_wait_for_the_callback(
     assert len(seen[node]) == len(commands)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_callback", [False, True])
 async def test_a_lease_outlasts_a_leader_whose_callback_is_behind(cluster: Cluster, has_callback: bool) -> None:
     """[ACTOR-74], LEASE-4: it applies its log again, or has no callback for it."""
@@ -117,6 +119,7 @@ async def test_a_snapshot_has_the_store_and_the_callback_after_one_entry(cluster
     assert len({index for _, index, _ in before}) == 4
 
 
+@pytest.mark.extended
 async def test_a_read_after_a_barrier_misses_nothing(cluster: Cluster) -> None:
     """READ-1: on every member. Without a majority it fails in time."""
     await cluster.start(3, seen := Commands())
@@ -148,6 +151,7 @@ async def test_the_callback_may_ask_a_replicated_actor_but_cannot_wait_for_itsel
     assert counts == [1, 1]
 
 
+@pytest.mark.extended
 async def test_an_estimate_of_slow_commands_refuses_no_later_work(cluster: Cluster) -> None:
     """COMMIT-4, [ACTOR-74]: messages never look at it. An idle leader forgets it."""
     await cluster.start(3, Commands())

@@ -28,6 +28,8 @@ from tests.replicated.inside import now, stored
 from tests.replicated.scripts import ADD, COUNT, NOTES, STOP, Context, Scripted, do, read
 from tests.support import seeds
 
+pytestmark = pytest.mark.extended
+
 
 def setup(system: DistributedActorSystem) -> None:
     system.replicate("it", Scripted, changes=True)

@@ -30,6 +30,8 @@ from casty.replicated.requests import OK, OUTDATED
 from casty.testing import Cluster
 from tests.replicated.inside import RawClient, followers, host_of, until
 
+pytestmark = pytest.mark.extended
+
 SECRET = "1 Secret Street"
 
 

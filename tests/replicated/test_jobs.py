@@ -37,6 +37,8 @@ from casty.replicated.jobs.queue import JobQueue
 from casty.testing import Cluster
 from tests.replicated.inside import calls_of, cut, hold_commits, now, stored, until
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass(frozen=True)
 class Pay(Job[int]):

@@ -132,6 +132,7 @@ def bytes_of(codec: ValueCodec, value: object) -> bytes | None:
         return None
 
 
+@pytest.mark.extended
 @seeds(10)
 def test_no_program_notices_the_templates(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """ACTOR-41"""

@@ -27,6 +27,8 @@ from tests.cluster.harness import set_core_options
 from tests.replicated.inside import RawClient, calls_of, followers, hold_commits
 from tests.replicated.scripts import ADD, COUNT, NOTES, Context, Do, Scripted, do, echo, note, setup
 
+pytestmark = pytest.mark.extended
+
 
 async def test_no_answer_leaves_before_its_batch_is_applied(cluster: Cluster, raw: RawClient) -> None:
     """REPLICA-8: not a failure, the answer to a copy or "expired", either."""

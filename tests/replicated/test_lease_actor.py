@@ -14,6 +14,8 @@ from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.replicated.inside import RawClient, hold_commits, now, stored, until
 
+pytestmark = pytest.mark.extended
+
 LEASES = b"a$lease/"
 ID = bytes(16)
 

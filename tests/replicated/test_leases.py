@@ -47,6 +47,7 @@ async def hold_on(cluster: Cluster, name: str, duration: float) -> tuple[Lease, 
     return leases[0], task
 
 
+@pytest.mark.extended
 async def test_a_lease_has_one_holder_and_the_next_follows_at_once(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
@@ -68,6 +69,7 @@ async def test_a_lease_has_one_holder_and_the_next_follows_at_once(
     assert now() - began < 2
 
 
+@pytest.mark.extended
 async def test_to_wait_for_a_lease_costs_no_entry_in_the_log(cluster: Cluster, client: Client) -> None:
     """[ACTOR-50]: a taker observes the lease, also after another one was faster. Its error names the holder."""
     takers = [asyncio.create_task(held(client, 1000, duration=600)) for _ in range(3)]
@@ -80,6 +82,7 @@ async def test_to_wait_for_a_lease_costs_no_entry_in_the_log(cluster: Cluster, c
         taker.cancel()
 
 
+@pytest.mark.extended
 async def test_the_block_is_cancelled_before_the_lease_ends(cluster: Cluster, client: Client) -> None:
     """[ACTOR-51]: the majority is gone, so nothing renews the lease."""
     seen = list[object]()
@@ -101,6 +104,7 @@ async def test_the_block_is_cancelled_before_the_lease_ends(cluster: Cluster, cl
     assert (was_held, lease.is_held, lease.seconds_left) == (True, False, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rate", [0.81, 1, 1.25])
 async def test_another_node_takes_the_lease_of_one_that_stands_still(
     cluster: Cluster, client: Client, rate: float
@@ -131,6 +135,7 @@ async def test_a_failed_disk_ends_the_block() -> None:
         await use()
 
 
+@pytest.mark.extended
 async def test_errors_of_the_block_pass_unchanged(client: Client) -> None:
     """[ACTOR-51]: also a TimeoutError."""
     for error in (ValueError("mine"), TimeoutError("mine")):
@@ -199,6 +204,7 @@ async def test_a_late_grant_is_renewed_before_its_block_begins(
         assert await RawClient(client).lease(NAME, "renew", lease.token) is True
 
 
+@pytest.mark.extended
 async def test_a_refused_renewal_ends_the_lease_at_once(client: Client, raw: RawClient) -> None:
     """[ACTOR-51], LEASE-4."""
     began = now()
@@ -209,6 +215,7 @@ async def test_a_refused_renewal_ends_the_lease_at_once(client: Client, raw: Raw
     assert now() - began < 2.1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_holder", [False, True])
 async def test_a_lease_in_a_snapshot_still_has_its_holder(cluster: Cluster, is_holder: bool) -> None:
     """[ACTOR-52], LEASE-3: after a crash of all nodes, others wait. The holder itself does not."""
@@ -222,6 +229,7 @@ async def test_a_lease_in_a_snapshot_still_has_its_holder(cluster: Cluster, is_h
     assert now() - began < 5 if is_holder else 25 <= now() - began < 30
 
 
+@pytest.mark.extended
 async def test_a_waiter_that_catches_up_by_a_snapshot_gets_the_free_lease(cluster: Cluster) -> None:
     """[ACTOR-50], REPLICA-11: no batch tells it of the change."""
     await cluster.start(3, setup, kept_entries=0)
@@ -249,6 +257,7 @@ async def test_a_computer_that_was_suspended_has_lost_its_leases(cluster: Cluste
         await asyncio.wait_for(holding, 2 * CHECK_SECONDS)
 
 
+@pytest.mark.extended
 async def test_a_node_that_shuts_down_gives_its_leases_back(
     system: DistributedActorSystem, client: Client
 ) -> None:
@@ -265,6 +274,7 @@ async def test_a_node_that_shuts_down_gives_its_leases_back(
     assert await next_one > 0
 
 
+@pytest.mark.extended
 async def test_a_node_that_has_ended_holds_no_lease(system: DistributedActorSystem) -> None:
     """[ACTOR-51]: although the block still cleans up. The node may have started again meanwhile."""
     seen = list[Lease]()

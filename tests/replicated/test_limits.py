@@ -189,6 +189,7 @@ async def operate(listen: str, actor: str, message: object) -> Any:
         return await system.ref(actor, node="n1").ask(message, timeout=BOUND)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path) -> None:
     """[ACTOR-85], REPLICA-17: also a query, a constructor, and an actor whose caller catches everything."""
@@ -214,6 +215,7 @@ async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path)
         assert re.search(r"ERROR .*'Act' for buggy/a has taken .*test_limits.py:\d+, spin", member.log)
 
 
+@pytest.mark.extended
 def test_a_loop_in_another_thread_is_interrupted(tmp_path: Path) -> None:
     """[ACTOR-85]: no signal reaches that thread."""
 

@@ -16,6 +16,8 @@ from casty.replicated.invocation import TransactionRef
 from tests.replicated.inside import stored
 from tests.replicated.scripts import NOTES, Context, Script, Scripted, World, do, note, read
 
+pytestmark = pytest.mark.extended
+
 ALL = read(lambda self, ctx: (self.notes, self.value, dict(self.rows)))
 
 

@@ -94,6 +94,7 @@ async def ask(client: Client, message: object = None, key: str | None = None) ->
     return await client.ref("shelf").ask(message, timeout=30, idempotency_key=key)
 
 
+@pytest.mark.extended
 async def test_a_moved_class_is_read_by_all_versions(world: World) -> None:
     """[ACTOR-94], [VALUE-10], [VALUE-11]: also in a rollback, and as the repetition of a message with a key."""
     old, new = version("a:Parcel", "a:Stage"), version("b:Parcel", "b:Stage", members="OPEN LOST PAID")
@@ -107,6 +108,7 @@ async def test_a_moved_class_is_read_by_all_versions(world: World) -> None:
             assert await ask(client, value, str(count)) == await ask(client) == [value] * (count + 1)
 
 
+@pytest.mark.extended
 async def test_namesakes_never_mean_each_other(world: World) -> None:
     """[ACTOR-94], [VALUE-11]: not for a client that has one of them, and not after one was removed."""
     await start(world, version("a:Parcel"))
@@ -150,6 +152,7 @@ async def test_a_leader_stores_namesakes_that_it_gets_later(world: World) -> Non
     assert NAMESAKES + b"Parcel" in stored(system, NAMESAKES)
 
 
+@pytest.mark.extended
 async def test_old_and_new_workers_run_the_jobs_of_a_moved_class(world: World) -> None:
     """[ACTOR-94], [VALUE-11]: also one that has waited before there was a queue, or gets its name late."""
     old, new = version("a:Post"), version("b:Post")
@@ -170,6 +173,7 @@ async def test_old_and_new_workers_run_the_jobs_of_a_moved_class(world: World) -
         await worker.close()
 
 
+@pytest.mark.extended
 async def test_a_result_of_another_type_waits(world: World) -> None:
     """[ACTOR-61], [VALUE-12]: but not one that had the wrong type for its worker, too."""
     await start(world, version("a:Post", result=str))

@@ -19,6 +19,7 @@ from tests.replicated.scripts import ADD, COUNT, NOTES, STOP, Scripted, World, d
 USER: ContextVar[str] = ContextVar("user", default="")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_member", [False, True])
 async def test_an_observer_follows_the_actor_over_failovers(world: World, is_member: bool) -> None:
     """[ACTOR-60], REPLICA-11: a quiet actor yields nothing, and a slow reader skips."""
@@ -69,6 +70,7 @@ async def test_each_kind_of_change_wakes_an_observer(client: Client) -> None:
         await anext(ref.observe(read(lambda self, ctx: 1 // 0)))
 
 
+@pytest.mark.extended
 async def test_equal_observers_share_one_run(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-71], REPLICA-11: but not if their context variables differ."""
     await cluster.start(3, setup, context=[USER])
@@ -87,6 +89,7 @@ async def test_equal_observers_share_one_run(cluster: Cluster, monkeypatch: pyte
         assert len(runs) == 1 + len(counts)
 
 
+@pytest.mark.extended
 async def test_one_change_with_many_observers_does_not_block_the_event_loop(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

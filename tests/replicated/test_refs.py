@@ -86,6 +86,7 @@ async def member_and_client(
         yield member, outside
 
 
+@pytest.mark.extended
 async def test_no_deposit_is_lost_or_made_twice_when_the_leader_ends() -> None:
     """[ACTOR-40], REPLICA-8: the asks go on while the leader shuts down."""
     async with cluster(3) as nodes, client(*nodes) as outside:
@@ -159,6 +160,7 @@ async def test_a_node_that_ends_sends_its_messages_first() -> None:
         assert await (await member.lookup("keeper")).ask(Kept(), timeout=BOUND) == list(range(50))
 
 
+@pytest.mark.extended
 async def test_the_errors_of_asks_have_their_usual_meaning() -> None:
     """[ACTOR-45]."""
     letters: list[DeadLetter] = []

@@ -83,6 +83,7 @@ def test_a_frame_has_a_kind_a_session_and_a_limit(kind: str) -> None:
     assert not is_taken(frame_of(kind, *[ITEMS[kind]] * (ITEMS_MAX + 1)))
 
 
+@pytest.mark.extended
 @given(st.sampled_from(list(ITEMS)), st.integers(0, 40), st.integers(0, 3), st.binary(max_size=4))
 def test_damaged_bytes_raise_only_a_protocol_error(kind: str, start: int, size: int, other: bytes) -> None:
     """SESSION-8."""
@@ -119,6 +120,7 @@ def test_a_malformed_frame_is_refused_before_it_becomes_many_objects(items: list
         tracemalloc.stop()
 
 
+@pytest.mark.extended
 async def test_wrong_content_ends_only_its_own_request(
     raw: RawClient, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -150,6 +152,7 @@ async def test_wrong_content_ends_only_its_own_request(
     assert not [line for line in logged(caplog) if "bug of Casty" in line]
 
 
+@pytest.mark.extended
 async def test_a_malformed_frame_ends_its_connection_and_reaches_no_log(
     cluster: Cluster, client: Client, raw: RawClient
 ) -> None:
@@ -162,6 +165,7 @@ async def test_a_malformed_frame_ends_its_connection_and_reaches_no_log(
     assert leader.commit_index == index
 
 
+@pytest.mark.extended
 async def test_only_so_many_requests_of_one_client_wait(cluster: Cluster, raw: RawClient) -> None:
     """MSG-10, SESSION-3: the others are refused at once, and may be repeated. Another client is not refused."""
     session, calls = await raw.open(), list[asyncio.Task[Any]]()

@@ -99,6 +99,7 @@ async def ids_by_cause() -> dict[str, str]:
     return ids
 
 
+@pytest.mark.extended
 async def test_a_cause_that_happens_again_gives_its_job_the_same_id(virtual_time: None) -> None:
     """[ACTOR-82], JOB-2: so a provider does not charge twice. Only a message without a key is a new cause."""
     async with running() as system:
@@ -113,6 +114,7 @@ async def test_a_cause_that_happens_again_gives_its_job_the_same_id(virtual_time
     assert repeated == {"timer", "sent message", "job", "key"}
 
 
+@pytest.mark.extended
 async def test_a_restored_cluster_starts_paused(virtual_time: None, caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-90], REPAIR-3: also with a backup of a restored cluster that has appended nothing itself."""
     async with running() as system:

@@ -149,6 +149,7 @@ async def test_endless_timers_and_sent_messages_starve_no_client(client: Client)
     assert now() - began < 0.2
 
 
+@pytest.mark.extended
 async def test_a_client_with_slow_messages_leaves_half_of_the_time(cluster: Cluster, client: Client) -> None:
     """[ACTOR-85]: but alone it gets nearly all of it."""
     leader = cluster.computers.programs[host_of(cluster, await cluster.leader())].process.loop

@@ -31,6 +31,8 @@ from tests.replicated.inside import RawClient, cut, followers, hold_commits, now
 from tests.replicated.scripts import ADD, COUNT, NOTES, Scripted, do, echo, note, read, setup
 from tests.support import seeds
 
+pytestmark = pytest.mark.extended
+
 type Caller = DistributedActorSystem | Client
 type Runner = Callable[[Callable[[Caller], Awaitable[Any]]], Awaitable[Any]]
 

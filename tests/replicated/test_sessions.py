@@ -48,6 +48,7 @@ class Model:
         return {self.replies[serial]}
 
 
+@pytest.mark.extended
 @seeds(6)
 async def test_the_leader_decides_as_the_model_does(cluster: Cluster, seed: int) -> None:
     """SESSION-1, SESSION-2, SESSION-3, SESSION-5: copies, gaps and acknowledgements, also after a restart."""
@@ -179,6 +180,7 @@ async def test_a_session_ends_after_an_idle_hour(cluster: Cluster) -> None:
         assert [(await raw.message(each, 2, "it", ADD)).status for each in (idle, used)] == [EXPIRED, OK]
 
 
+@pytest.mark.extended
 async def test_a_client_that_closes_leaves_no_session_and_no_reply(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
@@ -192,6 +194,7 @@ async def test_a_client_that_closes_leaves_no_session_and_no_reply(
     )
 
 
+@pytest.mark.extended
 async def test_a_client_sends_no_more_than_its_session_can_store(cluster: Cluster, client: Client) -> None:
     """SESSION-5: after a change of the leader it must get all replies that it has missed."""
     ref, size = client.ref("it", Scripted), 2 * REPLIES_MAX

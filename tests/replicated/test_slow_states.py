@@ -65,6 +65,7 @@ async def test_a_slow_state_is_reported_once(visitor: Visitor) -> None:
     assert await visitor.visit(5000, 20 * [0.003]) == warnings
 
 
+@pytest.mark.extended
 async def test_bytes_pauses_and_a_slow_receive_are_no_reason_to_warn(visitor: Visitor) -> None:
     """[ACTOR-43]."""
     assert await visitor.visit(100_000, 3 * [0.0009, *9 * [0.05]]) == []

@@ -39,6 +39,8 @@ from tests.processes.nodes import ALONE, BOUND
 from tests.processes.nodes import node as process
 from tests.replicated.inside import calls_of, followers, stored, until
 
+pytestmark = pytest.mark.extended
+
 NODES = ("n1", "n2", "n3")
 
 

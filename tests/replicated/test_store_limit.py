@@ -40,6 +40,7 @@ async def fill(system: DistributedActorSystem) -> None:
     await asyncio.sleep(2)
 
 
+@pytest.mark.extended
 async def test_a_full_store_admits_what_adds_nothing(cluster: Cluster) -> None:
     """[ACTOR-91], REQUEST-10: a burst passes the limit by one transaction, and deleting ends the refusals."""
     system = await cluster.start(3, setup, max_store_size=LIMIT)
@@ -64,6 +65,7 @@ async def test_a_full_store_admits_what_adds_nothing(cluster: Cluster) -> None:
     assert await waiting.ask(NOTES) == ["x" * 1000]
 
 
+@pytest.mark.extended
 async def test_the_lowest_limit_counts(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-91], REQUEST-10: also while its member is away, until it is removed. A warning comes before."""
     system = await cluster.start(3, setup)
@@ -88,6 +90,7 @@ async def test_the_lowest_limit_counts(cluster: Cluster, caplog: pytest.LogCaptu
     await system.ref("it/new", Scripted).ask(put())
 
 
+@pytest.mark.extended
 async def test_a_backlog_that_fills_the_store_drains(cluster: Cluster) -> None:
     """[ACTOR-91], REQUEST-10."""
     system, done = await cluster.start(3, setup, max_store_size=LIMIT), list[int]()
@@ -151,6 +154,7 @@ def test_the_memory_is_that_of_the_container_or_else_of_the_machine(
     assert memory_bytes(tmp_path) == (expected or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
 
 
+@pytest.mark.extended
 async def test_leases_cannot_fill_the_memory(cluster: Cluster) -> None:
     """[ACTOR-91], REQUEST-10."""
     system = await cluster.start(3, setup, max_store_size=LIMIT)

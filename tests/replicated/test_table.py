@@ -124,6 +124,7 @@ def operate(table: Table[Any, list[int]], model: Model, random: Random, depth: i
         assert repr(list(table)) == repr(list(reversed(table))[::-1]) == repr(sorted(model))
 
 
+@pytest.mark.extended
 @seeds(10)
 async def test_a_table_is_a_sorted_dict_across_messages_and_savepoints(world: World, seed: int) -> None:
     """[ACTOR-59], [ACTOR-76], [ACTOR-95], REPLICA-6: also the counts of the samples follow the rows."""

@@ -59,6 +59,7 @@ async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
     assert (outbox["timers"], outbox["dead"]) == (1, 1)
 
 
+@pytest.mark.extended
 async def test_only_messages_reset_an_idle_timer(world: World) -> None:
     """[ACTOR-58]."""
     await world.start()
@@ -78,6 +79,7 @@ def cancel(name: int) -> Do:
     return do(lambda self, ctx: self.rows[name].cancel() if name in self.rows else None)
 
 
+@pytest.mark.extended
 @seeds(5)
 async def test_timers_fire_as_in_a_model(cluster: Cluster, seed: int) -> None:
     """[ACTOR-58], REPLICA-14: once, repeating and idle ones, with `cancel` and `stop`. No key stays behind."""
@@ -217,6 +219,7 @@ async def test_a_timer_that_cannot_run_holds_up_nothing(cluster: Cluster) -> Non
     assert await refs[0].ask("end") == ["start", "timer", "ask", 1, "end"]
 
 
+@pytest.mark.extended
 async def test_the_timers_of_a_deleted_actor_do_not_reach_the_next_one(
     cluster: Cluster, client: Client
 ) -> None:
@@ -251,6 +254,7 @@ class Failing(ReplicatedActor[str | bytes]):
                 ctx.reply(msg)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("messages", [["repeat"], ["once", "grow"]], ids=" ".join)
 async def test_a_timer_whose_dead_letter_fits_no_entry_waits(world: World, messages: list[str]) -> None:
     """REPLICA-14: no follower could take the entry, so nothing would be committed any more."""
@@ -264,6 +268,7 @@ async def test_a_timer_whose_dead_letter_fits_no_entry_waits(world: World, messa
     assert await world.operate("drop", id=waiting["id"]) == {"found": True}
 
 
+@pytest.mark.extended
 async def test_a_timer_is_not_early_by_a_sum_of_floats(world: World) -> None:
     """[ACTOR-58]."""
 

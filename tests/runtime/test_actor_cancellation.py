@@ -31,6 +31,7 @@ async def test_an_actor_cancelled_in_on_error_stops(notes: list[str]) -> None:
     assert notes == ["starts", "stops"]
 
 
+@pytest.mark.extended
 def test_closing_the_loop_under_running_actors_wakes_no_task(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-29] There is no loop any more to tell anyone; asyncio says what there is to say."""
     notes: list[str] = []

@@ -192,6 +192,7 @@ def test_at_most_one_node_acts(seed: int) -> None:
         assert len(world.tokens) > FAULTS // 5
 
 
+@pytest.mark.extended
 def test_how_long_no_node_acts() -> None:
     """[ACTOR-52], [ACTOR-53]: after a shutdown, a crash and a partition."""
     gaps: dict[str, float] = {}

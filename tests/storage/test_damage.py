@@ -82,6 +82,7 @@ def test_a_segment_without_a_header_is_refused(tmp_path: Path, content: bytes) -
     assert refusal(path).startswith("0000000001.open: corrupt at offset 0: ")
 
 
+@pytest.mark.extended
 def test_every_flipped_byte_is_refused_and_named(tmp_path: Path) -> None:
     """STORE-7: in all segments and in the snapshot, with the offset of the record it is in."""
     path = store_with(tmp_path / "store", *ROLLED, compact(3))

@@ -72,6 +72,7 @@ def test_a_large_file_is_synced_in_parts_and_nothing_of_it_is_lost(tmp_path: Pat
         directory.close()
 
 
+@pytest.mark.extended
 def test_a_directory_is_used_by_one_process(tmp_path: Path) -> None:
     """STORE-16: the refusal names the other, as far as it is known; and a lock file can be removed."""
     path = store_with(tmp_path / "store")

@@ -48,6 +48,7 @@ resource.setrlimit(resource.RLIMIT_FSIZE, unlimited)
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", [4000, 4096, 5000])
 def test_a_full_disk_is_final_and_leaves_what_was_promised(tmp_path: Path, limit: int) -> None:
     """STORE-11: whether the kernel takes a part of the bytes or none; with space again, the store goes on.

@@ -86,6 +86,7 @@ def count(lines: list[str], call: str) -> int:
     return sum(line.startswith(f"{call}(") for line in lines)
 
 
+@pytest.mark.extended
 def test_each_write_is_one_write_and_one_fdatasync(calls: list[str]) -> None:
     """STORE-8: in this order, on the same file, and with nothing else where no segment begins."""
     writes = sections(calls, "write")
@@ -152,6 +153,7 @@ for index in range(1, 9):
 """
 
 
+@pytest.mark.extended
 def test_the_first_fdatasync_that_fails_is_the_last_call(tmp_path: Path) -> None:
     """STORE-11: the kernel answers EIO once; nothing is written or synced after that."""
     trace = tmp_path / "trace"

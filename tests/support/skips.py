@@ -1,8 +1,7 @@
 """Which tests did not run: told in plain words at the end, and with `--no-unexpected-skips` a failure.
 
 A plugin of pytest. A test counts as not run if it was skipped or is expected to fail (xfail). `skips.toml` is
-the list of those that may; with the option each other one fails and says why it did not run. Only the slow
-tests that `--quick` leaves out need no entry.
+the list of those that may; with the option each other one fails and says why it did not run.
 """
 
 from __future__ import annotations
@@ -19,8 +18,6 @@ from tests.support import needs
 
 FILE: Final = Path(__file__).with_suffix(".toml")
 OPTION: Final = "--no-unexpected-skips"
-QUICK: Final = "--quick"
-SLOW: Final = "it is slow"
 TESTS_NAMED_MAX: Final = 3
 """The summary names so many tests for each reason, and counts the others."""
 
@@ -38,11 +35,9 @@ def is_expected(nodeid: str, list_: Iterable[str]) -> bool:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The two options."""
     text = f"fail each test that is skipped or expected to fail and is not listed in {FILE.name}"
     group = parser.getgroup("skips")
     group.addoption(OPTION, action="store_true", help=text)
-    group.addoption(QUICK, action="store_true", help="skip the tests that are marked as slow")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -55,9 +50,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skips a slow test with `--quick`, and one whose needs are not met. An unknown need is an error."""
-    if item.config.getoption(QUICK) and item.get_closest_marker("slow"):
-        pytest.skip(SLOW)
+    """Skip a test that needs a tool which is not installed. An unknown tool is an error."""
     for marker in item.iter_markers("needs"):
         for name in marker.args:
             if reason := needs.lacking(name):
@@ -89,7 +82,7 @@ def _did_not_run(report: pytest.TestReport) -> bool:
 
 
 def _forbid(report: pytest.TestReport | pytest.CollectReport, list_: Mapping[str, str]) -> None:
-    if is_expected(report.nodeid, list_) or _reason(report) == SLOW:
+    if is_expected(report.nodeid, list_):
         return
     what = "was expected to fail" if hasattr(report, "wasxfail") else "was skipped"
     report.longrepr = (
@@ -119,7 +112,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     terminalreporter.section(f"{total} test{'s' * (total != 1)} did not run")
     for reason, tests in by_reason.items():
         terminalreporter.line(f"{len(tests)} × {reason}")
-        if advice := "./tools/dev test tests" if reason == SLOW else needs.advice(reason):
+        if advice := needs.advice(reason):
             terminalreporter.line(f"    To run them: {advice}.")
         for test in tests[:TESTS_NAMED_MAX]:
             terminalreporter.line(f"    {test}")

@@ -65,6 +65,7 @@ def setup(system: DistributedActorSystem) -> None:
     system.worker(Call, lambda job, ctx: "real")
 
 
+@pytest.mark.extended
 async def test_days_pass_in_order_and_in_few_virtual_seconds(cluster: Cluster) -> None:
     """A job fails for two hours, takes a while, and starts a timer. The leader changes halfway."""
     diary = (await cluster.start(3, setup)).ref("diary", Diary)
@@ -90,6 +91,7 @@ async def test_days_pass_in_order_and_in_few_virtual_seconds(cluster: Cluster) -
     assert asyncio.get_running_loop().time() < 300
 
 
+@pytest.mark.extended
 async def test_a_timer_follows_the_calendar(cluster: Cluster) -> None:
     """[ACTOR-84]: never early, and a time in the past means now."""
     cluster.worker(Call, lambda job, ctx: "fake")

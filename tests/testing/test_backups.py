@@ -207,6 +207,7 @@ def backup_of_jobs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return file
 
 
+@pytest.mark.extended
 def test_jobs_and_idempotency_keys_are_counted(
     backup_of_jobs: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -50,6 +50,7 @@ async def prepare(system: DistributedActorSystem) -> None:
     await system.spawn(Greeter, name=f"greeter-{system.node_id}", node=str(system.node_id))
 
 
+@pytest.mark.extended
 async def test_a_leader_is_killed_and_comes_back(cluster: Cluster) -> None:
     """The fixture comes from the entry point."""
     system = await cluster.start(3, prepare)
@@ -77,6 +78,7 @@ async def test_a_partition_lasts_until_it_is_healed(cluster: Cluster) -> None:
     assert cluster.systems[leader].last_applied > behind
 
 
+@pytest.mark.extended
 async def test_the_test_can_use_actors_on_all_nodes(cluster: Cluster) -> None:
     system = await cluster.start(2, prepare)
     greeter = await system.lookup("greeter-n2", Greeter)
@@ -153,6 +155,7 @@ async def test_the_node_of_the_test_has_the_options_that_all_must_share(cluster:
     assert await (await system.lookup("reader")).ask("which request?") == 7
 
 
+@pytest.mark.extended
 async def test_no_leader_is_elected_without_a_majority(cluster: Cluster) -> None:
     await cluster.start(3)
     await cluster.kill("n1")

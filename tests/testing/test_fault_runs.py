@@ -111,6 +111,7 @@ def test_replicated_actors_and_a_callback_survive(seed: int) -> None:
     run_with_faults(prepare, use_all, check, seeds=[seed])
 
 
+@pytest.mark.extended
 def test_members_with_different_states_are_found() -> None:
     """This callback counts in a variable that all members of this process share."""
     counter = itertools.count()
@@ -181,6 +182,7 @@ def test_the_failure_of_an_actor_is_not_taken_for_a_fault() -> None:
         run_with_faults(prepare, lambda system, random: system.ref("account/a").ask(-1), seeds=[1], seconds=1)
 
 
+@pytest.mark.extended
 def test_a_failed_check_names_its_seed() -> None:
     async def check(system: DistributedActorSystem) -> None:
         assert await system.ref("account/a").ask(Sum()) < 0, "too much"

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from casty.testing import Cluster
 from casty.testing.sim.faults import FAULTS, Faults
 
 
+@pytest.mark.extended
 async def test_a_cluster_survives_each_kind_of_fault(cluster: Cluster) -> None:
     await cluster.start(3)
     for kind in FAULTS:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 TESTS = """
 import asyncio, sys, time
 import pytest
@@ -87,6 +89,7 @@ def pytest_collection_modifyitems(items):
 """Does what pytest-asyncio does in its mode `auto`."""
 
 
+@pytest.mark.extended
 def test_async_tests_run_in_virtual_time(tmp_path: Path) -> None:
     """With and without another plugin for async tests."""
     (tmp_path / "conftest.py").write_text(OTHER_PLUGIN)

@@ -111,6 +111,7 @@ def test_json_from_standard_input_is_utf_8() -> None:
     assert told.stderr == b"wire-dump: line 2: expected UTF-8, got byte ff in column 11\n"
 
 
+@pytest.mark.extended
 def test_arguments_are_utf_8_in_every_locale(tmp_path: Path) -> None:
     """A filter finds the same frames."""
     frame = '{"type": "ACTOR_MSG", "name": "a", "payload": {"text": "é→"}}'
@@ -154,6 +155,7 @@ def test_streams_may_be_closed_full_or_without_a_reader() -> None:
     assert full.stderr == b"standard output cannot be written: No space left on device\n"
 
 
+@pytest.mark.extended
 def test_errors_go_only_to_standard_error() -> None:
     """If that is closed, the text is lost, but the status stays."""
     for closed in ("2>&-", "2> >(true)", ">&- 2>&-"):
@@ -163,6 +165,7 @@ def test_errors_go_only_to_standard_error() -> None:
     assert (told.returncode, told.stdout) == (64, b"")
 
 
+@pytest.mark.extended
 def test_a_node_without_a_reader_of_its_log_ends_normally() -> None:
     """Standard error is a pipe without a reader, or closed."""
     for closed in ("2> >(true)", "2>&-", ">&-"):
@@ -208,6 +211,7 @@ def test_the_demonstration_draws_as_the_terminal_can(
         assert max(map(len, shown)) < int(variables["COLUMNS"])
 
 
+@pytest.mark.extended
 def test_text_files_and_pipes_have_an_explicit_encoding() -> None:
     """Otherwise they depend on the locale. The tests run in UTF-8, and would not notice."""
     wrong: list[str] = []
@@ -248,6 +252,7 @@ def source_files() -> list[Path]:
     return sorted(path for place in PLACES for path in (ROOT / place).rglob("*.py"))
 
 
+@pytest.mark.extended
 def test_each_of_our_characters_has_an_ascii_equivalent() -> None:
     """A new one in a text of the programs is put into the table, or is an example of what users write."""
     examples = {"ß", "ö", "ñ", "é", "☃", "𝄞", "😀", "́", "\uffff", "\u202e", "\ufdfd", "\ud800"}

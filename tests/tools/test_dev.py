@@ -54,7 +54,8 @@ def test_paths_are_relative_to_the_caller(checkout: Path) -> None:
     assert output_of(dev, "conformance", "list", cwd=here) == f"conformance in {here}: list"
     pytest_here = f"python in {here}: -m pytest --numprocesses=0 --dist=worksteal"
     assert output_of(dev, "test", "test_log.py::test_x", cwd=here) == f"{pytest_here} test_log.py::test_x"
-    assert output_of(dev, "test", "-k", "x", cwd=here) == f"{pytest_here} -k x --quick {checkout}/tests"
+    quick = "-m not extended and not slow"
+    assert output_of(dev, "test", "-k", "x", cwd=here) == f"{pytest_here} {quick} -k x {checkout}/tests"
 
 
 PYTHON = rf"""#!/bin/sh

@@ -103,6 +103,7 @@ def decode_or_fault(decode: Callable[[Frame], WireMessage], frame: Frame) -> Wir
         return fault
 
 
+@pytest.mark.extended
 @seeds(2, "block")
 def test_mutated_frames_raise_what_is_documented_and_nothing_else(block: int) -> None:
     """ERROR-3, PAYLOAD-*, VALUE-*: whatever a peer sends, the node knows what to do about it."""

@@ -159,6 +159,7 @@ def test_what_ends_too_early_is_left_to_the_decoder() -> None:
             pass
 
 
+@pytest.mark.extended
 def test_an_unknown_type_costs_no_more_than_its_bytes() -> None:
     """VALUE-2: names from the network are not remembered."""
     codec = value_codec(orders_registry())

@@ -387,6 +387,7 @@ def outcome(work: Callable[[], bytes]) -> bytes | None:
         return None
 
 
+@pytest.mark.extended
 @settings(max_examples=200 if SEEDS_FACTOR > 1 else 60, deadline=None, database=None, derandomize=True)
 @given(VALUES)
 def test_what_is_sent_is_read_under_any_settings_for_numbers(value: Any) -> None:

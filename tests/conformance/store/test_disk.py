@@ -16,6 +16,7 @@ from conformance.store import seccomp
 from tests.support import ROOT
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.needs("namespaces")
 def test_a_power_cut_keeps_what_was_synced_in_any_way(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from conformance.store.schedule import FAULTS, OPERATIONS, draw, fewer, parse, text_of
 
 
+@pytest.mark.extended
 @settings(max_examples=10)
 @given(st.text(), st.sampled_from([3, 5]), st.sampled_from([(), ("transfer",), OPERATIONS]))
 def test_a_seed_gives_one_schedule_of_all_that_is_offered(

@@ -38,6 +38,7 @@ def run_or_fail(chosen: range) -> Counter[str]:
     return counts
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 @pytest.mark.seeds
 @pytest.mark.parametrize("chunk", range(CHUNKS))
@@ -98,6 +99,7 @@ def test_a_seed_has_one_history(seed: int) -> None:
     assert "\n".join(here) in printed
 
 
+@pytest.mark.extended
 def test_a_removed_server_learns_that_all_it_was_sent_is_committed() -> None:
     """MEMBERS-5, MEMBERS-6: also what the leader sent while it searched for the last common entry.
 
@@ -116,6 +118,7 @@ def test_a_fresh_server_is_added_after_another_cluster_began_to_add_it() -> None
     run_or_fail(range(110063, 110064))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [212734, 294884])
 def test_a_server_with_an_old_configuration_prefers_a_member_to_its_empty_twin(seed: int) -> None:
     """HELLO-12: its configuration names neither of them. It needs no operator for that."""

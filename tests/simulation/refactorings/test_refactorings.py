@@ -18,6 +18,7 @@ def require(seed: int) -> Counter[str]:
     return outcome.counts
 
 
+@pytest.mark.extended
 @seeds(12)
 def test_a_refactoring_works_or_is_reported_and_refused(seed: int) -> None:
     """[ACTOR-59], [ACTOR-61]."""

@@ -98,6 +98,7 @@ def test_memory_does_not_grow_with_the_capture() -> None:
     assert large[0] < small[0] * 1.1 + 20_000
 
 
+@pytest.mark.extended
 def test_a_large_capture_is_read_within_a_limit_on_memory(tmp_path: Path) -> None:
     """Under RLIMIT_AS, with a frame that announces 16 MiB and never comes."""
     code = """

@@ -108,6 +108,7 @@ def captured(folder: Path, *segments: bytes) -> Path:
     return folder / "talk.pcap"
 
 
+@pytest.mark.extended
 @pytest.mark.needs("tshark")
 def test_the_dissector_finds_the_same_frames() -> None:
     """Types and payloads, frame by frame, in the order of the capture."""
@@ -146,6 +147,7 @@ def test_the_dissector_reassembles_frames_and_reports_errors(tmp_path: Path) -> 
     assert len(dissected(path, "casty.type", only="casty.unknown_type")) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.needs("tshark")
 def test_the_dissector_opens_configurations(tmp_path: Path) -> None:
     """MEMBERS-1, MEMBERS-2: in entries and in snapshots. A snapshot also names the first members."""
@@ -158,6 +160,7 @@ def test_the_dissector_opens_configurations(tmp_path: Path) -> None:
     assert len(dissected(path, "casty.type", only="casty.malformed")) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.needs("tshark")
 def test_the_dissector_opens_batches_requests_and_responses(tmp_path: Path) -> None:
     """REQUEST-1, REPLICA-2, SESSION-8: only the entry with 0xc1 alone is malformed."""

@@ -196,6 +196,7 @@ def test_a_truncated_packet_is_read_or_counted(name: str) -> None:
     assert "cut off within their headers" in unread
 
 
+@pytest.mark.extended
 @pytest.mark.needs("tshark")
 def test_tshark_finds_the_same_bytes_in_every_link_and_tunnel(tmp_path: Path) -> None:
     """One file with an interface for each; the oracle of the table above."""

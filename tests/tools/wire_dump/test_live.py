@@ -12,6 +12,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from conformance.wire.frame import FrameReader
 from tests.support import ROOT
 from tests.tools.wire_dump.packets import Talk, seen
@@ -104,6 +106,7 @@ async def test_live_ends_after_a_count_and_filters_what_it_shows() -> None:
     assert len(out.splitlines()) == 1 and "seq=1" in out
 
 
+@pytest.mark.extended
 async def test_a_full_disk_ends_live_with_a_message() -> None:
     """/dev/full takes nothing."""
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
@@ -133,6 +136,7 @@ async def replayed(tmp_path: Path, term: int, *options: str) -> tuple[str, int]:
     return out.decode(), process.returncode
 
 
+@pytest.mark.extended
 async def test_replay_finds_no_difference_in_equal_answers(tmp_path: Path) -> None:
     """The same answers: 0."""
     out, status = await replayed(tmp_path, 1, "--diff")

@@ -105,6 +105,7 @@ PLACEHOLDERS = {
 }
 
 
+@pytest.mark.extended
 async def test_the_batches_of_a_leader_are_readable(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """REPLICA-2, REPLICA-6, REPLICA-7, REPLICA-14, SESSION-10, JOB-3, CHANGES-1: no key is left undecoded."""
     batches: list[bytes] = []
@@ -161,6 +162,7 @@ def test_the_tool_counts_the_writes_and_lists_them_on_request(tool: Tool) -> Non
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("id", ["STORE-KINDS", "STORE-JOBS"])
 def test_a_damaged_batch_raises_nothing(id: str) -> None:
     batch, random = batch_of(id), Random(1)
