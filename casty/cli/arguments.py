@@ -165,7 +165,7 @@ def _add_actors(actors: argparse.ArgumentParser) -> None:
     listing = actions.add_parser("list", help="print the names of the actors of one class")
     listing.add_argument("name", metavar="NAME", help="the name that `replicate` got")
     listing.add_argument("--prefix", default="", help="only the keys that begin with this")
-    show = actions.add_parser("show", help="print the stored attributes, rows and timers of an actor")
+    show = actions.add_parser("show", help="print an actor's state, rows, timers, jobs and dead letters")
     show.add_argument("actor", metavar="NAME/KEY")
     top = actions.add_parser("top", help="print the busiest and the largest actors")
     outbox = actions.add_parser("outbox", help="print the messages that wait and why, and the dead letters")

@@ -3,7 +3,7 @@ REPLICA-11, REPLICA-12, REPAIR-1)."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from itertools import chain, islice, starmap
 from typing import Any, Final
@@ -17,17 +17,23 @@ from casty.log.log_service import refusal_of
 from casty.network.roles import OPERATIONS
 from casty.raft.types import Millis
 from casty.remote.service import Service
-from casty.replicated import causes, layout
+from casty.replicated import inspection, layout
+from casty.replicated.inspection import (
+    DEAD_MARK,
+    VALUE_BYTES_MAX,
+    job_item,
+    message_item,
+    timer_item,
+    value_or_size,
+)
 from casty.replicated.jobs import messages as job_messages
-from casty.replicated.jobs.stored_queue import OpenJob, StoredQueue, figures_of_jobs
+from casty.replicated.jobs.stored_queue import StoredQueue, figures_of_jobs
 from casty.replicated.layout import (
     ACTORS,
     BUILT_IN,
     DEAD,
     OUTBOX,
     TIMERS,
-    Channel,
-    DeadLetter,
     OutboxMessage,
     Timer,
 )
@@ -39,19 +45,13 @@ from casty.replicated.replicas import Replicas
 from casty.replicated.requests import ACTOR
 from casty.replicated.scheduler import Kind
 from casty.replicated.store import STAMP_BYTES
-from casty.replicated.table import split_row
 from casty.values.packing import unpack
 
 PAGE_SIZE = 1000
 """So many keys are one step of the scheduler, and one answer."""
 
 ITEMS_MAX: Final = 100
-VALUE_BYTES_MAX: Final = 16_384
-"""An answer for an operator has so many rows, timers, channels or dead letters. Of a larger value it has only
-the size."""
-
-DEAD_MARK: Final = "d"
-"""Begins the id of a dead letter. A timer that repeats has the same stamp as its dead letter."""
+"""The maximum length of each list in an answer to an operator."""
 
 CHANNELS_MAX: Final = 10_000
 """So many channels are searched for the oldest ones."""
@@ -131,7 +131,9 @@ class ReplicaService(Service):
                     await self._require_leading()
                     force = request.get("force") is True
                     answer = await repairs.set(_of_user(address), name, value, force=force)
-                    return answer | {"old": answer.get("old") and _short(answer["old"], 64 * VALUE_BYTES_MAX)}
+                    return answer | {
+                        "old": answer.get("old") and value_or_size(answer["old"], 64 * VALUE_BYTES_MAX)
+                    }
                 case {"op": "pause" | "resume" as op, "name": str(name)}:
                     name = name and _checked_name(_of_user(name))
                     return await self._repair(partial(repairs.pause, name, is_paused=op == "pause"))
@@ -209,36 +211,43 @@ class ReplicaService(Service):
         return {"keys": ["", *keys] if has_empty_key else keys}
 
     def _show(self, address: str) -> Message:
-        data = self._data
-        if (record := data.get(layout.actor_key(address))) is None:
+        if not layout.is_address(address):
             return {"version": None}
-        attributes: dict[str, object] = {}
-        for name, stored in layout.attributes_of(record).items():
-            if isinstance(stored, bytes):
-                attributes[name] = _short(stored, 64 * VALUE_BYTES_MAX)
-            else:
-                prefix = layout.table_prefix(address, stored)
-                rows = [
-                    list(map(_short, split_row(row))) for _, row in islice(data.with_prefix(prefix), ITEMS_MAX)
-                ]
-                attributes[name] = {"size": data.count(prefix), "rows": rows}
-        prefix = layout.prefix_of(TIMERS, address)
-        timers = [Timer.decode(key, value) for key, value in islice(data.with_prefix(prefix), ITEMS_MAX)]
+        data = self._data
+        record = data.get(layout.actor_key(address))
+        letters = inspection.dead_letters(data, address)
+        # An actor whose first message failed has a dead letter, but no record.
+        if record is None and not letters.count():
+            return {"version": None}
+        timers = inspection.timers(data, address)
+        jobs = inspection.actor_jobs(data, address, self._replicas.clock.now())
         return {
-            "version": layout.id_of(record[:STAMP_BYTES]),
-            "attributes": attributes,
-            "timers": [_timer_item(timer) | {"interval": timer.interval} for timer in timers],
-            "timer_count": data.count(prefix),
+            "version": layout.id_of(layout.version_of(record)) if record else None,
+            "attributes": self._attributes(address, record) if record else {},
+            "timers": list(timers.page(ITEMS_MAX)),
+            "timer_count": timers.count(),
+            "jobs": list(jobs.page(ITEMS_MAX)),
+            "job_count": jobs.count(),
+            "letters": list(letters.page(ITEMS_MAX)),
+            "letter_count": letters.count(),
         }
 
+    def _attributes(self, address: str, record: bytes) -> Message:
+        attributes: Message = {}
+        for name, stored in layout.attributes_of(record).items():
+            if isinstance(stored, bytes):
+                attributes[name] = value_or_size(stored, 64 * VALUE_BYTES_MAX)
+            else:
+                rows = inspection.table_rows(self._data, address, stored)
+                attributes[name] = {"size": rows.count(), "rows": list(rows.page(ITEMS_MAX))}
+        return attributes
+
     def _outbox(self) -> Message:
-        """Failed jobs come last, because `_jobs` lists them, too."""
-        data, jobs = self._data, DEAD + job_messages.PREFIX.encode()
-        dead = chain(data.items(DEAD, jobs), data.items(end_of(jobs), end_of(DEAD)), data.with_prefix(jobs))
+        letters = list(inspection.all_dead_letters(self._data).page(ITEMS_MAX))
         waiting = sorted(
             [*self._waiting_timers(), *self._channels()], key=lambda item: (not item["problem"], item["time"])
         )
-        return waiting_work(self._replicas) | {"channels": waiting[:ITEMS_MAX], "letters": _letters(dead)}
+        return waiting_work(self._replicas) | {"channels": waiting[:ITEMS_MAX], "letters": letters}
 
     def _jobs(self, name: str | None) -> Message:
         """The figures of all classes, and the first jobs of one."""
@@ -246,15 +255,15 @@ class ReplicaService(Service):
         answer: Message = {"classes": figures_of_jobs(data, now), "jobs": [], "letters": []}
         for queue in StoredQueue.all_in(data):
             if queue.name == name:
-                answer["jobs"] = [_job_item(job, now) for job in queue.oldest()]
-                answer["letters"] = _letters(data.with_prefix(layout.prefix_of(DEAD, queue.address)))
+                answer["jobs"] = [job_item(job, now) for job in queue.oldest()]
+                answer["letters"] = list(inspection.dead_letters(data, queue.address).page(ITEMS_MAX))
         return answer
 
     def _waiting_timers(self) -> list[Message]:
         """The timers that cannot run."""
         problems = islice(self._replicas.timers.problems.items(), ITEMS_MAX)
         timers = [(Timer.find(key, self._data.get), problem) for key, problem in problems]
-        return [_timer_item(each) | {"timer": True, "size": 1, "problem": why} for each, why in timers if each]
+        return [timer_item(each) | {"timer": True, "size": 1, "problem": why} for each, why in timers if each]
 
     def _channels(self) -> list[Message]:
         """The first message of each channel. Those with a problem come first, then the oldest."""
@@ -267,7 +276,7 @@ class ReplicaService(Service):
         firsts = [(prefix, key, data.get(key) or b"") for prefix in prefixes if (key := data.first(prefix))]
         firsts.sort(key=lambda first: (first[0] not in problems, layout.time_of(first[2])))
         return [
-            _item(key, OutboxMessage.decode(value))
+            message_item(key, OutboxMessage.decode(value))
             | {"timer": False, "size": data.count(prefix), "problem": problems.get(prefix, "")}
             | {"held": pauses.holds(layout.address_in(key))}
             for prefix, key, value in firsts[:ITEMS_MAX]
@@ -328,41 +337,3 @@ def _selected(space: bytes, request: Message) -> Ranges:
 
 def _ending_with(keys: list[bytes], stamp: bytes) -> list[bytes]:
     return [key for key in keys if key.endswith(stamp)]
-
-
-def _item(key: bytes, stored: OutboxMessage | DeadLetter) -> Message:
-    fields: Message = {"id": layout.id_of(key), "time": stored.time, "message": _short(stored.message)}
-    channel = Channel.of(key)
-    if (enqueued := job_messages.enqueue_in(channel.receiver, stored.message)) is not None:
-        _, entry = enqueued
-        fields |= {"message": _short(entry.job), "job_id": causes.text_of(entry.id)}
-    return fields | channel._asdict()
-
-
-def _letters(stored: Iterator[tuple[bytes, bytes]]) -> list[Message]:
-    dead = ((key, DeadLetter.decode(value)) for key, value in islice(stored, ITEMS_MAX))
-    return [_item(key, each) | {"id": DEAD_MARK + layout.id_of(key), "error": each.error} for key, each in dead]
-
-
-def _job_item(job: OpenJob, now: Millis) -> Message:
-    stamp, entry, progress = job
-    return {
-        "id": layout.id_of(stamp),
-        "time": progress.enqueued,
-        "message": _short(entry.job),
-        "job_id": causes.text_of(entry.id),
-        "sender": entry.actor,
-        "phase": progress.phase,
-        "attempts": progress.attempts,
-        "age": max(0, now - progress.enqueued) / 1000,
-        "error": progress.problem,
-    }
-
-
-def _timer_item(timer: Timer) -> Message:
-    fields = {"id": layout.id_of(timer.stamp), "time": timer.time, "message": _short(timer.message)}
-    return fields | Channel(timer.address, timer.address)._asdict()
-
-
-def _short(value: bytes, limit: int = VALUE_BYTES_MAX) -> bytes | int:
-    return value if len(value) <= limit else len(value)

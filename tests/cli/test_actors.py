@@ -21,10 +21,10 @@ import pytest
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table, Timer
 from casty.cli.admin.actors import run_actors
 from casty.cli.admin.status import look, shown
-from casty.cli.admin.values import value_text
 from casty.cli.arguments import parse
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError
 from casty.monitoring.report import OUTBOX_SECONDS
+from casty.monitoring.values import value_text
 from casty.replicated.service import ITEMS_MAX, ReplicaService
 from casty.testing import Cluster
 from casty.values.packing import extension, pack

@@ -153,6 +153,28 @@ async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
         await casty(system, "casty actors jobs Charge")
 
 
+async def test_show_lists_only_the_jobs_and_dead_letters_of_its_actor(cluster: Cluster) -> None:
+    """REPLICA-12."""
+    system = await cluster.start(1, setup)
+    name_jobs(system)
+    system.worker(Charge, charge)
+    system.worker(Mail, mail)
+    await enqueue(system, 1, Charge(2500), Charge(900), Mail("ann"), *[Ship()] * 101)
+    await enqueue(system, 10, Charge(7000), Mail("bob"))
+    await asyncio.sleep(5)
+    jobs, letters = (await casty(system, "casty actors show order/1")).split("Dead letters:")
+    assert "103 jobs:" in jobs
+    assert re.search(r"Charge\(cents=2500\)\n.*the provider answers 503", jobs)
+    assert "shop:Mail, failed, see its dead letter" in jobs
+    assert "… and 3 more" in jobs
+    assert re.findall(r"Mail\(.*", letters) == ["Mail(to='ann')"]
+
+    await casty(system, "casty actors delete order/10 --yes")
+    deleted = await casty(system, "casty actors show order/10")
+    assert deleted.startswith("order/10 has no stored state\n")
+    assert "Mail(to='bob')" in deleted
+
+
 @pytest.mark.parametrize(("seconds", "count"), [(1, 200), (2 * UNATTENDED_SECONDS, 2)], ids=["short", "long"])
 async def test_a_backlog_needs_attention_only_without_a_worker(
     cluster: Cluster, seconds: float, count: int

@@ -5,21 +5,18 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from casty.base.text import clipped, printable
 from casty.cli.admin.repairs import ask, change_one, repair_for
-from casty.cli.admin.values import value_text
 from casty.cli.console import complain
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorNotFoundError, ChangeRefusedError
 from casty.monitoring.report import aligned, counted, duration, job_findings, job_rows, outbox_summary, top_rows
+from casty.monitoring.values import OUTSIDE_QUEUE, time_text, value_text
+from casty.replicated.inspection import DEAD_MARK
 from casty.replicated.layout import KEPT, address_of
-from casty.replicated.service import DEAD_MARK, Message
-
-LAST_MILLIS: Final = 253_402_300_799_000
-"""The end of the year 9999. A later time is shown as this one."""
+from casty.replicated.service import Message
 
 
 class Change(NamedTuple):
@@ -54,9 +51,10 @@ async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespa
         await _list(system, arguments)
     elif arguments.action == "show":
         actor = await ask(system, {"op": "show", "actor": arguments.actor}, arguments.timeout)
-        if actor["version"] is None:
+        if actor["version"] is None and not actor.get("letters"):
             raise ActorNotFoundError(f"no replicated actor {arguments.actor!r} is stored")
-        _print({"actor": arguments.actor, **_decoded_actor(actor)}, _actor_lines, arguments)
+        decoded = {"actor": arguments.actor, **_decoded_actor(actor)}
+        _print(decoded, lambda answer: _actor_lines(answer, arguments.options), arguments)
     elif arguments.action == "top":
         _print(await ask(system, {"op": "top"}, arguments.timeout), _top_lines, arguments)
     elif arguments.action == "jobs":
@@ -102,13 +100,16 @@ async def _list(system: DistributedActorSystem, arguments: argparse.Namespace) -
 
 def _decoded(item: Message) -> Message:
     """A message, a timer or a dead letter, with its value and its time as text."""
-    time = datetime.fromtimestamp(min(item["time"], LAST_MILLIS) // 1000, UTC)
-    return item | {"message": value_text(item["message"]), "time": f"{time:%Y-%m-%dT%H:%M:%SZ}"}
+    return item | {"message": value_text(item["message"]), "time": time_text(item["time"])}
 
 
 def _decoded_actor(actor: Message) -> Message:
     attributes = {name: _decoded_attribute(stored) for name, stored in actor["attributes"].items()}
-    return actor | {"attributes": attributes, "timers": list(map(_decoded, actor["timers"]))}
+    decoded = actor | {"attributes": attributes, "timers": list(map(_decoded, actor["timers"]))}
+    if "jobs" in actor:  # A 0.3 leader reports neither jobs nor dead letters.
+        decoded["jobs"] = [job if job["phase"] in OUTSIDE_QUEUE else _decoded(job) for job in actor["jobs"]]
+        decoded["letters"] = list(map(_decoded, actor["letters"]))
+    return decoded
 
 
 def _decoded_attribute(stored: Any) -> str | Message:
@@ -120,7 +121,24 @@ def _decoded_attribute(stored: Any) -> str | Message:
 # ------------------------------------------------------------------------------------- the answers as lines
 
 
-def _actor_lines(actor: Message) -> Iterator[str]:
+def _actor_lines(actor: Message, options: str) -> Iterator[str]:
+    if actor["version"] is None:
+        yield f"{actor['actor']} has no stored state"
+    else:
+        yield from _state_lines(actor)
+    if actor.get("jobs"):
+        yield from ("", f"{counted(actor['job_count'], 'job')}:")
+        for job in actor["jobs"]:
+            if job["phase"] in OUTSIDE_QUEUE:
+                yield f"  {job['id']}  {job['class']}, {OUTSIDE_QUEUE[job['phase']]}"
+            else:
+                yield from _open_job_lines(job)
+        yield from _more("  ", actor["job_count"] - len(actor["jobs"]))
+    if actor.get("letters"):
+        yield from _letter_lines(actor["letters"], actor["letter_count"], "outbox", options)
+
+
+def _state_lines(actor: Message) -> Iterator[str]:
     yield f"{actor['actor']}, version {actor['version']}"
     for name, value in actor["attributes"].items():
         note = "  # kept for another version of the class" if name.endswith(KEPT) else ""
@@ -193,15 +211,20 @@ def _job_lines(answer: Message, name: str, options: str) -> Iterator[str]:
     if jobs:
         yield from ("", "Open jobs, the oldest first:")
     for item in jobs:
-        progress = f"{item['phase']}, {counted(item['attempts'], 'attempt')}, {duration(item['age'])} old"
-        yield from (f"  {item['id']}  {_route(item)}, {progress}", f"    {clipped(item['message'])}")
-        if item["error"]:
-            yield f"    {item['error']}"
+        yield from _open_job_lines(item)
     yield from _more("  ", figures["waiting"] + figures["running"] + figures["paused"] - len(jobs))
     if any(item["error"] for item in jobs):
         yield from ("", "A job is repeated by itself, so remove the cause. Or give it up:")
         yield f"  casty actors jobs --cancel ID{options}"
     yield from _letter_lines(answer["letters"], figures["dead"], "jobs", options)
+
+
+def _open_job_lines(job: Message) -> Iterator[str]:
+    progress = f"{job['phase']}, {counted(job['attempts'], 'attempt')}, {duration(job['age'])} old"
+    yield f"  {job['id']}  {_route(job)}, {progress}"
+    yield f"    {clipped(job['message'])}"
+    if job["error"]:
+        yield f"    {job['error']}"
 
 
 def _route(item: Message) -> str:

@@ -15,7 +15,6 @@ from uuid import UUID
 
 from casty.base.text import printable
 from casty.cli.admin.members import confirm
-from casty.cli.admin.values import value_text
 from casty.cli.console import complain
 from casty.cluster.singletons import LEASE_PREFIX
 from casty.cluster.system import DistributedActorSystem, parts_of
@@ -28,6 +27,7 @@ from casty.errors import (
 )
 from casty.log.log_service import checked
 from casty.monitoring.report import aligned, counted, pause_findings
+from casty.monitoring.values import value_text
 from casty.replicated.jobs.messages import PREFIX as QUEUES
 from casty.replicated.layout import BUILT_IN
 from casty.replicated.lease_times import RENEW

@@ -109,13 +109,13 @@ class StoredQueue:
         """All jobs that have not ended."""
         return (job for stamp, _ in self._rows("progress") if (job := self.find(stamp)))
 
-    def find(self, stamp: bytes) -> OpenJob | None:
-        """None if there is no such job, or if it has ended."""
+    def find(self, stamp: bytes, *, include_failed: bool = False) -> OpenJob | None:
+        """Return an open job, or None. `include_failed` also finds failed jobs that await a late report."""
         entry, progress = (self._data.get(self._prefix(name) + sort_key(stamp)) for name in _TABLES)
         if entry is None or progress is None:
             return None
         job = OpenJob(stamp, Entry(*_decoded(entry)[1]), Progress(*_decoded(progress)[1]))
-        return None if job.progress.phase == "failed" else job
+        return None if job.progress.phase == "failed" and not include_failed else job
 
     def _oldest(self) -> Iterator[tuple[bytes, Progress]]:
         rows = ((stamp, Progress(*row)) for stamp, row in islice(self._rows("progress"), SEARCH_MAX))

@@ -5,7 +5,8 @@ All stored text is untrusted: a key or a name in a message may contain escape se
 
 from __future__ import annotations
 
-from typing import Any, cast
+from datetime import UTC, datetime
+from typing import Any, Final, cast
 
 from casty.base import _protocol as p
 from casty.base.text import printable
@@ -16,6 +17,18 @@ from casty.values.dataclass_codec import OPTIONAL
 from casty.values.extensions import DECODERS
 from casty.values.packing import is_array, is_map, unpack
 from casty.values.records import LOOSE, UNSET
+
+LAST_MILLIS: Final = 253_402_300_799_000
+"""The end of the year 9999. A later time is shown as this one."""
+
+OUTSIDE_QUEUE: Final = {"dead": "failed, see its dead letter", "outbox": "waiting in the outbox"}
+"""Descriptions of the phases in which an actor's job is not in its queue (spec REPLICA-12)."""
+
+
+def time_text(millis: int) -> str:
+    """Format milliseconds since the Unix epoch as an ISO 8601 time in UTC."""
+    time = datetime.fromtimestamp(min(millis, LAST_MILLIS) // 1000, UTC)
+    return f"{time:%Y-%m-%dT%H:%M:%SZ}"
 
 
 def value_text(stored: bytes | int) -> str:
