@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from casty.base.logs import logger_of
 from casty.errors import CastyError
@@ -23,6 +23,9 @@ from casty.network.mesh import Mesh, MeshObserver
 from casty.wire.messages import Peers
 
 logger = logger_of(__name__)
+
+CLI_ADDRESS: Final = "127.0.0.1:1"
+"""The placeholder address that every CLI command advertises, so that nodes do not redial each finished one."""
 
 
 class View(NamedTuple):
@@ -71,20 +74,21 @@ class Events(MeshObserver):
         host.peers.on_leader(self.changed)
         host.node.on_tick(self.changed)
 
-    async def iterate(self) -> AsyncIterator[ClusterEvent]:
+    async def iterate(self, *, include_cli: bool = True) -> AsyncIterator[ClusterEvent]:
         """The present state as events, then each change, until the node ends."""
         known = View()
         self._is_read = True
         self.changed()
         while not self._ended:
-            known, before = self._view(), known
+            before = known
+            known = self._view(include_cli=include_cli)
             for event in changes(before, known):
                 yield event
-            if known == self._view() and not self._ended:
+            if known == self._view(include_cli=include_cli) and not self._ended:
                 self._changed = self._changed or asyncio.Event()
                 await self._changed.wait()
 
-    def _view(self) -> View:
+    def _view(self, *, include_cli: bool) -> View:
         routes, configuration = self._mesh.routes, self._host.peers.configuration
         members = MembersChanged(())
         if configuration is not None:
@@ -93,6 +97,8 @@ class Events(MeshObserver):
         here = [
             connection for connection in routes.all() if connection.is_open and connection.hello is not None
         ]
+        if not include_cli:
+            here = [each for each in here if each.hello and each.hello.address != CLI_ADDRESS]
         return View(
             frozenset(str(connection.node_id) for connection in here),
             frozenset(str(connection.node_id) for connection in here if connection.boot_id in self._leaving),

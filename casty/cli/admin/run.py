@@ -20,6 +20,7 @@ from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
 from casty.cluster.admin import ACTOR, ANSWER_SECONDS
+from casty.cluster.events import CLI_ADDRESS
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
 from casty.log.leader_route import PAUSE_SECONDS
@@ -27,9 +28,6 @@ from casty.monitoring.report import Report, Status, several_clusters
 
 FIND_ATTEMPTS = 5
 """How often the command looks for a node of the cluster, for a second each, unless all seeds refuse it."""
-
-NOWHERE = "127.0.0.1:1"
-"""The address that all commands announce. Nodes remember it for a while, and would otherwise dial each one."""
 
 COMMANDS = {
     "status": show_status,
@@ -77,7 +75,7 @@ def _client(arguments: argparse.Namespace, settings: Settings, seeds: Sequence[s
         0,
         seeds,
         node_id=arguments.node_id or own,
-        advertise=NOWHERE,
+        advertise=CLI_ADDRESS,
         cluster=settings.cluster,
         member=False,
         tls=settings.tls,
