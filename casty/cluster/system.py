@@ -11,7 +11,7 @@ from typing import Any, Self, get_origin
 
 from casty.base import _protocol as p
 from casty.base import platform
-from casty.base.arguments import checked_text, checked_texts
+from casty.base.arguments import checked_flag, checked_text, checked_texts
 from casty.base.exceptions import for_log
 from casty.base.logs import current_node, logger_of
 from casty.base.platform import absolute
@@ -274,25 +274,38 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         """
         return self._parts.probe.health()
 
-    async def serve_http(self, address: str | int, *, hosts: Iterable[str] = ()) -> Address:
-        """Serves the probes, the metrics and a page over HTTP, until this node has shut down.
+    async def serve_http(
+        self, address: str | int, *, hosts: Iterable[str] = (), browse: bool = False
+    ) -> Address:
+        """Serve health probes, metrics and a web page over HTTP until this node shuts down.
 
-        `address` is "HOST:PORT", or only a port for the loopback address; port 0 means a free one. Returns the
-        real address. The paths are `/`, `/livez`, `/readyz`, `/metrics`, `/status` and `/cluster`. They change
-        nothing, and have no TLS and no authentication. Call this before the start, and the probes also answer
-        while a large log is read.
+        The port is read-only, and has neither TLS nor authentication. Call this method before starting the
+        node, so that the probes answer while a large log is being replayed.
 
-        The port answers only if the header `Host` has an IP address, a private name, the host of `address` or
-        of `advertise`, or one of `hosts`. "*" allows all. Other requests get the status 421.
+        Args:
+            address: `"HOST:PORT"`, or just a port on the loopback interface. Port 0 picks a free port.
+            hosts: Additional names to accept in the `Host` header, or `"*"` for any. IP addresses, private
+                names and the hosts of `address` and `advertise` are always accepted. Other requests get
+                status 421.
+            browse: Show the contents of replicated actors, jobs and dead letters on the page. Anyone who
+                can reach the port can then read your application's data.
 
-        Raises OSError if it cannot listen, and SystemStoppedError after the shutdown. The caller's fault:
-        TypeError or ValueError for an invalid address or host, and RuntimeError outside the node's event loop.
+        Returns:
+            The address that the server listens on.
+
+        Raises:
+            OSError: The address cannot be bound.
+            SystemStoppedError: The node has shut down.
+            TypeError: An argument has the wrong type.
+            ValueError: The address or a host is invalid.
+            RuntimeError: The call was made outside the node's event loop.
         """
+        checked_flag("browse", browse)
         names = [checked_text("each of hosts", host) for host in ([hosts] if isinstance(hosts, str) else hosts)]
         where = http_address(str(address) if isinstance(address, int) else checked_text("address", address))
         self._require_open()
         self._registry.bind()
-        self._http.append(port := HttpPort(self._parts, names))
+        self._http.append(port := HttpPort(self._parts, names, browse=browse))
         real = await port.open(where)
         if self._registry.is_closed:
             await port.close()

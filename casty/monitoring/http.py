@@ -23,6 +23,7 @@ from casty.base.logs import logger_of
 from casty.base.text import shown
 from casty.cluster.admin import status
 from casty.cluster.parts import Parts
+from casty.monitoring.browse import BadQueryError, NotStoredError, StoreBrowser
 from casty.monitoring.metrics import class_label, measure, of_node
 from casty.monitoring.report import conclusions, job_rows, rows, several_clusters, top_rows
 from casty.monitoring.survey import survey
@@ -103,11 +104,12 @@ def is_own_host(host: str, names: Collection[str]) -> bool:
 class HttpPort:
     """Serves one node until `close`. `hosts` are further names under which it answers."""
 
-    def __init__(self, parts: Parts, hosts: Collection[str]) -> None:
+    def __init__(self, parts: Parts, hosts: Collection[str], *, browse: bool) -> None:
         advertise = parts.node.options.advertise
         self._hosts = {*hosts, *([advertise.host] if advertise else [])}
         self._places = Places[asyncio.Task[Any]]()
         self._parts = parts
+        self._browser = StoreBrowser(parts.replicas) if browse else None
         self._server: asyncio.Server | None = None
         self._requests: dict[asyncio.Task[Any], asyncio.StreamWriter] = {}
         self._tasks: list[asyncio.Task[None]] = []
@@ -139,7 +141,7 @@ class HttpPort:
     async def _note_events(self) -> None:
         await self._parts.node.start_finished.wait()
         if self._parts.node.is_running:
-            async for event in self._parts.cluster_events.iterate():
+            async for event in self._parts.cluster_events.iterate(include_cli=False):
                 now = platform.current().time()
                 self._events.append({"time": now, "event": type(event).__name__, **dataclasses.asdict(event)})
 
@@ -165,7 +167,7 @@ class HttpPort:
                 method, target, *_ = [*head.split(" "), ""]
                 try:
                     refusal = self._refusal(head, _peer_of(writer))
-                    answer = refusal or await self._answer(method, target.partition("?")[0])
+                    answer = refusal or await self._answer(method, target)
                 except Exception:
                     logger.exception("the HTTP port has failed to answer %r", target[:100])
                     answer = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "the log of the node says why")
@@ -184,9 +186,10 @@ class HttpPort:
                 return _text(HTTPStatus.MISDIRECTED_REQUEST, text)
         return None
 
-    async def _answer(self, method: str, path: str) -> Answer:
+    async def _answer(self, method: str, target: str) -> Answer:
         if method not in ("GET", "HEAD"):
             return _text(HTTPStatus.METHOD_NOT_ALLOWED, "this port is read-only: use GET")
+        path, _, query = target.partition("?")
         health = self._parts.probe.health()
         match path:
             case "/livez" | "/readyz" if health.is_live if path == "/livez" else health.is_ready:
@@ -197,12 +200,32 @@ class HttpPort:
                 return await asyncio.shield(self._shared[path])
             case "/livez" | "/readyz" | "/cluster" | "/top":
                 return _text(HTTPStatus.SERVICE_UNAVAILABLE, health.reason)
+            case "/browse":
+                return await self._browse(query)
             case "/":
                 page = resources.files(__package__).joinpath("page.html").read_bytes()
                 return Answer(HTTPStatus.OK, page, "text/html; charset=utf-8")
             case _:
-                paths = "/ /livez /readyz /metrics /status /cluster /top"
+                paths = "/ /livez /readyz /metrics /status /cluster /top /browse"
                 return _text(HTTPStatus.NOT_FOUND, f"the paths are {paths}")
+
+    async def _browse(self, query: str) -> Answer:
+        if self._browser is None:
+            return _text(
+                HTTPStatus.FORBIDDEN,
+                "Browsing is off, because this port has no authentication. To show stored data to everyone "
+                "who can reach it, use casty node --http-browse or serve_http(..., browse=True).",
+            )
+        if not self._parts.node.options.member:
+            return _text(HTTPStatus.NOT_FOUND, "A non-member node stores no data. Open the page of a member.")
+        if not self._parts.node.is_running:
+            return _text(HTTPStatus.SERVICE_UNAVAILABLE, self._parts.probe.health().reason)
+        try:
+            return _json(await self._browser.render(query))
+        except BadQueryError as error:
+            return _text(HTTPStatus.BAD_REQUEST, str(error))
+        except NotStoredError as error:
+            return _text(HTTPStatus.NOT_FOUND, str(error))
 
     async def _costly(self, path: str) -> Answer:
         """One answer for all requests that wait. It visits every actor, so a flood would delay heartbeats."""

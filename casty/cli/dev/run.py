@@ -32,6 +32,7 @@ _OWN_SETTINGS: Final = {
     "host",
     "port",
     "http",
+    "http_browse",
     "seeds",
     "expected_cluster_size",
     "log_level",
@@ -78,7 +79,7 @@ def _words(text: str) -> list[str]:
 
 class _Run:
     def __init__(self, arguments: argparse.Namespace, folder: Path) -> None:
-        flags = [f"--log-level={arguments.log_level}"]
+        flags = [f"--log-level={arguments.log_level}", "--http-browse"]
         self._cluster = LocalCluster(
             arguments.app, folder, self._show, flags=flags, port=arguments.port, http=arguments.http
         )

@@ -118,8 +118,10 @@ def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorS
 async def _live(
     system: DistributedActorSystem, settings: Settings, app: Application | None, prepare: Prepare | None
 ) -> None:
-    hosts = settings.http_hosts
-    http = {"http": str(await system.serve_http(settings.http, hosts=hosts))} if settings.http else {}
+    http: dict[str, str] = {}
+    if settings.http:
+        address = await system.serve_http(settings.http, hosts=settings.http_hosts, browse=settings.http_browse)
+        http["http"] = str(address)
     if app is not None:
         try:
             await app.prepare(system, "node")

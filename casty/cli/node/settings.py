@@ -278,6 +278,9 @@ class Settings:
     http_hosts: tuple[str, ...] = _row(
         (), _texts(), "NAME,…", "public DNS names under which the HTTP port answers; * for all"
     )
+    http_browse: bool = _row(
+        False, _switch, "", "show stored actors and jobs to anyone who can reach the HTTP port"
+    )
     event_loop: str = _row(
         "auto", _text(checked_choice), "LOOP", "uvloop or asyncio; auto takes uvloop if it is installed"
     )

@@ -1,0 +1,309 @@
+"""The web page's read-only views of replicated actors and jobs.
+
+A view is a list of tables whose cells are plain text or links to other views. The page inserts them as text
+nodes, so stored data is never parsed as HTML. Views read this member's own copy of the store without
+contacting the leader, which keeps them available when the cluster has lost its quorum.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+from urllib.parse import parse_qsl, urlencode
+
+from casty.base.sorted_map import SortedMap
+from casty.base.text import printable, shown
+from casty.monitoring.report import counted, duration, job_rows
+from casty.monitoring.values import OUTSIDE_QUEUE, time_text, value_text
+from casty.raft.types import Millis
+from casty.replicated import inspection, layout
+from casty.replicated.inspection import DEAD_MARK, Item, Listing
+from casty.replicated.jobs.messages import PREFIX as QUEUES
+from casty.replicated.jobs.stored_queue import StoredQueue
+from casty.replicated.replicas import Replicas
+
+PAGE_ROWS: Final = 25
+CELL_CHARACTERS_MAX: Final = 4000
+SLICE_SECONDS: Final = 0.005
+"""Rendering yields to the event loop after the first row that exceeds this time."""
+
+_PHASES: Final = {"paused": "waiting to retry", **OUTSIDE_QUEUE}
+
+
+class BadQueryError(Exception):
+    """The query string does not describe a view."""
+
+
+class NotStoredError(Exception):
+    """The requested actor, job class or job is not in the store."""
+
+
+class Link(NamedTuple):
+    text: str
+    query: str
+
+
+type Row = Sequence[str | Link]
+
+
+class Section(NamedTuple):
+    """One table of a view. Its rows are lazy, so that rendering can pause between them."""
+
+    title: str
+    header: Sequence[str]
+    rows: Iterable[Row]
+    pager: Row = ()
+
+
+class StoreBrowser:
+    """Renders one view at a time, so that even a flood of requests gets about half of the event loop."""
+
+    def __init__(self, replicas: Replicas) -> None:
+        self._replicas = replicas
+        self._lock = asyncio.Lock()
+        self._slice_start = 0.0
+
+    async def render(self, query: str) -> list[dict[str, Any]]:
+        """Return the sections of the view that a URL query string selects, ready for JSON.
+
+        Raises:
+            BadQueryError: A parameter is missing or invalid.
+            NotStoredError: The subject of the view does not exist.
+        """
+        async with self._lock:
+            self._slice_start = asyncio.get_running_loop().time()
+            try:
+                # A copy-on-write snapshot keeps the view consistent while batches are applied.
+                data = self._replicas.store.data.copy()
+                view = _View(data, self._replicas.clock.now(), dict(parse_qsl(query)))
+                return [await self._render_section(section) for section in view.sections()]
+            finally:
+                await self._throttle(0)
+
+    async def _render_section(self, section: Section) -> dict[str, Any]:
+        rows: list[Row] = []
+        for row in section.rows:
+            rows.append([_display(cell) for cell in row])
+            await self._throttle(SLICE_SECONDS)
+        return section._replace(rows=rows)._asdict()
+
+    async def _throttle(self, after_seconds: float) -> None:
+        """Sleep for as long as the current time slice has run, if that is at least `after_seconds`."""
+        now = asyncio.get_running_loop().time
+        elapsed = now() - self._slice_start
+        if elapsed >= after_seconds:
+            await asyncio.sleep(elapsed)
+            self._slice_start = now()
+
+
+class _View:
+    """Builds the sections for one request from a snapshot of the store."""
+
+    def __init__(self, data: SortedMap, now: Millis, query: Mapping[str, str]) -> None:
+        self._data = data
+        self._now = now
+        self._query = query
+
+    def sections(self) -> Iterator[Section]:
+        match self._query:
+            case {"view": "actors"}:
+                return self._actor_types()
+            case {"view": "type", "name": name}:
+                return self._actors(_checked_address(name))
+            case {"view": "actor", "name": address}:
+                return self._actor(_checked_address(address))
+            case {"view": "jobs"}:
+                return self._job_classes()
+            case {"view": "class", "name": name}:
+                return self._job_class(self._queue(name))
+            case {"view": "job", "name": name, "id": job_id, "actor": address}:
+                return self._job(self._queue(name), job_id, _checked_address(address))
+            case _:
+                raise BadQueryError("This address does not name a view. Start from view=actors or view=jobs.")
+
+    def _paginated[T](
+        self, title: str, header: Sequence[str], listing: Listing[T], to_row: Callable[[T], Row]
+    ) -> Section:
+        """Build a section whose page number is the query parameter named after its title."""
+        requested = self._query.get(title, "1")
+        if not re.fullmatch("[1-9][0-9]{0,11}", requested):
+            raise BadQueryError(f"The page number is {shown(requested)}; expected a positive integer.")
+        total = listing.count()
+        last = max(0, total - 1) // PAGE_ROWS + 1
+        page = min(int(requested), last)  # The list may have shrunk since the link was made.
+        offset = (page - 1) * PAGE_ROWS
+        pager: list[str | Link] = []
+        if last > 1:
+            pager.append(f"{offset + 1:,} to {min(offset + PAGE_ROWS, total):,} of {total:,}")
+        for text, target in (("first", 1), ("previous", page - 1), ("next", page + 1), ("last", last)):
+            if target != page and 1 <= target <= last:
+                pager.append(Link(text, urlencode({**self._query, title: target})))
+        return Section(title, header, map(to_row, listing.page(PAGE_ROWS, offset)), pager)
+
+    def _actor_types(self) -> Iterator[Section]:
+        rows: Iterator[Row] = (
+            [_link(name, view="type", name=name), f"{inspection.actors(self._data, name).count():,}"]
+            for name in inspection.actor_types(self._data)
+        )
+        yield Section("Actor types", ("type", "actors"), rows)
+        yield self._dead_letters(inspection.all_dead_letters(self._data))
+
+    def _actors(self, name: str) -> Iterator[Section]:
+        listing = inspection.actors(self._data, name, self._query.get("prefix", ""))
+        yield self._paginated(
+            "Actors", ("actor", "version", "rows", "timers", "jobs"), listing, self._actor_row
+        )
+
+    def _actor_row(self, actor: tuple[str, bytes]) -> Row:
+        address, record = actor
+        spaces = (layout.ROWS, layout.TIMERS, layout.JOBS)
+        counts = [f"{self._data.count(layout.prefix_of(space, address)):,}" for space in spaces]
+        return [_actor_link(address), layout.id_of(layout.version_of(record)), *counts]
+
+    def _actor(self, address: str) -> Iterator[Section]:
+        data = self._data
+        record = data.get(layout.actor_key(address))
+        letters = inspection.dead_letters(data, address)
+        if record is None and not letters.count():
+            raise NotStoredError(f"No replicated actor {address!r} is stored.")
+        attributes = layout.attributes_of(record) if record else {}
+        state = (self._attribute_row(address, name, stored) for name, stored in attributes.items())
+        yield Section("State", ("attribute", "value"), state)
+        for name, stored in attributes.items():
+            if isinstance(stored, int):
+                rows = inspection.table_rows(data, address, stored)
+                yield self._paginated(
+                    f"Table {name.removesuffix(layout.KEPT)}", ("key", "value"), rows, _table_row
+                )
+        timers = inspection.timers(data, address)
+        yield self._paginated("Timers", ("id", "due", "repeats", "message"), timers, _timer_row)
+        yield self._jobs(inspection.actor_jobs(data, address, self._now))
+        yield self._dead_letters(letters)
+
+    def _attribute_row(self, address: str, name: str, stored: bytes | int) -> Row:
+        if name.endswith(layout.KEPT):
+            name = f"{name.removesuffix(layout.KEPT)} (kept for another version of the class)"
+        if isinstance(stored, bytes):
+            return [name, value_text(inspection.value_or_size(stored))]
+        size = inspection.table_rows(self._data, address, stored).count()
+        return [name, f"Table with {counted(size, 'row')}"]
+
+    def _queue(self, name: str) -> StoredQueue:
+        if self._data.get(layout.actor_key(QUEUES + name)) is None:
+            raise NotStoredError(f"No job of the class {shown(name)} has been enqueued.")
+        return StoredQueue.at(self._data, QUEUES + name)
+
+    def _job_classes(self) -> Iterator[Section]:
+        yield self._statistics("Job classes", StoredQueue.all_in(self._data))
+
+    def _job_class(self, queue: StoredQueue) -> Iterator[Section]:
+        yield self._statistics("Statistics", [queue])
+        yield self._jobs(inspection.queued_jobs(self._data, queue, self._now))
+        yield self._dead_letters(inspection.dead_letters(self._data, queue.address))
+
+    def _statistics(self, title: str, queues: Iterable[StoredQueue]) -> Section:
+        def to_row(queue: StoredQueue) -> Row:
+            _, cells = job_rows({queue.name: queue.figures(self._now)})
+            return [_actor_link(queue.address), *cells[1:]]
+
+        (header,) = job_rows({})
+        return Section(title, header, map(to_row, queues))
+
+    def _job(self, queue: StoredQueue, job_id: str, address: str) -> Iterator[Section]:
+        stamp = layout.stamp_of(job_id)
+        if stamp is None:
+            raise BadQueryError(f"The job id is {shown(job_id)}; expected one such as 1.42.")
+        letter = inspection.failed_job(self._data, queue.address, address, stamp)
+        job = queue.find(stamp, include_failed=True)
+        rows: list[Row]
+        if letter is not None:
+            item = letter
+            rows = [["status", f"dead letter {item['id']}"], ["failed", time_text(item["time"])]]
+        elif job is not None:
+            item = inspection.job_item(job, self._now)
+            rows = [
+                ["status", _status(item)],
+                ["enqueued", time_text(item["time"])],
+                ["attempts", f"{item['attempts']:,}"],
+            ]
+        else:
+            raise NotStoredError(f"Job {shown(job_id)} is not in its queue. Finished jobs are not kept.")
+        rows += [
+            ["job", value_text(item["message"])],
+            ["actor", _actor_link(item["sender"])],
+            ["ctx.id", item.get("job_id", "-")],
+            ["last error", item["error"] or "-"],
+        ]
+        yield Section("Job", ("field", "value"), rows)
+
+    def _jobs(self, listing: Listing[Item]) -> Section:
+        header = ("id", "actor", "job", "status", "attempts", "age", "last error")
+        return self._paginated("Jobs", header, listing, _job_row)
+
+    def _dead_letters(self, listing: Listing[Item]) -> Section:
+        header = ("id", "from", "to", "failed", "message", "error")
+        return self._paginated("Dead letters", header, listing, _letter_row)
+
+
+def _checked_address(text: str) -> str:
+    if not layout.is_address(text):
+        raise BadQueryError(f"{shown(text)} is not an actor address; expected TYPE or TYPE/KEY.")
+    return text
+
+
+def _display(cell: str | Link) -> str | Link:
+    """Truncate long text, and escape invisible characters such as bidirectional overrides."""
+    if isinstance(cell, Link):
+        return cell._replace(text=printable(cell.text))
+    text = printable(cell[:CELL_CHARACTERS_MAX])
+    if len(cell) > CELL_CHARACTERS_MAX:
+        text += f"… ({len(cell):,} characters)"
+    return text
+
+
+def _link(text: str, **query: str) -> Link:
+    return Link(text, urlencode(query))
+
+
+def _actor_link(address: str) -> Link:
+    if address.startswith(QUEUES):
+        name = address.removeprefix(QUEUES)
+        return _link(name, view="class", name=name)
+    return _link(address, view="actor", name=address)
+
+
+def _job_link(item: Item, job_class: str) -> Link:
+    job_id = item["id"].removeprefix(DEAD_MARK)
+    return _link(item["id"], view="job", name=job_class, id=job_id, actor=item["sender"])
+
+
+def _status(job: Item) -> str:
+    phase: str = job["phase"]
+    return _PHASES.get(phase, phase)
+
+
+def _table_row(row: list[bytes | int]) -> Row:
+    return [value_text(part) for part in row]
+
+
+def _timer_row(timer: Item) -> Row:
+    repeats = f"every {timer['interval'] / 1000:,g} s" if timer["interval"] else "no"
+    return [timer["id"], time_text(timer["time"]), repeats, value_text(timer["message"])]
+
+
+def _job_row(job: Item) -> Row:
+    links = [_job_link(job, job["class"]), _actor_link(job["sender"])]
+    if job["phase"] in OUTSIDE_QUEUE:
+        return [*links, job["class"], _status(job), "-", "-", ""]
+    progress = [_status(job), f"{job['attempts']:,}", duration(job["age"])]
+    return [*links, value_text(job["message"]), *progress, job["error"]]
+
+
+def _letter_row(letter: Item) -> Row:
+    label: str | Link = letter["id"]
+    if "job_id" in letter:
+        label = _job_link(letter, letter["receiver"].removeprefix(QUEUES))
+    route = [_actor_link(letter["sender"]), _actor_link(letter["receiver"])]
+    return [label, *route, time_text(letter["time"]), value_text(letter["message"]), letter["error"]]

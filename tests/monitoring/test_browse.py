@@ -1,0 +1,160 @@
+"""The web page's views of actors and jobs, over HTTP and in Chromium."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+from playwright.async_api import expect
+
+from casty import DistributedActorSystem
+from casty.base.sorted_map import SortedMap
+from casty.cluster.events import CLI_ADDRESS
+from casty.monitoring import browse
+from casty.network.address import Address
+from casty.replicated import inspection, layout
+from tests.cli import test_jobs as shop
+from tests.cli.test_actors import Event, Hold, casty, tell
+from tests.cluster.harness import cluster, leader_of, node
+from tests.monitoring.test_http import get
+from tests.support.browser import page_at
+
+HOSTILE = "<img src=x onerror=alert(1)>/../?a=1&view=jobs#%00 +\"'é"
+
+
+@asynccontextmanager
+async def running_shop() -> AsyncIterator[DistributedActorSystem]:
+    async with cluster(1) as systems:
+        shop.setup(systems[0])
+        systems[0].replicate("event", Event)
+        yield await leader_of(systems)
+
+
+async def view(port: Address, query: str) -> dict[str, Any]:
+    status, body = await get(port, f"/browse?{query}")
+    assert status == 200, body
+    return {section["title"]: section for section in json.loads(body)}
+
+
+async def wait_for_text(port: Address, path: str, text: str) -> str:
+    async with asyncio.timeout(60):
+        while True:
+            _, body = await get(port, path)
+            if text in body:
+                return body
+
+
+def test_pages_cover_exactly_the_actors_of_one_type() -> None:
+    carts = ["cart", *(f"cart/{number:04}" for number in range(700))]
+    data = SortedMap()
+    for address in (*carts, "cart-item/1", "cart0", "$lease/a"):
+        data.set(layout.actor_key(address), b"")
+    assert inspection.actor_types(data) == ["cart", "cart-item", "cart0"]
+    listing = inspection.actors(data, "cart")
+    assert listing.count() == len(carts)
+    for offset in range(len(carts) + 2):
+        assert [address for address, _ in listing.page(3, offset)] == carts[offset : offset + 3]
+
+
+async def test_browsing_is_off_by_default() -> None:
+    async with running_shop() as system:
+        status, text = await get(await system.serve_http(0), "/browse?view=actors")
+        assert status == 403
+        assert "--http-browse" in text
+        truthy: Any = "no"
+        with pytest.raises(TypeError, match="browse must be True or False"):
+            await system.serve_http(0, browse=truthy)
+
+
+async def test_bad_queries_are_client_errors() -> None:
+    async with running_shop() as system:
+        await shop.enqueue(system, 1, shop.Ship())
+        port = await system.serve_http(0, browse=True)
+        expected = {
+            "": 400,
+            "view=actor": 400,
+            "view=actor&name=order/1%00": 400,
+            "view=actor&name=%ff%ed%a0%80": 404,
+            "view=type&name=order&Actors=-1": 400,
+            f"view=type&name=order&Actors={'9' * 5000}": 400,
+            "view=class&name=Missing": 404,
+            "view=job&name=shop:Ship&actor=order/1&id=-1.1": 400,
+            "view=job&name=shop:Ship&actor=order/1&id=99.99": 404,
+        }
+        assert {query: (await get(port, f"/browse?{query}"))[0] for query in expected} == expected
+
+
+async def test_large_values_are_truncated_and_invisible_characters_escaped() -> None:
+    async with running_shop() as system:
+        await tell(system, "event/\u202e", Hold("a" * 20_000), Hold("a" * 10_000))
+        port = await system.serve_http(0, browse=True)
+        (row,) = (await view(port, "view=type&name=event&Actors=999"))["Actors"]["rows"]
+        text, query = row[0]
+        assert text == "event/\\u202e"
+        holds = dict((await view(port, query))["Table holds"]["rows"])
+        assert holds["1"].endswith(" bytes>")
+        assert holds["2"][browse.CELL_CHARACTERS_MAX :] == "… (10,021 characters)"
+
+
+async def test_event_list_omits_cli_connections() -> None:
+    async with running_shop() as system:
+        port = await system.serve_http(0)
+        for name, advertise in (("command", CLI_ADDRESS), ("web", None)):
+            async with node(system, node_id=name, advertise=advertise, member=False) as visitor:
+                await casty(visitor, "casty actors jobs")
+        status = json.loads(await wait_for_text(port, "/status", '"NodeDown", "node_id": "web"'))
+        assert {event["node_id"] for event in status["events"] if event["event"].startswith("Node")} == {"web"}
+
+
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
+async def test_links_lead_to_actors_and_jobs() -> None:
+    async with running_shop() as system:
+        system.worker(shop.Charge, shop.charge)
+        system.worker(shop.Mail, shop.mail)
+        await tell(system, "event/other", Hold("ann"))
+        await tell(system, f"event/{HOSTILE}", *[Hold(HOSTILE)] * 26, 0.2)
+        await shop.enqueue(system, HOSTILE, shop.Charge(2500), shop.Mail(HOSTILE))
+        port = await system.serve_http(0, browse=True)
+        await wait_for_text(port, "/browse?view=class&name=shop:Charge", "answers 503")
+        await wait_for_text(port, "/browse?view=actors", "Mail(")
+        await wait_for_text(port, "/browse?view=actors", "ValueError")
+        async with page_at(f"http://{port}/") as page:
+
+            async def follow(*names: str) -> None:
+                for name in names:
+                    await page.get_by_role("link", name=name, exact=True).click()
+
+            await follow("actors", "event")
+            await expect(page.get_by_label("Actors")).to_contain_text("event/other")
+            await page.get_by_label("Key prefix").fill(HOSTILE[:-1])
+            await page.keyboard.press("Enter")
+            await expect(page.get_by_label("Actors")).not_to_contain_text("event/other")
+            await follow(f"event/{HOSTILE}")
+            await expect(page.get_by_label("State")).to_contain_text("free74")
+            await expect(page.get_by_label("Timers")).to_contain_text("Expire(hold=1)")
+            await expect(page.get_by_label("Dead letters")).to_contain_text("ValueError")
+            holds = page.get_by_label("Table holds")
+            await holds.get_by_role("link", name="next").click()
+            await expect(holds.locator("td")).to_have_text(["26", repr(Hold(HOSTILE))])
+            await page.go_back()
+            await expect(holds).to_contain_text("1 to 25 of 26")
+            await tell(system, f"event/{HOSTILE}", Hold("bob"))
+            await page.get_by_role("button", name="Refresh").click()
+            await expect(holds).to_contain_text("1 to 25 of 27")
+            assert await page.locator("img").count() == 0
+
+            await follow("jobs", "shop:Charge")
+            await page.get_by_label("Jobs").get_by_role("link").first.click()
+            job = page.get_by_label("Job", exact=True)
+            await expect(job).to_contain_text("the provider answers 503")
+            await follow(f"order/{HOSTILE}")
+            await expect(page.get_by_label("Jobs")).to_contain_text("Charge(cents=2500)")
+            await page.set_viewport_size({"width": 380, "height": 700})
+            assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+            await page.get_by_label("Dead letters").get_by_role("link").first.click()
+            await expect(job).to_contain_text(repr(shop.Mail(HOSTILE)))
