@@ -80,7 +80,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     - `election_timeout` is in seconds. A member that hears no leader for one to two times this starts an
       election.
     - `transaction_timeout` interrupts a message or a query of a replicated actor after so many seconds, but not
-      before 0.2 (ACTOR-85). None means half of `election_timeout`. 0 switches it off, for a debugger.
+      before 0.2 (ACTOR-85). None means half of `election_timeout`. 0 is for debuggers: it turns off the
+      time limit and the watchdog, and no message is blamed if the process dies.
     - `snapshot_every` compacts the log by itself after at most so many entries, or after 64 MiB of commands, or
       as many as the last snapshot had if that is more. An apply callback needs snapshot callbacks for
       this. None means never.

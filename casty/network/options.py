@@ -124,6 +124,11 @@ class NodeOptions:
                 raise ValueError(f"port is None, but a node with {option} must accept connections; pass a port")
 
     @property
+    def has_watchdog(self) -> bool:
+        """Whether the node watches for code that blocks its event loop or crashes its process."""
+        return self.transaction_timeout != 0
+
+    @property
     def transaction_seconds(self) -> float:
         """The time limit of a transaction; 0 for none. On a busy machine, any code may take 0.1 s."""
         if self.transaction_timeout == 0:

@@ -254,12 +254,13 @@ async def test_timers_that_loop_become_dead_letters_and_hold_up_no_other(tmp_pat
 @pytest.mark.slow
 @pytest.mark.processes
 async def test_a_slow_message_may_end_without_a_limit_or_after_a_pause(tmp_path: Path) -> None:
-    """[ACTOR-85]: the log names it. A pause of the process is no fault of the message."""
+    """[ACTOR-85]: with a limit, the log names it. A pause of the process is no fault of the message."""
     async with alone(tmp_path, "--transaction-timeout", "0") as (member, client):
         assert await client.ref("buggy/a", Buggy).ask(Act("slow"), timeout=BOUND) == 1
-        await until(lambda: "was blocked" in member.log and "by replicated actor buggy/a (" in member.log)
+    assert "was blocked" not in member.log
     async with alone(tmp_path, "--transaction-timeout", "2") as (member, client):
-        await client.ref("buggy/a", Buggy).ask(Look(), timeout=BOUND)
+        await client.ref("buggy/b", Buggy).ask(Act("slow"), timeout=BOUND)
+        await until(lambda: "was blocked" in member.log and "by replicated actor buggy/b (" in member.log)
         asking = asyncio.create_task(client.ref("buggy/a", Buggy).ask(Act("slow"), timeout=BOUND))
         await asyncio.sleep(0.15)
         member.signal(signal.SIGSTOP)
