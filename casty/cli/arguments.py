@@ -48,6 +48,13 @@ def _add_dev(dev: argparse.ArgumentParser) -> None:
     dev.add_argument(
         "app", metavar="APP", help="module:function; the function gets the system before its start"
     )
+    dev.add_argument(
+        "--nodes",
+        type=int,
+        choices=(1, 3),
+        default=3,
+        help="how many nodes (3); 1 runs in this process for debuggers, and reads no typed commands",
+    )
     dev.add_argument("--port", type=int, default=8001, help="the first of three ports (8001; 0: free ones)")
     dev.add_argument("--http", type=int, default=9401, help="the same for the nodes' pages (9401)")
     dev.add_argument(

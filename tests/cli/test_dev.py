@@ -122,6 +122,10 @@ class Dev:
     def say(self, line: str, *expected: str) -> None:
         """Types the line, and reads until each of the texts has come."""
         print(line, file=self.keys, flush=True)
+        self.expect(*expected)
+
+    def expect(self, *expected: str) -> None:
+        """Reads the output until each of the texts has appeared."""
         seen = ""
         while not all(text in seen for text in expected):
             seen += (got := self.screen.read(1))

@@ -34,7 +34,7 @@ PROGRAMS = {
 CODE_OF_ROWS = "migrate", "split"
 """Blocks that the rows of `test_deploys_page.py` put into the shop."""
 
-ELSEWHERE = {"spans": "test_otel.py", "fields": "test_log_fields.py"}
+ELSEWHERE = {"debugging": "cli/test_debugging.py", "spans": "test_otel.py", "fields": "test_log_fields.py"}
 """Blocks that run among the tests of their subject."""
 
 

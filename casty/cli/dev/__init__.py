@@ -1,1 +1,1 @@
-"""`casty dev`: three local nodes of an application."""
+"""`casty dev`: a local cluster of an application."""

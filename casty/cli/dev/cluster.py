@@ -17,6 +17,7 @@ from typing import Any, Final
 from casty.base.platform import CHECKS
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child
+from casty.cli.dev import breakpoints
 
 SIZE: Final = 3
 """The smallest cluster that survives the loss of a node."""
@@ -30,6 +31,20 @@ POLL_SECONDS: Final = 0.1
 
 class CommandError(Exception):
     """A command cannot be carried out. The text says why."""
+
+
+def check_size(stored: int, requested: int) -> None:
+    """Raises CommandError if a single node was given the data of a larger cluster, or the reverse.
+
+    Args:
+        stored: The number of members in the node's data; 0 if the cluster has not formed yet.
+        requested: The value of `--nodes`.
+    """
+    if stored and (stored == 1) != (requested == 1):
+        raise CommandError(
+            f"--persistence-dir holds a {stored}-node cluster, which cannot run with --nodes {requested}; "
+            "use another directory, or the --nodes that it was created with"
+        )
 
 
 @dataclass(slots=True)
@@ -68,7 +83,7 @@ class LocalNode:
 
 
 class LocalCluster:
-    """Begins with three nodes that do not run yet. The caller may add others to `nodes`."""
+    """Begins with `size` nodes that do not run yet. The caller may add others to `nodes`."""
 
     def __init__(
         self,
@@ -79,10 +94,12 @@ class LocalCluster:
         flags: Sequence[str] = (),
         port: int = 0,
         http: int = 0,
+        size: int = SIZE,
     ) -> None:
         """`show` gets the name of a process, or "dev", and a line. Each node gets the `flags`. `port` and
-        `http` are the first of three ports; 0 takes free ones."""
-        self.nodes = [LocalNode(f"n{at + 1}", port and port + at, http and http + at) for at in range(SIZE)]
+        `http` are the first of consecutive ports; 0 takes free ones."""
+        self.nodes = [LocalNode(f"n{at + 1}", port and port + at, http and http + at) for at in range(size)]
+        self._size = size
         self._app = app
         self._folder = folder
         self._show = show
@@ -127,6 +144,8 @@ class LocalCluster:
             raise CommandError("that runs already; `restart` loads new code")
         for node in nodes:
             await self.launch(node)
+            status = await node.status()
+            check_size(len(status.get("members", ())), self._size)
         if sum(node.runs for node in self.nodes) < 2:
             self._show("dev", f"{nodes[0].name} runs, and waits for a second node")
             return
@@ -140,17 +159,22 @@ class LocalCluster:
                 await asyncio.sleep(POLL_SECONDS)
             self._show("dev", f"{node.name} is ready; its page is http://127.0.0.1:{node.http}/")
 
-    async def launch(self, node: LocalNode) -> None:
-        """Starts the process, and waits until it listens. Raises CommandError."""
-        command = [sys.executable, "-X", CHECKS, "-m", "casty", "node", self._app, *self._flags]
+    def arguments_for(self, node: LocalNode) -> list[str]:
+        """Returns the `casty` command line that starts the node."""
+        command = ["node", self._app, *self._flags]
         command += [f"--node-id={node.name}", f"--persistence-dir={self._folder / node.name}"]
         command += ["--host=127.0.0.1", f"--port={node.port}", f"--http={node.http}"]
-        command += [f"--seeds={self.seeds}", f"--expected-cluster-size={SIZE}"]
+        command += [f"--seeds={self.seeds}", f"--expected-cluster-size={self._size}"]
         if node.join_only:
             command.append("--join-only")
+        return command
+
+    async def launch(self, node: LocalNode) -> None:
+        """Starts the process, and waits until it listens. Raises CommandError."""
+        command = [sys.executable, "-X", CHECKS, "-m", "casty", *self.arguments_for(node)]
         if node.child is not None:
             await node.child.end()  # a node that has crashed may have left descendants
-        child = await Child.start(command, {}, partial(self._show, node.name))
+        child = await Child.start(command, breakpoints.environment(), partial(self._show, node.name))
         node.child = child
         await asyncio.wait([child.ready], timeout=SLOW_START_SECONDS)
         if not child.ready.done():

@@ -10,18 +10,20 @@ import shlex
 import shutil
 import signal
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 from casty.base.platform import absolute
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child, temporary_folder
 from casty.cli.console import complain, is_coloured
+from casty.cli.dev import debugger
 from casty.cli.dev.cluster import HELP, POLL_SECONDS, CommandError, LocalCluster
+from casty.cli.dev.in_process import InProcessNode
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_USAGE
-from casty.cli.node.application import checked_name
+from casty.cli.node.application import SetupError, checked_name
 from casty.cli.node.settings import SETTINGS
 
 COLOURS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
@@ -62,7 +64,20 @@ def run_dev(arguments: argparse.Namespace) -> int:
     for number in (signal.SIGTTIN, signal.SIGTTOU):  # they would stop a background job
         signal.signal(number, signal.SIG_IGN)
     with temporary_folder("casty-dev-") as folder:
-        return asyncio.run(_Run(arguments, given or folder).main(commands))
+        kind = _InProcessRun if arguments.nodes == 1 else _Run
+        try:
+            run = kind(arguments, given or folder)
+        except (SetupError, ValueError, OSError) as error:
+            _report(error)
+            return EXIT_REFUSED
+        return asyncio.run(run.main(commands))
+
+
+def _report(error: BaseException) -> None:
+    if isinstance(error, SetupError):
+        error.report("dev")
+    else:
+        complain(f"casty dev: {error}")
 
 
 def _words(text: str) -> list[str]:
@@ -81,7 +96,13 @@ class _Run:
     def __init__(self, arguments: argparse.Namespace, folder: Path) -> None:
         flags = [f"--log-level={arguments.log_level}", "--http-browse"]
         self._cluster = LocalCluster(
-            arguments.app, folder, self._show, flags=flags, port=arguments.port, http=arguments.http
+            arguments.app,
+            folder,
+            self._show,
+            flags=flags,
+            port=arguments.port,
+            http=arguments.http,
+            size=arguments.nodes,
         )
         self._children: list[Child] = []
         self._status: asyncio.Future[int] | None = None
@@ -98,8 +119,11 @@ class _Run:
             self._abort(signal.SIGPIPE)
 
     def _abort(self, number: signal.Signals) -> None:
+        self._finish(self._status_after(number))
+
+    def _status_after(self, number: signal.Signals) -> int:
         """A script must not take an aborted command for one that has succeeded."""
-        self._finish(128 + number if self._has_commands else 0)
+        return 128 + number if self._has_commands else 0
 
     def _finish(self, status: int) -> None:
         if self._status is not None and not self._status.done():
@@ -117,10 +141,11 @@ class _Run:
         loop = asyncio.get_running_loop()
         status: asyncio.Future[int] = loop.create_future()
         self._status = status
-        loop.add_signal_handler(signal.SIGINT, self._interrupt)
-        loop.add_signal_handler(signal.SIGTERM, self._abort, signal.SIGTERM)
+        self._on_signal(signal.SIGINT, self._interrupt)
+        self._on_signal(signal.SIGTERM, partial(self._abort, signal.SIGTERM))
         if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under `nohup`
-            loop.add_signal_handler(signal.SIGHUP, self._abort, signal.SIGHUP)
+            self._on_signal(signal.SIGHUP, partial(self._abort, signal.SIGHUP))
+        self._show_inherited_settings()
         work = asyncio.create_task(self._work(commands))
         work.add_done_callback(lambda _: self._finish(EXIT_REFUSED))
         try:
@@ -130,30 +155,39 @@ class _Run:
             await asyncio.wait([work])
             self._is_ending = True
             await asyncio.gather(*(child.end() for child in self._children))
-            await self._cluster.stop()
+            await self._stop_nodes()
             if not work.cancelled():
                 work.result()
+
+    def _on_signal(self, number: signal.Signals, callback: Callable[[], None]) -> None:
+        asyncio.get_running_loop().add_signal_handler(number, callback)
+
+    async def _stop_nodes(self) -> None:
+        await self._cluster.stop()
+
+    def _show_inherited_settings(self) -> None:
+        others = [SETTINGS[name] for name in SETTINGS.keys() - _OWN_SETTINGS]
+        variables = [name for each in others for name in (each.variable, each.suite_variable)]
+        if inherited := sorted(filter(os.environ.get, variables)):
+            self._show("dev", f"the nodes take settings from your environment: {', '.join(inherited)}")
+
+    async def _start_commands(self, commands: list[list[str]], seeds: str) -> None:
+        for number, words in enumerate(commands, 1):
+            child = await Child.start(words, {"CASTY_SEEDS": seeds}, partial(self._show, f"run{number}"))
+            self._children.append(child)
+            child.ended.add_done_callback(partial(self._note_end, number, number == len(commands)))
 
     async def _work(self, commands: list[list[str]]) -> None:
         cluster = self._cluster
         # With `--run`, a pipe or a file may be the rest of the script that has started this process.
         takes_input = not commands or os.isatty(0)
-        others = [SETTINGS[name] for name in SETTINGS.keys() - _OWN_SETTINGS]
-        variables = [name for each in others for name in (each.variable, each.suite_variable)]
-        if inherited := sorted(filter(os.environ.get, variables)):
-            self._show("dev", f"the nodes take settings from your environment: {', '.join(inherited)}")
         try:
             await cluster.start(cluster.nodes)
             leader = await cluster.leader()
             self._show("dev", f"the cluster is ready, and {leader.name} leads. CASTY_SEEDS={cluster.seeds}")
             if takes_input:
                 self._show("dev", HELP)
-            for number, words in enumerate(commands, 1):
-                child = await Child.start(
-                    words, {"CASTY_SEEDS": cluster.seeds}, partial(self._show, f"run{number}")
-                )
-                self._children.append(child)
-                child.ended.add_done_callback(partial(self._note_end, number, number == len(commands)))
+            await self._start_commands(commands, cluster.seeds)
         except (CommandError, OSError) as error:
             self._show("dev", str(error))
             return
@@ -175,6 +209,45 @@ class _Run:
         self._show("dev", f"run{number} has ended with status {status}")
         if is_last or status:
             self._finish(status)
+
+
+class _InProcessRun(_Run):
+    """A run with `--nodes 1`. It never reads standard input, which belongs to the debugger."""
+
+    def __init__(self, arguments: argparse.Namespace, folder: Path) -> None:
+        super().__init__(arguments, folder)
+        debugger.adapt_pdb(self._status_after(signal.SIGINT))
+        [node] = self._cluster.nodes
+        self._node = InProcessNode(self._cluster.arguments_for(node))
+
+    @override
+    def _on_signal(self, number: signal.Signals, callback: Callable[[], None]) -> None:
+        debugger.add_signal_handler(number, callback, self._status_after(number))
+
+    @override
+    def _interrupt(self) -> None:
+        super()._interrupt()
+        if self._is_ending:
+            debugger.exit_now(self._status_after(signal.SIGINT))
+
+    @override
+    async def _stop_nodes(self) -> None:
+        await self._node.stop()
+
+    @override
+    async def _work(self, commands: list[list[str]]) -> None:
+        ready = await self._node.start(self._fail)
+        self._show("dev", f"n1 runs in this process with no time limit; its page is http://{ready['http']}/")
+        self._show("dev", f"the cluster is ready; press Ctrl-C to stop it. CASTY_SEEDS={ready['listen']}")
+        try:
+            await self._start_commands(commands, ready["listen"])
+        except OSError as error:
+            self._fail(error)
+        await asyncio.Event().wait()  # until the run is cancelled
+
+    def _fail(self, error: BaseException) -> None:
+        _report(error)
+        self._finish(EXIT_REFUSED)
 
 
 async def _typed() -> AsyncIterator[list[str]]:

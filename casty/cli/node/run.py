@@ -51,7 +51,7 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
         settings = settings_from(arguments, dict(os.environ))
         process.start_logging(settings)
         app = load(settings.app, "system") if settings.app is not None else None
-        system = _system(settings, app.options if app is not None else {})
+        system = create_system(settings, app.options if app is not None else {})
     except SetupError as error:
         return error.report("node")
     except (ValueError, OSError) as error:
@@ -62,7 +62,7 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
         complain(f"casty node: unsupported capabilities: {', '.join(unsupported)}")
         return EXIT_UNSUPPORTED
     try:
-        process.run(_live(system, settings, app, prepare), settings, partial(_log_end, system))
+        process.run(serve(system, settings, app, prepare, _print_ready), settings, partial(_log_end, system))
     except SetupError as error:
         return error.report("node")
     except UnusableStorageError as error:
@@ -81,8 +81,8 @@ def _log_end(system: DistributedActorSystem) -> None:
     logger.info("node %s has shut down", system.node_id, extra={"node": system.node_id})
 
 
-def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorSystem:
-    """Raises ValueError, also for wrong `options` of the application."""
+def create_system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorSystem:
+    """Builds an unstarted system. Raises ValueError for invalid settings or application `options`."""
     create = partial(
         DistributedActorSystem,
         host=settings.host,
@@ -115,9 +115,18 @@ def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorS
         raise ValueError(f"{OPTIONS}: {error}") from None
 
 
-async def _live(
-    system: DistributedActorSystem, settings: Settings, app: Application | None, prepare: Prepare | None
+def _print_ready(ready: dict[str, Any]) -> None:
+    print(f"READY {json.dumps(ready)}", flush=True)
+
+
+async def serve(
+    system: DistributedActorSystem,
+    settings: Settings,
+    app: Application | None,
+    prepare: Prepare | None,
+    announce: Callable[[dict[str, Any]], None],
 ) -> None:
+    """Runs the node until cancelled. Once it has started, `announce` gets the fields of the READY line."""
     http: dict[str, str] = {}
     if settings.http:
         address = await system.serve_http(settings.http, hosts=settings.http_hosts, browse=settings.http_browse)
@@ -139,7 +148,7 @@ async def _live(
         )
         if app is not None:
             ready["caps"] = []  # they need the actors of `offer`
-        print(f"READY {json.dumps(ready)}", flush=True)
+        announce(ready)
         await report_to_systemd(system.health, partial(is_checking, system))
 
 

@@ -1,0 +1,29 @@
+"""What `breakpoint()` does in the subprocess nodes of `casty dev`, which have no terminal to prompt on."""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+
+_reported: set[str] = set()
+
+
+def environment() -> dict[str, str]:
+    """Returns the environment variables that make `breakpoint()` call `skip` in a subprocess."""
+    if os.environ.get("PYTHONBREAKPOINT") == "0":
+        return {}
+    return {"PYTHONBREAKPOINT": f"{__name__}.{skip.__name__}"}
+
+
+def skip(*_args: object, **_kwargs: object) -> None:
+    """Lets the caller of `breakpoint()` carry on, and explains why once per call site."""
+    caller = traceback.extract_stack(limit=2)[0]
+    location = f"{caller.filename}:{caller.lineno}"
+    if location not in _reported:
+        _reported.add(location)
+        print(
+            f"skipped breakpoint() at {location}: this node has no terminal; "
+            "to debug, run casty dev with --nodes 1",
+            file=sys.stderr,
+        )
