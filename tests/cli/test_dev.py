@@ -20,7 +20,9 @@ import pytest
 from casty.cli.dev.cluster import LocalCluster
 from casty.cli.main import main
 from casty.cli.supervisor import STOP_SECONDS
+from casty.network.address import parse_address
 from tests.conformance.nodes import Mark, marked, strays_of, until
+from tests.monitoring.test_http import get
 from tests.support import DOCS
 
 [SHOP] = re.findall(r"```python\n(.*?)```", (DOCS / "guides" / "application.md").read_text(), re.DOTALL)
@@ -154,6 +156,9 @@ def dev(*options: str) -> Generator[Dev]:
 @pytest.mark.processes
 def test_the_commands_stop_start_and_deploy_nodes(shop: Path) -> None:
     with dev() as run:
+        run.expect("its page is http://")
+        page = parse_address(run.screen.readline().rstrip("/\n"))
+        assert asyncio.run(get(page, "/browse?view=actors"))[0] == 200
         run.say("", "the cluster is ready")
         for wrong, words in {
             "dance": "is no command",

@@ -277,6 +277,7 @@ async def test_casty_node_serves_http_and_tells_systemd(
                 await hear(b"STATUS=ready\nWATCHDOG=1")
                 port = parse_address(process.log.partition("http://")[2].partition("/")[0])
                 assert await get(port, "/readyz") == (200, "ok\n")
+                assert (await get(port, "/browse?view=actors"))[0] == 403
                 process.signal(signal.SIGTERM)
                 await hear(b"STOPPING=1")
                 assert await process.ended() == 0
