@@ -1,4 +1,4 @@
-"""Finds which message types an actor class accepts: the M of its `Actor[M]`, as classes for `isinstance`."""
+"""Resolves type arguments at run time: the M of an `Actor[M]`, and the R of a `Request[R]`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import types
 import typing
 from typing import Any, ForwardRef, Literal, NewType, TypeAliasType, TypeVar
 
-from casty.actor import Actor, Receiver
+from casty.actor import Actor, Receiver, Request
 from casty.values.types import wire_name
 
 type Types = tuple[type, ...]
@@ -47,6 +47,19 @@ def type_arguments(actor_class: Any, generic: type) -> Types | None:
         return None
 
 
+@functools.lru_cache(maxsize=1024)
+def requires_reply(message_class: Any) -> bool:
+    """Whether a message class is a `Request[R]` whose R excludes None.
+
+    An R that cannot be resolved at run time might include None, so it requires no reply.
+    """
+    try:
+        reply_types = _flatten(_base_argument(message_class, Request), message_class)
+    except _AnythingError:
+        return False
+    return not isinstance(None, reply_types)
+
+
 def class_name(actor_class: type) -> str:
     """The name of the class on the wire, without type arguments: `module:qualname`, as for messages."""
     return wire_name(actor_class)
@@ -58,14 +71,19 @@ class _AnythingError(Exception):
 
 def _message_argument(actor_class: Any) -> Any:
     """The type argument of `Actor` among the bases of `actor_class`, with type parameters replaced."""
-    origin = typing.get_origin(actor_class) or actor_class
-    if origin is Actor or origin is Receiver:
-        return (typing.get_args(actor_class) or (Any,))[0]
-    filled = dict(zip(_parameters(origin), typing.get_args(actor_class), strict=False))
+    return _base_argument(actor_class, Receiver)
+
+
+def _base_argument(subclass: Any, generic: type) -> Any:
+    """The type argument that `subclass` passes to its direct or indirect base class `generic`."""
+    origin = typing.get_origin(subclass) or subclass
+    if origin is generic or origin is Actor:
+        return (typing.get_args(subclass) or (Any,))[0]
+    filled = dict(zip(_parameters(origin), typing.get_args(subclass), strict=False))
     for base in types.get_original_bases(origin):
         base_origin = typing.get_origin(base) or base
-        if isinstance(base_origin, type) and issubclass(base_origin, Receiver):
-            return _message_argument(_fill(base, filled))
+        if isinstance(base_origin, type) and issubclass(base_origin, generic):
+            return _base_argument(_fill(base, filled), generic)
     raise _AnythingError
 
 
