@@ -150,11 +150,11 @@ class Stock(ReplicatedActor[Take | Add | Amount]):
                 raise SoldOutError(f"{ctx.key}: {count} wanted, {self.count} left")
             case Take(count):
                 self.count -= count
-                ctx.reply(count)
+                ctx.reply(count, to=msg)
             case Add(count):
                 self.count += count
             case Amount():
-                ctx.reply(self.count)
+                ctx.reply(self.count, to=msg)
 
 
 class Wallet(ReplicatedActor[Take | Add | Amount]):
@@ -168,11 +168,11 @@ class Wallet(ReplicatedActor[Take | Add | Amount]):
             case Take(cents):
                 taken = min(cents, self.cents)
                 self.cents -= taken
-                ctx.reply(taken)
+                ctx.reply(taken, to=msg)
             case Add(cents):
                 self.cents += cents
             case Amount():
-                ctx.reply(self.cents)
+                ctx.reply(self.cents, to=msg)
 
 
 class Customer(ReplicatedActor[Track | OpenOrders]):
@@ -186,7 +186,8 @@ class Customer(ReplicatedActor[Track | OpenOrders]):
             case Track(order):
                 del self.orders[order]
             case OpenOrders():
-                ctx.reply({order: await ctx.ref(f"order/{order}", Order).ask(Show()) for order in self.orders})
+                orders = {order: await ctx.ref(f"order/{order}", Order).ask(Show()) for order in self.orders}
+                ctx.reply(orders, to=msg)
 
 
 class Order(ReplicatedActor[OrderMessage]):
@@ -206,7 +207,8 @@ class Order(ReplicatedActor[OrderMessage]):
             case _ if ctx.is_new:
                 raise UnknownOrderError(f"there is no order {ctx.key}")
             case Show():
-                ctx.reply(Summary(self.cart.customer, self.status, self.since, self.tracking, self.problem))
+                summary = Summary(self.cart.customer, self.status, self.since, self.tracking, self.problem)
+                ctx.reply(summary, to=msg)
             case Cancel(reason) if self.status in ("paying", "booking"):
                 self.problem = reason
                 self.jobs[self.status].cancel()  # an attempt may still act, so we undo when the job has ended

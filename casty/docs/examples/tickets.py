@@ -80,14 +80,14 @@ class Event(ReplicatedActor[Message]):
             case Hold(seat, customer) if 0 <= seat < self.seats and seat not in self.bookings:
                 self.bookings[seat] = Booking(customer, "held")
                 self.expiries[seat] = ctx.send_after(HOLD_SECONDS, Expire(seat))
-                ctx.reply(True)
+                ctx.reply(True, to=msg)
             case Pay(seat, customer) if self.bookings.get(seat) == Booking(customer, "held"):
                 self.bookings[seat] = Booking(customer, "paying")
                 self.expiries.pop(seat).cancel()
                 ctx.enqueue(Charge(seat, customer))  # it runs only if this message takes effect
-                ctx.reply(True)
+                ctx.reply(True, to=msg)
             case Hold() | Pay():
-                ctx.reply(False)
+                ctx.reply(False, to=msg)
             case Expire(seat):
                 del self.bookings[seat], self.expiries[seat]
             case Done(job):
@@ -95,7 +95,7 @@ class Event(ReplicatedActor[Message]):
             case Failed(job):
                 del self.bookings[job.seat]
             case Seats():
-                ctx.reply([self.bookings.get(seat) for seat in range(self.seats)])
+                ctx.reply([self.bookings.get(seat) for seat in range(self.seats)], to=msg)
 
 
 async def charge(job: Charge, ctx: JobContext) -> None:

@@ -130,6 +130,7 @@ MONEY: Final = (
     WITH_MONEY.edit("self.cents = cents", "self.cents = Money(cents)")
     .sub(r"self.cents ([+-])= (\w+)", r"self.cents = Money(self.cents.cents \1 \2)")
     .edit("self.cents)", "self.cents.cents)")
+    .edit("reply(self.cents,", "reply(self.cents.cents,")
 )
 
 
@@ -214,7 +215,7 @@ SPLITTING: Final = (
 SPLIT: Final = SPLITTING.edit("MAY_SPLIT = False", "MAY_SPLIT = True")
 
 WITH_TOTAL: Final = SHOP.after("problem: str", "credit: int = 0").edit(
-    "self.problem))", "self.problem, self.credit))"
+    "self.tracking, self.problem)", "self.tracking, self.problem, self.credit)"
 )
 REASON: Final = SHOP.edit("    problem: str", "    reason: str")
 READS_BOTH: Final = renaming(REASON, "Summary", "problem", "reason")
