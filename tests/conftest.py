@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, settings
 from casty.base import logs
 from casty.base.exceptions import line_of
 from casty.system import ActorSystem
+from casty.testing import expect_failure
 from tests import support
 from tests.support import run
 
@@ -83,6 +84,13 @@ def lost_log_lines() -> Generator[list[str]]:
         patch.setattr(logs, "report_loss", note)
         yield lost
     assert lost == []
+
+
+@pytest.fixture
+def failing_actors() -> Generator[None]:
+    """For tests that make actors fail in the background on purpose, and check the consequences themselves."""
+    with expect_failure(BaseException, required=False):
+        yield
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

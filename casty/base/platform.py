@@ -19,7 +19,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from random import Random, SystemRandom
 from threading import Condition, Event, Thread
-from typing import cast
+from typing import Protocol, cast
 
 from casty.base.arguments import shown_value
 from casty.base.disk import Disk, Sizes
@@ -30,6 +30,23 @@ _UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 CHECKS = "casty_checks"
 """The option `-X` of Python that sets `Platform.checks_states`."""
+
+
+class FailureObserver(Protocol):
+    """Lets a test see the failures that no caller receives.
+
+    Only the `summary` of a replicated actor's error ("type: text") is stored or sent, and the leader cannot
+    tell whether a client waits for it. So the exception and its outcome are reported separately.
+    """
+
+    def actor_failed(self, address: str, error: BaseException) -> None:
+        """An ordinary actor raised while no caller was waiting for its reply."""
+
+    def transaction_raised(self, address: str, summary: str, error: BaseException) -> None:
+        """A replicated actor raised. A caller may still receive the error."""
+
+    def message_failed(self, address: str, summary: str) -> None:
+        """A replicated actor's message or job failed and became a dead letter."""
 
 
 class Platform:
@@ -43,6 +60,8 @@ class Platform:
     """Whether a thread looks for code that blocks the event loop."""
     checks_states = CHECKS in sys._xoptions  # pyright: ignore[reportPrivateUsage] (it is documented)
     """Whether each message of a replicated actor pays for a search for shared objects (ACTOR-95)."""
+    failure_observer: FailureObserver | None = None
+    """Set only by `casty.testing`."""
     random: Random = SystemRandom()
     """For ids, which must be unique, and for random choices that no seed may repeat."""
     seed: int | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from casty.base import platform
 from casty.base.logs import logger_of
 from casty.dead_letters import DeadLetter
 from casty.errors import CastyError, CommitUncertainError
@@ -60,6 +61,9 @@ class Sends:
             )
         elif outcome.status != OK:  # the actor has got it, and the leader logs a failure
             self._endpoint.dead_letters.add(DeadLetter(message, address, None, error_text(outcome)))
+            observer = platform.current().failure_observer
+            if observer is not None:
+                observer.message_failed(address, error_text(outcome))
 
     def _lose(self, letter: DeadLetter) -> None:
         self._warn(letter)

@@ -14,6 +14,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from casty.base import platform
 from casty.base.text import shown
 from casty.errors import CastyError
 from casty.log.crashes import id_of
@@ -217,7 +218,11 @@ class StoredMessages(LeaderObserver, ABC):
             return f"it has failed, and its dead letter does not fit an entry: {shown(error)}"
         if (problem := self._write(consume, size, self._leader.disk_refusal(size, NO_GROWTH_SHARE))) is None:
             receiver, sender = Channel.of(dead_key)  # a failed job counts for its actor, not for its queue
-            self._executor.failures.report(sender if receiver[:1] == "$" else receiver, error, stored.context)
+            address = sender if receiver[:1] == "$" else receiver
+            self._executor.failures.report(address, error, stored.context)
+            observer = platform.current().failure_observer
+            if observer is not None:
+                observer.message_failed(address, error)
         return problem
 
     def _write(

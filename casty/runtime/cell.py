@@ -32,6 +32,7 @@ from functools import partial
 from typing import Any
 
 from casty.actor import Actor, ActorRef, Asker, Envelope, Group
+from casty.base import platform
 from casty.base.containers import OrderedSet, PendingSet, TreeNode
 from casty.base.exceptions import (
     ENDS_PROGRAM,
@@ -381,6 +382,9 @@ class Cell(TreeNode["Cell"]):
         exc = explained(exc, hook)
         if waiting is not None:
             waiting.fail(for_asker(exc, self.ref.node_id, self.ref.address, kind))
+        observer = platform.current().failure_observer
+        if waiting is None and observer is not None:
+            observer.actor_failed(self.ref.address, exc)
         try:
             goes_on = await call_on_error(self.actor, exc)
         except BaseException as raised:

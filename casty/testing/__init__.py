@@ -3,8 +3,9 @@
 from casty.testing.backups import check_backup
 from casty.testing.cluster import Cluster
 from casty.testing.copying import CopyingActorSystem
+from casty.testing.failures import expect_failure
 from casty.testing.fault_runs import run_with_faults
 from casty.testing.probe import Probe
 from casty.testing.virtual_time import run
 
-__all__ = ["Cluster", "CopyingActorSystem", "Probe", "check_backup", "run", "run_with_faults"]
+__all__ = ["Cluster", "CopyingActorSystem", "Probe", "check_backup", "expect_failure", "run", "run_with_faults"]

@@ -330,6 +330,7 @@ class _Nodes(Computers[_Node]):
         hosts = [Host(network.clock, network, each, network.seed, SYNC_SECONDS) for each in addresses]
         super().__init__(network, hosts)
         self.test = test
+        self._failure_observer = platform.current().failure_observer
         self.names = [f"n{number + 1}" for number in range(size)]
         self.seeds = [f"{address}:{PORT}" for address in addresses]
         self.shared = {name: options[name] for name in SHARED_OPTIONS if name in options}
@@ -343,6 +344,7 @@ class _Nodes(Computers[_Node]):
         return DistributedActorSystem(process.host.address, port, self.seeds, len(self.hosts), **options)
 
     def new_program(self, process: Process) -> _Node:
+        process.failure_observer = self._failure_observer
         node_id = self.name_of(process.host)
         return _Node(
             process, lambda: self.new_system(process, PORT, node_id=node_id, **self._options), self._setup

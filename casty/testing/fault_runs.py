@@ -11,15 +11,10 @@ from random import Random
 from typing import NamedTuple
 
 from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.errors import (
-    ActorFailedError,
-    ActorUnavailableError,
-    CastyError,
-    NotExecutedError,
-    SystemStoppedError,
-)
+from casty.errors import CastyError, SystemStoppedError
 from casty.log.snapshot_data import SnapshotData
 from casty.testing.cluster import Cluster, Setup
+from casty.testing.failures import is_caused_by_fault
 from casty.testing.recorder import Recorder
 from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.faults import FAULTS, Faults
@@ -130,7 +125,7 @@ class _Trial:
         try:
             await self.operation(system, random)
         except CastyError as error:
-            if not _is_of_fault(error):
+            if not is_caused_by_fault(error):
                 raise
             self.cluster.computers.note(f"a caller got {error!r}")
 
@@ -165,13 +160,6 @@ class _Trial:
                 continue
             if not are_equal(first.callback, other.callback):
                 raise AssertionError(f"{text}: the callback has {_difference(first.callback, other.callback)}")
-
-
-def _is_of_fault(error: CastyError) -> bool:
-    """Whether a fault explains the error: the outcome is open, or a later call may succeed."""
-    if error.effect == "maybe":
-        return not isinstance(error, ActorFailedError)
-    return isinstance(error, NotExecutedError | ActorUnavailableError)
 
 
 class _States(NamedTuple):

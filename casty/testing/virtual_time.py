@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from typing import Any
 
 from casty.base.futures import resolve
+from casty.testing.failures import FailureMonitor
 from casty.testing.sim.clock import Clock
 from casty.testing.sim.network import Network, Quality
 from casty.testing.sim.process import Host, Process, awaited
@@ -32,6 +33,9 @@ def run[T](main: Callable[[], Coroutine[Any, Any, T]], *, seed: int = 0, timeout
 
     Blocking calls run with `asyncio.to_thread`. Other threads, sockets and processes belong to the real system,
     and raise an error that says so.
+
+    If an actor fails while no caller is waiting for it, as in a timer, the run stops with an AssertionError
+    whose cause is the actor's exception. Use `expect_failure` if the test intends that.
 
     Raises what `main` raises; AssertionError if all tasks wait for each other, or if `main` has not ended after
     `timeout` seconds of virtual time. The error names the tasks and where they wait. Without `timeout`, the
@@ -57,6 +61,8 @@ class Runner:
         self._clock = clock = Clock()
         self._host = Host(clock, Network(clock, seed, Quality()), ADDRESS, seed, SYNC_SECONDS)
         self._process = self._host.start(lambda process: asyncio.sleep(0))
+        self._failures = FailureMonitor()
+        self._process.failure_observer = self._failures
         self._context = self._process.context.copy()
         self.loop = self._process.loop
         self._random_state = random.getstate()
@@ -67,11 +73,16 @@ class Runner:
 
     def wait(self, future: asyncio.Future[Any], timeout: float | None = None) -> None:
         """Runs until the future is done. Raises AssertionError as `run` does."""
+        __tracebackhide__ = True
         clock, events_max = self._clock, self._clock.happened + EVENTS_MAX
-        clock.run(
-            clock.now + (SECONDS_MAX if timeout is None else timeout),
-            lambda: future.done() or (timeout is None and clock.happened > events_max),
-        )
+
+        def should_stop() -> bool:
+            if future.done() or self._failures.pending is not None:
+                return True
+            return timeout is None and clock.happened > events_max
+
+        clock.run(clock.now + (SECONDS_MAX if timeout is None else timeout), should_stop)
+        self._failures.check()
         if not future.done():
             why = f"the test has not ended after {clock.now:.0f} s of virtual time"
             if clock.is_idle:
@@ -80,6 +91,7 @@ class Runner:
 
     def run[T](self, work: Coroutine[Any, Any, T], name: str) -> T:
         """Runs the coroutine to its end. Other tasks stay."""
+        __tracebackhide__ = True
         task = self.start(work, name)
         try:
             self.wait(task)
@@ -117,6 +129,7 @@ class Runner:
             task.cancel()
         self._outlast(tasks)
         self._outlast([self.start(self.loop.shutdown_asyncgens(), "the end of async generators")])
+        self._failures.check()
 
     def _outlast(self, tasks: list[asyncio.Task[Any]]) -> None:
         if not self._clock.run(self._clock.now + CANCEL_SECONDS, lambda: all(task.done() for task in tasks)):

@@ -149,6 +149,7 @@ async def system(cluster: Cluster) -> DistributedActorSystem:
     return await start_events(cluster)
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_the_commands_print_what_the_page_says(system: DistributedActorSystem) -> None:
     await tell(system, "event/2027-jazz", Hold("bob"), Expire(1))
     await tell(system, "event/2026-gala", Hold("bob"))
@@ -190,6 +191,7 @@ def test_other_values_are_shown_without_their_classes() -> None:
     assert value_text(pack(extension(99, b"\0"))) == "<3 bytes that are no value>"
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_stored_text_never_reaches_the_terminal(system: DistributedActorSystem) -> None:
     await tell(system, "event/\u202e", Hold(EVIL), 1.0)
     await asyncio.sleep(2)
@@ -209,6 +211,7 @@ async def test_a_long_list_says_how_much_is_left_out(system: DistributedActorSys
         await casty(system, "casty actors show event/b")
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_dropping_a_dead_letter_twice_leaves_its_timer(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
@@ -243,6 +246,7 @@ async def test_a_change_without_an_answer_is_not_called_refused(
     assert (await outbox(system))["waiting"] == 0
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_the_status_says_when_the_outbox_needs_attention(system: DistributedActorSystem) -> None:
     """Its exit status stays 0, because a deploy that waits for it may be the remedy."""
 

@@ -124,6 +124,7 @@ async def findings(system: DistributedActorSystem) -> list[str]:
     return found
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
     def settled(text: str) -> str:
         """Without ids, times, and what depends on the random pauses."""
@@ -218,6 +219,7 @@ async def test_a_job_that_no_worker_can_read_needs_attention(
         assert "has no field 'to'" in job["error"]
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_failed_job_is_sent_again_with_its_id_or_dropped(cluster: Cluster) -> None:
     ids: list[str] = []
 
@@ -250,6 +252,7 @@ async def test_a_failed_job_is_sent_again_with_its_id_or_dropped(cluster: Cluste
             await casty(system, f"casty actors jobs --cancel {name}")
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_job_without_a_report_ends_at_its_deadline(cluster: Cluster) -> None:
     """No command takes its timer away. Then its row waits for a late report, but the job is not open."""
 
@@ -296,6 +299,7 @@ async def test_a_longer_backlog_is_not_read(cluster: Cluster, monkeypatch: pytes
     assert len(costs) == 1
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_each_member_has_the_metrics_of_jobs(cluster: Cluster) -> None:
     collectors: dict[object, Collector] = {}
 

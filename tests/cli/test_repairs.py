@@ -172,6 +172,7 @@ async def test_a_wrong_request_is_refused(cluster: Cluster, fields: dict[str, ob
     assert (await system.ref("$replicas", node=await cluster.leader()).ask(fields))["code"] == "invalid"
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_state_that_cannot_be_read_is_repaired(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -312,6 +313,7 @@ async def test_no_worker_takes_a_held_job(cluster: Cluster, system: DistributedA
 # ------------------------------------------------------------------------------- dead letters, leases, disks
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_dead_letters_are_sent_again_and_dropped_in_bulk(
     cluster: Cluster, system: DistributedActorSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -340,6 +342,7 @@ async def test_dead_letters_are_sent_again_and_dropped_in_bulk(
     assert {each["receiver"] for each in (await outbox(system))["letters"]} == {"it-2/a"}
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_failed_jobs_are_sent_again_in_bulk(system: DistributedActorSystem) -> None:
     await ask(system, "a/1", 3)
     is_broken = [True]

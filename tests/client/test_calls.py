@@ -57,6 +57,7 @@ async def test_keys_and_observe(client: Client, cluster: Cluster) -> None:
         assert await change == 2
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_failed_calls_have_the_errors_of_a_node(client: Client, letters: list[DeadLetter]) -> None:
     """[ACTOR-63]"""
     ref, unknown = client.ref("counter/a", Counter), client.ref("nothing/a", Counter)

@@ -65,6 +65,7 @@ async def disturb(cluster: Cluster, random: Random) -> None:
 
 @pytest.mark.slow
 @seeds(2)
+@pytest.mark.usefixtures("failing_actors")
 def test_no_error_claims_more_than_is_known(seed: int) -> None:
     """For an ordinary actor, and for a replicated one through a node, a client and a member's proxy."""
     random = Random(seed)

@@ -234,6 +234,7 @@ async def test_the_actor_is_stopped_before_the_lease_ends(
 
 @pytest.mark.parametrize("depth", [1, 8])
 @pytest.mark.parametrize("phase", ["start", "failed start", "restart", "work"])
+@pytest.mark.usefixtures("failing_actors")
 async def test_no_descendant_works_after_the_lease(phase: str, depth: int, virtual_time: None) -> None:
     """[ACTOR-53]: whatever the actor does when the lease is lost."""
     held: list[bool] = []

@@ -213,6 +213,7 @@ async def test_a_refusal_undoes_the_earlier_steps(cluster: Cluster, job: type[Jo
     assert await store.books() == UNTOUCHED
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_refused_refund_waits_for_a_person(cluster: Cluster) -> None:
     store = await opened(cluster)
     cluster.worker(Ship, refuse)

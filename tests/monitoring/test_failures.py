@@ -178,6 +178,7 @@ CASES: dict[str, tuple[Callable[[Watched], Awaitable[None]], str]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_failure_counts_once_and_continues_its_trace(case: str, watched: Watched) -> None:
     """[ACTOR-93]."""
     cause, labels = CASES[case]

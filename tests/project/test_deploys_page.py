@@ -128,6 +128,7 @@ def test_each_row_has_a_test() -> None:
 @pytest.mark.parametrize(
     "change", [pytest.param(each, marks=[] if ROWS[each] in FAST else pytest.mark.slow) for each in ROWS]
 )
+@pytest.mark.usefixtures("failing_actors")
 def test_the_deploy_and_the_rollback_end_as_the_row_says(change: str, tmp_path: Path) -> None:
     """[ACTOR-61], [ACTOR-62], [ACTOR-94], [ACTOR-96]."""
     with side_by_side():

@@ -295,6 +295,10 @@ def guide_test_cluster() -> None:
     in_virtual_time("model", "test_cluster", "test_sales_survive_the_leader")
 
 
+def guide_expect_failure() -> None:
+    in_virtual_time("model", "expect_failure", "test_an_oversized_sale_is_rolled_back")
+
+
 def guide_advance() -> None:
     in_virtual_time("job", "advance", "test_an_invoice_gives_up")
 
@@ -343,6 +347,7 @@ VIRTUAL_TESTS: dict[str, Callable[[], None]] = {
     "virtual_time": guide_virtual_time,
     "test_cluster": guide_test_cluster,
     "advance": guide_advance,
+    "expect_failure": guide_expect_failure,
     "faults": guide_faults,
     "check_backup": guide_check_backup,
 }

@@ -178,6 +178,7 @@ async def test_only_cursors_before_an_erased_deletion_expire(cluster: Cluster) -
         await read(before)
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_work_of_a_deleted_actor_is_named_and_an_ended_job_is_erased(cluster: Cluster) -> None:
     """[ACTOR-92], ERASE-1."""
     system = await cluster.start(3, setup)

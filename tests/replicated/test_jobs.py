@@ -321,6 +321,7 @@ async def test_a_shutdown_ends_the_attempts(world: World) -> None:
     assert sorted(await world.ends()) == [2, 101, 209]
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_failure_that_no_actor_takes_can_be_sent_again(world: World) -> None:
     """[ACTOR-81], JOB-5: a job outlives its actor, and a new actor of that name gets no result."""
     ids: list[str] = []
@@ -348,6 +349,7 @@ async def test_a_failure_that_no_actor_takes_can_be_sent_again(world: World) -> 
     assert stored(world.cluster.systems["n1"], b"j") == {}
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_cancelled_job_is_no_dead_letter(world: World) -> None:
     """[ACTOR-81], JOB-3: an operator could send it again."""
 

@@ -156,6 +156,7 @@ class Picky(ReplicatedActor[int | bytes]):
             await ctx.self_ref.send(bytes(msg))
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_stored_message_that_almost_fills_an_entry_can_become_a_dead_letter(cluster: Cluster) -> None:
     """[ACTOR-57], [ACTOR-58], REPLICA-14: the text of its error is cut."""
     frame = 1 << 17

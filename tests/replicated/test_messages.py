@@ -153,6 +153,7 @@ async def test_stop_deletes_all_but_what_was_sent(world: World) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("failing_actors")
 async def test_sent_messages_arrive_once_and_in_order(world: World) -> None:
     """[ACTOR-57], REPLICA-12: one that fails is a dead letter, which an operator sends again or drops."""
     await world.start()

@@ -47,6 +47,7 @@ async def test_an_observer_follows_the_actor_over_failovers(world: World, is_mem
     assert seen == [0, 1, 21]
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_each_kind_of_change_wakes_an_observer(client: Client) -> None:
     """[ACTOR-60], REPLICA-4: also a row, the end of a timer that has failed, and the deletion."""
     ref = client.ref("it", Scripted)

@@ -345,6 +345,7 @@ async def start_shop(cluster: Cluster, carts: int, **options: Any) -> Deploy:
     return deploy
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_after_a_migration_the_old_names_can_go(cluster: Cluster) -> None:
     """[ACTOR-97], REPAIR-6: before it, each kind of stored thing needs them."""
     deploy = await start_shop(cluster, 3)
@@ -393,6 +394,7 @@ async def test_a_stored_reply_is_checked(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_migration_outlives_its_command_and_its_leader(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -30,6 +30,7 @@ from tests.support import seeds
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("failing_actors")
 async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
     """[ACTOR-58], REPLICA-14: also if the whole cluster was down at their time."""
     await world.start()

@@ -112,6 +112,7 @@ async def test_too_many_failures_stop_the_actor(system: ActorSystem) -> None:
 
 
 @pytest.mark.parametrize("pause", [0.0, 60.0])
+@pytest.mark.usefixtures("failing_actors")
 async def test_the_end_after_restarts_is_like_any_other(
     pause: float, virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -282,6 +283,7 @@ class Family(Noted):
 
 
 @seeds(20)
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_stop_does_not_change_which_messages_are_handled(seed: int, virtual_time: None) -> None:
     """[ACTOR-22], [ACTOR-26], [ACTOR-46]: whenever it comes, also in a restart or its pause."""
     rng = Random(seed)
@@ -306,6 +308,7 @@ async def test_a_stop_does_not_change_which_messages_are_handled(seed: int, virt
 
 
 @pytest.mark.parametrize(("strategy", "starts"), [(Escalate(), 4), (Restart(siblings=True), 3)])
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_failure_during_a_stop_reaches_parent_and_siblings(
     strategy: Supervision, starts: int, virtual_time: None
 ) -> None:
@@ -320,6 +323,7 @@ async def test_a_failure_during_a_stop_reaches_parent_and_siblings(
         assert log.count("start") == starts
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_restart_cancels_a_child_that_waits_for_its_parent(
     virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -336,6 +340,7 @@ async def test_a_restart_cancels_a_child_that_waits_for_its_parent(
 
 
 @pytest.mark.parametrize("size", [None, 2])
+@pytest.mark.usefixtures("failing_actors")
 async def test_no_tick_of_the_old_object_reaches_the_new_one(
     notes: list[str], size: int | None, virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -95,6 +95,7 @@ async def test_an_actor_that_no_longer_watches_learns_nothing(system: ActorSyste
     assert watcher.events.empty()
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_an_actor_on_another_node_is_watched_like_one_here(virtual_time: None) -> None:
     """WATCH-1: the reasons are the same; a lost node is one more."""
     async with pair() as (a, b):

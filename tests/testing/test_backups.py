@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from casty import (
+    ActorFailedError,
     ApplicationError,
     DistributedActorSystem,
     Done,
@@ -24,7 +25,7 @@ from casty.cli.admin.backup import back_up
 from casty.cli.admin.verify import verify
 from casty.cluster.system import parts_of
 from casty.replicated.store_reader import EXAMPLES_MAX
-from casty.testing import Cluster, check_backup, run
+from casty.testing import Cluster, check_backup, expect_failure, run
 from casty.testing.cluster import Setup
 
 
@@ -88,7 +89,8 @@ def make_backup(file: Path) -> Path:
         await asyncio.sleep(1)
         assert await back_up(system, Namespace(file=str(file))) == 0
 
-    run(main)
+    with expect_failure(ValueError, match="dead"):
+        run(main)
     return file
 
 
@@ -203,7 +205,8 @@ def backup_of_jobs(tmp_path_factory: pytest.TempPathFactory) -> Path:
         assert await back_up(await start_shop(Cluster(), []), Namespace(file=str(file))) == 0
 
     file = tmp_path_factory.mktemp("backup") / "file"
-    run(main)
+    with expect_failure(ActorFailedError):
+        run(main)
     return file
 
 
@@ -238,6 +241,7 @@ def test_a_job_that_cannot_end_is_reported(backup_of_jobs: Path, setup: Setup, w
     assert "'Charge': 3 of 3 jobs cannot be read" in str(raised.value)
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_retired_name_leaves_only_its_jobs(cluster: Cluster) -> None:
     await start_shop(cluster, [lambda system: system.retire("order")])
     data = parts_of(cluster.systems["n1"]).replicas.store.data

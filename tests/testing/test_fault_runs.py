@@ -104,6 +104,7 @@ async def use_all(system: DistributedActorSystem, random: Random) -> None:
 
 @pytest.mark.slow
 @seeds(4)
+@pytest.mark.usefixtures("failing_actors")
 def test_replicated_actors_and_a_callback_survive(seed: int) -> None:
     async def check(system: DistributedActorSystem) -> None:
         assert await system.ref("account/a").ask(Sum()) > 0
@@ -169,6 +170,7 @@ BUGS: list[tuple[str, object, Operation, str]] = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("place", "bug", "operation", "guarantee"), BUGS)
+@pytest.mark.usefixtures("failing_actors")
 def test_a_bug_of_the_library_is_found(
     monkeypatch: pytest.MonkeyPatch, place: str, bug: object, operation: Operation, guarantee: str
 ) -> None:

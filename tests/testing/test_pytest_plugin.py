@@ -72,6 +72,14 @@ async def broken(virtual_time):
 
 async def test_a_broken_fixture(broken):
     pass
+
+async def test_a_background_failure(system):
+    from casty import Actor
+    class Buggy(Actor[str]):
+        async def receive(self, msg, ctx):
+            raise KeyError(msg)
+    await (await system.spawn(Buggy)).send("typo")
+    await asyncio.sleep(1)
 """
 
 OTHER_PLUGIN = """
@@ -102,6 +110,7 @@ def test_async_tests_run_in_virtual_time(tmp_path: Path) -> None:
         text=True,
         check=False,
     )
-    assert "1 failed, 7 passed, 1 error" in done.stdout, done.stdout
+    assert "2 failed, 7 passed, 1 error" in done.stdout, done.stdout
     assert "the test's own message" in done.stdout
     assert "ValueError: the fixture's own message" in done.stdout
+    assert "failed in the background with KeyError('typo')" in done.stdout

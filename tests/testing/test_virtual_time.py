@@ -20,6 +20,7 @@ class Silent(Actor[str]):
         pass
 
 
+@pytest.mark.usefixtures("failing_actors")
 def test_an_hour_takes_no_time() -> None:
     """Timers, timeouts of asks, and the pauses of a strategy."""
 

@@ -106,6 +106,7 @@ PLACEHOLDERS = {
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("failing_actors")
 async def test_the_batches_of_a_leader_are_readable(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """REPLICA-2, REPLICA-6, REPLICA-7, REPLICA-14, SESSION-10, JOB-3, CHANGES-1: no key is left undecoded."""
     batches: list[bytes] = []
