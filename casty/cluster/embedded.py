@@ -7,6 +7,7 @@ import inspect
 import os
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from pathlib import Path
 from typing import Any, Final
 
 from casty.base.arguments import shown_value
@@ -14,6 +15,7 @@ from casty.base.platform import absolute
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import UnusableStorageError
 from casty.raft.types import NodeId
+from casty.storage.directory import is_data_directory
 
 _FIXED_OPTIONS: Final = ("expected_cluster_size", "join_only", "member", "persistence_dir")
 
@@ -57,8 +59,8 @@ async def embedded(
         An asynchronous context manager that yields the running `DistributedActorSystem`.
 
     Raises:
-        UnusableStorageError: The directory is in use or damaged, or its cluster has other members and `port`
-            is `None`.
+        UnusableStorageError: The directory is in use, is damaged or belongs to `casty dev`, or its cluster
+            has other members and `port` is `None`.
         StorageError: The disk failed. If this happens inside the block, the block is cancelled first.
         OSError: The node could not listen on `port`.
         TypeError: An argument has the wrong type, or an option does not apply to embedded mode.
@@ -66,6 +68,7 @@ async def embedded(
     """
     _check_arguments(setup, options)
     path = absolute(directory, "directory")
+    _check_layout(path)
     system = _EmbeddedSystem(host, port, expected_cluster_size=1, persistence_dir=path, **options)
     async with AsyncExitStack() as stack:
         # `setup` may spawn actors, which must be stopped even if the node never starts.
@@ -95,6 +98,16 @@ def _check_arguments(setup: object, options: dict[str, Any]) -> None:
                 f"embedded() does not accept {name}={options[name]!r}, because it always starts a one-member "
                 "cluster in `directory`; use DistributedActorSystem to set this option"
             )
+
+
+def _check_layout(path: Path) -> None:
+    """Refuse a `casty dev` directory, where the node would start empty next to the existing data."""
+    first_node = path / "n1"
+    if is_data_directory(first_node) and not is_data_directory(path):
+        raise UnusableStorageError(
+            f"{path} has a subdirectory per node, as created by `casty dev`; "
+            f"pass {first_node} to open the data of `casty dev --nodes 1`, or choose another directory"
+        )
 
 
 @contextmanager

@@ -29,6 +29,11 @@ _UNFINISHED = re.compile(rf"\d{{10}}[-.\w]*\{_TEMPORARY}")
 _IF_LOCKED = "a data directory can only be opened once at a time"
 
 
+def is_data_directory(path: Path) -> bool:
+    """Return whether a node has ever opened `path` on the real file system as its data directory."""
+    return os.path.isfile(path / _LOCK)
+
+
 class UnfinishedFile:
     """A file with a temporary name. It gets its own name when its content is complete and durable.
 

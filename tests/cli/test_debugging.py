@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import sys
 from pathlib import Path
 
 import pytest
 
+import casty
 from tests.cli.test_dev import dev
 from tests.project.test_docs import GUIDE, blocks
 
@@ -93,3 +95,16 @@ def test_three_nodes_skip_a_breakpoint_and_recommend_one(capfd: pytest.CaptureFi
     with dev("--nodes=1", *OPTIONS) as run:
         assert run.process.wait(60) == 1
     assert "holds a 3-node cluster" in capfd.readouterr().err
+
+
+@pytest.mark.slow
+def test_embedded_directory_is_not_mistaken_for_an_empty_one(capfd: pytest.CaptureFixture[str]) -> None:
+    async def create_directory() -> None:
+        async with casty.embedded("data", lambda _: None):
+            pass
+
+    asyncio.run(create_directory())
+    with dev("--nodes=1", *OPTIONS) as run:
+        assert run.process.wait(60) == 64
+    assert "DIR/n1" in capfd.readouterr().err
+    assert not Path("data/n1").exists()

@@ -101,6 +101,15 @@ async def test_directory_with_other_members_needs_a_port(tmp_path: Path) -> None
             pass
 
 
+async def test_casty_dev_directory_is_not_mistaken_for_an_empty_one(tmp_path: Path) -> None:
+    async with casty.embedded(tmp_path / "n1", setup_counter):
+        pass
+    with pytest.raises(casty.UnusableStorageError, match=r"pass .*n1 to open"):
+        async with casty.embedded(tmp_path, setup_counter):
+            pass
+    assert not (tmp_path / "lock").exists()
+
+
 async def test_failed_setup_stops_the_actors_it_spawned(tmp_path: Path) -> None:
     stopped: list[str] = []
 

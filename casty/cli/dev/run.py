@@ -25,6 +25,7 @@ from casty.cli.dev.in_process import InProcessNode
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_USAGE
 from casty.cli.node.application import SetupError, checked_name
 from casty.cli.node.settings import SETTINGS
+from casty.storage.directory import is_data_directory
 
 COLOURS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
 _OWN_SETTINGS: Final = {
@@ -55,6 +56,8 @@ def run_dev(arguments: argparse.Namespace) -> int:
             if arguments.persistence_dir is None
             else absolute(arguments.persistence_dir, "--persistence-dir")
         )
+        if given is not None:
+            _check_layout(given)
         for flag, port in (("--port", arguments.port), ("--http", arguments.http)):
             if not 0 <= port <= 65533:
                 raise ValueError(f"{flag} must be from 0 to 65533, not {port}")
@@ -71,6 +74,16 @@ def run_dev(arguments: argparse.Namespace) -> int:
             _report(error)
             return EXIT_REFUSED
         return asyncio.run(run.main(commands))
+
+
+def _check_layout(directory: Path) -> None:
+    """Refuses a node's own data directory, inside which `casty dev` would start an empty cluster."""
+    if is_data_directory(directory) and not is_data_directory(directory / "n1"):
+        raise ValueError(
+            f"--persistence-dir {directory} is the data directory of one node, but casty dev expects a "
+            "subdirectory per node; to work on an embedded application's data, stop the application, copy "
+            "its directory to DIR/n1, and pass --nodes 1 --persistence-dir DIR"
+        )
 
 
 def _report(error: BaseException) -> None:
