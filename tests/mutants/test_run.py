@@ -58,7 +58,7 @@ def test_a_mutant_that_no_longer_fits_is_not_found(
     raises: str, killers: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    edit = Edit("stale", "cli.node:_live", "await offer(system)", "before", "renamed_since()")
+    edit = Edit("stale", "cli.node:serve", "await offer(system)", "before", "renamed_since()")
     result = run(Mutant("stale", (edit,), killed_by=("E-01",), raises=raises), 4.0)
     assert result.killers == killers
     assert any("no longer fits: NameError: name 'renamed_since'" in line for line in result.remarks) != bool(
