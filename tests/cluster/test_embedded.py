@@ -25,6 +25,7 @@ def setup_counter(system: casty.DistributedActorSystem) -> None:
     system.replicate("counter", Counter)
 
 
+@pytest.mark.extended
 async def test_state_and_node_id_survive_restarts_on_any_port(tmp_path: Path) -> None:
     """[ACTOR-98]"""
     for count, port in enumerate([0, None, 0], 1):
@@ -80,6 +81,7 @@ async def test_socket_is_bound_only_if_a_port_is_given(tmp_path: Path, monkeypat
             assert await client.ref("counter/a", Counter).ask(1) == 1
 
 
+@pytest.mark.extended
 async def test_second_node_is_told_the_alternatives(tmp_path: Path) -> None:
     """[ACTOR-98]"""
     async with casty.embedded(tmp_path, setup_counter, port=0) as system:
@@ -90,6 +92,7 @@ async def test_second_node_is_told_the_alternatives(tmp_path: Path) -> None:
         assert await system.ref("counter/a", Counter).ask(1) == 1
 
 
+@pytest.mark.extended
 async def test_directory_with_other_members_needs_a_port(tmp_path: Path) -> None:
     """[ACTOR-98]"""
     async with casty.embedded(tmp_path, setup_counter, port=0) as system:

@@ -13,7 +13,7 @@ import pytest
 from tests.examples.terminal import Terminal, output_of, running
 from tests.support import DOCS
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.extended]
 
 PAGE = (DOCS / "guides" / "embedded.md").read_text()
 LIKES, WEB, WITH_PORT, AS_CLIENT = re.findall(r"```python\n(.*?)\n```", PAGE, re.DOTALL)
