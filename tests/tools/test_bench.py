@@ -215,7 +215,7 @@ def test_a_wrong_stock_or_a_lost_job_fails_the_measurement(fault: str, message: 
         (["--publish", "--only=add"], "--publish replaces whole groups"),
         (["--rounds", "0"], "0 is not positive"),
         (["--peers", "--tls"], "leave out --peers"),
-        (["replicated", "--tls"], "the groups replicated, check and jobs have no --tls"),
+        (["replicated", "--tls"], "local, remote, log support --tls"),
         (["--json", "nowhere/a.json"], "there is no folder nowhere"),
     ],
 )

@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from bench import replicated, targets
+from bench import overload, overload_chart, replicated, targets
 from bench.chart import Section
 from bench.compare import GROUPS, Comparison
 from bench.publish import publish, section_of
@@ -29,7 +29,7 @@ from conformance.harness.process_reaper import ProcessReaper
 
 EXIT_INTERRUPTED: Final = 130
 NODES: Final = (1, 3, 5, 7)
-NAMES: Final = (*GROUPS, *replicated.GROUPS)
+NAMES: Final = (*GROUPS, *replicated.GROUPS, "overload")
 DESCRIPTION: Final = """\
 Measures the speed of Casty, beside other projects (--peers) and another version (--baseline).
 
@@ -42,11 +42,12 @@ The group `client` checks the stored results after each measurement. It ends wit
 measures idle clients (one second a round). All targets need --peers=postgres,dbos, and version 0.2 as the
 --baseline.
 
-Three groups run only if you name them, and take some minutes. They compare their figures with targets.
+The other groups run only if you name them, and take some minutes. They compare their figures with targets.
 
   replicated   the memory, snapshots, failover, tables and timers of replicated actors
   check        the check of a large store by a member, and how it delays messages
   jobs         the time of many jobs, and the cost of a backlog
+  overload     goodput and latency under open-loop load of up to three times capacity (one second a round)
 
 All systems take turns, so that other programs on the machine slow all of them. The figures are medians of the
 rounds. "Casty is 2 × (1.8 to 2.1)" means twice as fast: the median of the ratios in each round, with quartiles.
@@ -59,7 +60,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "tools/bench", description=DESCRIPTION, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("groups", nargs="*", metavar="GROUP", help=f"{', '.join(NAMES)}; default: all but the last three")
+    add("groups", nargs="*", metavar="GROUP", help=f"{', '.join(NAMES)}; default: the first four")
     add(
         "--peers",
         nargs="?",
@@ -102,8 +103,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parsed = parser.parse_args(arguments)
     if unknown := [group for group in parsed.groups if group not in NAMES]:
         parser.error(f"there is no group {unknown[0]!r}; expected {', '.join(NAMES)}")
-    if replicated.GROUPS.keys() & parsed.groups and (parsed.tls or parsed.uvloop):
-        parser.error("the groups replicated, check and jobs have no --tls or --uvloop")
+    if parsed.groups - GROUPS.keys() and (parsed.tls or parsed.uvloop):
+        parser.error(f"only the groups {', '.join(GROUPS)} support --tls and --uvloop")
+    if parsed.publish and "overload" in parsed.groups and find_spec("matplotlib") is None:
+        parser.error("--publish: the group overload needs matplotlib for its chart (pip install matplotlib)")
     if parsed.publish and (parsed.only or parsed.tls or parsed.uvloop):
         parser.error(
             "--publish replaces whole groups, as they are by default: leave out --only, --tls and --uvloop"
@@ -168,10 +171,19 @@ class Run:
             if group in GROUPS:
                 operations = [each for each in GROUPS[group] if not only or each.name in only]
                 await Comparison(group, operations, rounds, complain).run(self.systems, options, self.show)
+            elif group == "overload":
+                await self._measure_overload(options)
             else:
                 await replicated.measure(group, self.parsed.actors, nodes, rounds, partial(self.note, group))
         if "client" in groups:
             await self._measure_targets(options)
+
+    async def _measure_overload(self, options: Options) -> None:
+        curve = await overload.measure(options, seconds=self.parsed.rounds)
+        for figure in curve.figures():
+            self.note("overload", figure)
+        if self.parsed.publish:
+            overload_chart.plot(curve)
 
     async def _measure_targets(self, options: Options) -> None:
         self.targets += targets.ratios_of(self.results)
