@@ -58,6 +58,9 @@ DEAD_CHECKS: Final = 20
 """After so many checks without an answer, the client looks for another leader, and then it disconnects. It
 counts checks and not time, because its own event loop may have been blocked."""
 
+LEADERLESS_CHECKS: Final = 4
+"""After this many checks without a leader, the client moves on to the next IP address of a seed name."""
+
 RETRY_SECONDS_MIN: Final = 0.05
 RETRY_SECONDS_MAX: Final = 1.0
 """The pause before an address is dialled again doubles from the first to the second."""
@@ -91,6 +94,7 @@ class _Place:
     """The node there belongs to the client's cluster."""
     leads: bool = False
     silent_checks: int = 0
+    leaderless_checks: int = 0
     trouble: str = ""
     is_refused: bool = False
     """The trouble stays until an operator changes an option."""
@@ -165,8 +169,19 @@ class Connections:
             elif not is_awaited and now - connection.heard_at >= quiet:
                 connection.pinged_at = now
                 connection.send(self._endpoint.wire.encode(Ping(id=0, pong=False)))
+            self._rotate_seed(connection, place)
         self._search()
         self._timer.set(self._endpoint.loop, now + CHECK_SECONDS)
+
+    def _rotate_seed(self, connection: Connection, place: _Place) -> None:
+        """Leave a node that does not lead to a leader, if its seed name has other addresses."""
+        if self.leader is not None or not connection.is_open or self._calls.waits_on(connection):
+            place.leaderless_checks = 0
+            return
+        place.leaderless_checks += 1
+        is_shared = place.address in self._seeds and self._dialler.has_alternatives(place.address)
+        if is_shared and place.leaderless_checks >= LEADERLESS_CHECKS:
+            connection.close()
 
     def _search(self) -> None:
         """Chooses the leader among the connected members. If there is none, it dials one more address."""
@@ -206,11 +221,14 @@ class Connections:
         place.next_dial = self._endpoint.loop.time() + place.pause * jitter
         place.pause = min(2 * place.pause, RETRY_SECONDS_MAX)
         place.connection, place.silent_checks = None, 0
+        place.leaderless_checks = 0
         place.is_dialled = place.is_member = place.leads = False
         self._search()
 
     def _note_trouble(self, place: _Place, text: str, is_refused: bool) -> None:
-        place.trouble, place.is_refused = text, is_refused
+        host = place.connection.peer_host if place.connection is not None else ""
+        place.trouble = text
+        place.is_refused = is_refused and not self._dialler.has_untried(place.address, host)
         level = logging.WARNING if is_refused else logging.INFO
         self._log.log(level, text, key=("dial", place.address), on_change=True, peer=str(place.address))
 
@@ -318,7 +336,7 @@ class Connections:
 
     def connection_ended(self, connection: Connection) -> None:
         place = self._connected.pop(connection)
-        if connection.hello is None:
+        if connection.hello is None or self.leader in (None, connection):
             self._dialler.was_useless(place.address, connection.peer_host)
         if connection.hello is None and not connection.has_failed:
             plain = "is a node; if it uses TLS, this client needs a certificate"

@@ -22,6 +22,15 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @property
+    def is_name(self) -> bool:
+        """Whether the host is a DNS name rather than an IP address."""
+        try:
+            ip_address(self.host)
+        except ValueError:
+            return True
+        return False
+
+    @property
     def is_wildcard(self) -> bool:
         """Whether it means all interfaces of its machine. Other nodes cannot dial such an address."""
         try:

@@ -48,6 +48,8 @@ class Dial(NamedTuple):
 
     address: Address
     lane: str
+    via: Address | None = None
+    """The IP address to use, if `address` is a name. With None, the first that answers is used."""
 
 
 @dataclass(slots=True)
@@ -95,6 +97,8 @@ class AddressBook:
         self._member = member
         self._random = random
         self._seeds: dict[Address, NodeId | None] = {seed: None for seed in seeds if seed != my_address}
+        self._alternatives: dict[Address, dict[Dial, NodeId | None]] = {}
+        """Further IP addresses of each seed name, with the node that each one led to."""
         self._peers: dict[NodeId, Peer] = {}
         self._keep: frozenset[NodeId] = frozenset()
         self._listed: tuple[ServerId, ...] = ()
@@ -162,9 +166,38 @@ class AddressBook:
         self._peers.clear()
 
     def found_self(self, address: Address) -> None:
-        """Notes that a dialled address is this node's own. It is not dialled again (spec PEER-3)."""
+        """Notes that a dialled address is this node's own (spec PEER-3).
+
+        An IP address is not dialled again. A name is, because it may have other addresses, now or later.
+        """
+        if address.is_name:
+            return
         self._own.add(address)
         self._seeds.pop(address, None)
+
+    def reached_names(self) -> list[Address]:
+        """The seed names that are not being retried, because they led to a node that is still connected."""
+        return [seed for seed, who in self._seeds.items() if seed.is_name and (who, "actor") in self._open]
+
+    def set_alternatives(self, seed: Address, places: Iterable[Address]) -> None:
+        """Dial these IP addresses of a seed name too, instead of those from its previous lookup."""
+        before = self._alternatives.get(seed, {})
+        # Remembering the connected nodes keeps two addresses of one node from replacing each other for ever.
+        dials = {dial: who for dial, who in before.items() if (who, "actor") in self._open}
+        for place in places:
+            dials.setdefault(Dial(seed, "actor", place), None)
+        self._alternatives[seed] = dials
+
+    def forget_alternatives(self) -> None:
+        """Stop dialling the addresses given to `set_alternatives`."""
+        self._alternatives.clear()
+
+    def led_to(self, node_id: NodeId, dial: Dial) -> None:
+        """Record which node a seed led to. The seed is not retried while that node is connected."""
+        if dial.address in self._seeds:
+            self._seeds[dial.address] = node_id
+        if dial in self._alternatives.get(dial.address, ()):
+            self._alternatives[dial.address][dial] = node_id
 
     def keep(self, servers: Iterable[ServerId]) -> None:
         """Sets the members of the cluster, which are never forgotten."""
@@ -203,8 +236,7 @@ class AddressBook:
         attempts = self._attempts_at(dial)
         attempts.under_way, attempts.is_open, attempts.opened_at = False, True, now
         self._open[node_id, dial.lane] = dial
-        if dial.address in self._seeds:
-            self._seeds[dial.address] = node_id
+        self.led_to(node_id, dial)
         if node_id in self._peers:
             self._peers[node_id].unreachable_since = None
 
@@ -311,6 +343,8 @@ class AddressBook:
         for server in self._listed:
             if server.node_id != self.me and not self._is_connected(server):
                 wanted |= {Dial(address, "raft"): None for address in self._places_of(server)}
+        for dials in self._alternatives.values():
+            wanted |= {dial: None for dial, who in dials.items() if (who, "actor") not in self._open}
         leading = set(self._open.values())
         return [dial for dial in wanted if dial not in leading and dial.address not in self._own]
 

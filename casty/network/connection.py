@@ -84,6 +84,8 @@ class Connection(asyncio.BufferedProtocol, Subject):
 
     def __init__(self, owner: Owner, dial: Dial | None = None) -> None:
         self.dial = dial
+        self.peer_host = ""
+        """The peer's IP address, or empty if unknown. A TLS transport forgets it when it closes."""
         self.out = SendQueue(self._note_progress, self._overflow)
         self.hello: Hello | None = None
         """The peer's hello, once it is accepted."""
@@ -225,14 +227,6 @@ class Connection(asyncio.BufferedProtocol, Subject):
         await self._ended.wait()
 
     @property
-    def peer_host(self) -> str:
-        """The peer's IP address; empty if the system does not know it."""
-        if self._transport is None:
-            return ""
-        name = cast("tuple[str, int] | None", self._transport.get_extra_info("peername"))
-        return name[0] if name else ""
-
-    @property
     def place(self) -> Address | str:
         """Where the peer is, before its hello: the dialled address, or the host that it came from."""
         return self.dial.address if self.dial is not None else self.peer_host
@@ -293,6 +287,8 @@ class Connection(asyncio.BufferedProtocol, Subject):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = self.out.transport = cast("asyncio.Transport", transport)
+        name = cast("tuple[str, int] | None", transport.get_extra_info("peername"))
+        self.peer_host = name[0] if name else ""
         self._transport.set_write_buffer_limits(high=HIGH_WATER)
         if self.dial is not None and (made := transport.get_extra_info("socket")) is not None:
             descriptors.claim(made.fileno())  # the listener claims accepted ones

@@ -15,9 +15,8 @@ import os
 import socket
 import ssl
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Container, Coroutine, Iterable, Sequence
 from functools import partial
-from ipaddress import ip_address
 from itertools import chain, count, zip_longest
 from typing import Any, cast
 
@@ -41,21 +40,22 @@ class Dialler:
         self._lookups: dict[Address, asyncio.Future[list[Any]]] = {}
         """DNS lookups by host: running ones, and those that ended after the attempt that began them."""
         self._useless: OrderedDict[Address, dict[str, int]] = OrderedDict()
-        """Failed addresses by host. A higher number means a later failure."""
+        """The addresses of each host. A higher number means a later failure, and 0 means none."""
         self._order = count(1)
 
     async def connect(
-        self, address: Address, seconds: float, context: ssl.SSLContext | None
+        self, address: Address, seconds: float, context: ssl.SSLContext | None, via: Address | None = None
     ) -> asyncio.Transport:
         """A new connection, after the TLS handshake if `context` is given. It reads nothing before `hand_over`.
+
+        `via` selects one IP address of the host. Without it, a name is resolved again on every call.
 
         Raises OSError (including ssl.SSLError and TimeoutError), and ValueError for an invalid host name.
         """
         stage = f"looking up {address.host}"
         try:
             async with asyncio.timeout(seconds):
-                found = await self._resolved(address)
-                places = self._in_order(address, found)
+                places = [via] if via else self._in_order(address, await self.resolve(address))
                 stage = f"connecting to {', '.join(place.host for place in places)}"
                 attempts = [partial(self._attempt, address, place, context) for place in places]
                 return await first_of(attempts, NEXT_AFTER, _abort)
@@ -64,11 +64,23 @@ class Dialler:
 
     def was_useless(self, address: Address, host: str) -> None:
         """Notes that the connection to this address failed: it leads to no node that this one can talk to."""
+        self._failures(address)[host] = next(self._order)
+
+    def has_alternatives(self, address: Address) -> bool:
+        """Whether the name had several IP addresses when it was last dialled."""
+        return len(self._useless.get(address, ())) > 1
+
+    def has_untried(self, address: Address, besides: str) -> bool:
+        """Whether the name has an IP address, other than `besides`, that has not failed yet."""
+        failures = self._useless.get(address, {})
+        return address.is_name and any(host != besides and not failed for host, failed in failures.items())
+
+    def _failures(self, address: Address) -> dict[str, int]:
         hosts = self._useless.setdefault(address, {})
-        hosts[host] = next(self._order)
         self._useless.move_to_end(address)
         if len(self._useless) > REMEMBERED_MAX:
             self._useless.popitem(last=False)
+        return hosts
 
     async def _attempt(
         self, address: Address, place: Address, context: ssl.SSLContext | None
@@ -84,7 +96,7 @@ class Dialler:
 
     # --------------------------------------------------------------------------------------------- addresses
 
-    async def _resolved(self, address: Address) -> list[Address]:
+    async def resolve(self, address: Address) -> list[Address]:
         """The addresses of a host.
 
         DNS lookups run in threads of their own. Each may take long, and invented names must neither use up the
@@ -92,11 +104,7 @@ class Dialler:
         the next one uses the result. So a name that hangs has one thread, and a slow name is reached in the
         end.
         """
-        try:
-            ip_address(address.host)
-        except ValueError:
-            pass
-        else:
+        if not address.is_name:
             return [address]
         lookup = self._lookups.get(address)
         if lookup is None:
@@ -122,7 +130,9 @@ class Dialler:
 
     def _in_order(self, address: Address, places: Sequence[Address]) -> list[Address]:
         """The addresses to try now: IPv4 and IPv6 alternate, and failed ones come last."""
-        useless = self._useless.get(address, {})
+        useless = self._failures(address)
+        for place in places:
+            useless.setdefault(place.host, 0)
         for host in useless.keys() - {place.host for place in places}:
             del useless[host]  # DNS no longer lists it
         return sorted(interleaved(places), key=lambda place: useless.get(place.host, 0))[:PLACES_MAX]
@@ -147,6 +157,16 @@ def _reason(error: Exception) -> str:
 
 def _abort(transport: asyncio.Transport) -> None:
     transport.abort()  # `asyncio.Transport.abort` itself is abstract
+
+
+def unconnected(places: Sequence[Address], connected: Container[Address]) -> list[Address]:
+    """Select the IP addresses of a name that may lead to nodes which are not connected yet.
+
+    If one address family is in use, the other is skipped: it lists the same dual-stack nodes again.
+    """
+    families = {":" in place.host for place in places if place in connected}
+    others = [place for place in places if place not in connected]
+    return [place for place in others if not families or (":" in place.host) in families]
 
 
 def interleaved(places: Sequence[Address]) -> list[Address]:

@@ -337,21 +337,22 @@ class Refusals:
     def __init__(self, seeds: Iterable[Address], *, join_only: bool = False) -> None:
         self._decided = DECIDED - {"SIZE_MISMATCH"} if join_only else DECIDED
         self._why: dict[Address, str | None] = dict.fromkeys(seeds)
+        self._seeds = frozenset(self._why)
         self._troubles: dict[object, str] = {}
         self._stale: dict[str, str] = {}
 
     def note(self, seed: Address, code: str, text: str) -> bool:
         """Notes that this node and a seed refuse each other. Returns whether that is new."""
         before = self._why.get(seed)
-        if seed in self._why and code in self._decided:
+        if seed in self._seeds and code in self._decided:
             self._why[seed] = _quoted(text)
         elif code == "SELF_CONNECTION":
-            self._why.pop(seed, None)  # it is this node's own address
+            self._why.pop(seed, None)  # it does not count until it leads to another node
         return self._why.get(seed) != before
 
     def forget(self, seed: Address) -> None:
         """Forgets the refusal, because the connection is accepted now."""
-        if seed in self._why:
+        if seed in self._seeds:
             self._why[seed] = None
         self._troubles.pop(seed, None)
 

@@ -23,6 +23,7 @@ What must never happen:
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import ssl
 from collections.abc import Callable, Iterable, Mapping
@@ -38,7 +39,7 @@ from casty.errors import MessageTooLargeError, ProtocolError
 from casty.network.address import Address, parse_address
 from casty.network.address_book import LANES, AddressBook, Dial
 from casty.network.connection import Connection
-from casty.network.dialler import Dialler, failure_of, hand_over
+from casty.network.dialler import Dialler, failure_of, hand_over, unconnected
 from casty.network.endpoint import TICK_SECONDS
 from casty.network.gate import Gate
 from casty.network.handshake import (
@@ -143,6 +144,8 @@ class Mesh:
         self._dialler = Dialler()
         self._dial_timer = Timer(self._dial_due)
         self._next_tick = inf
+        self._seed_lookups: dict[Address, asyncio.Task[None]] = {}
+        node.on_tick(self._search_seeds)
         node.on_tick(self._tick)
         node.on_tick(self._check_certificates)
 
@@ -242,7 +245,7 @@ class Mesh:
         """Connects to the host's address that answers first."""
         context = self.certificates.for_dialling() if self.certificates is not None else None
         try:
-            transport = await self._dialler.connect(dial.address, CONNECT_SECONDS, context)
+            transport = await self._dialler.connect(dial.address, CONNECT_SECONDS, context, dial.via)
             hand_over(transport, Connection(self, dial))
         except (OSError, ValueError) as error:  # ValueError: an invalid host name
             self._on_failed_dial(dial, error)
@@ -273,6 +276,29 @@ class Mesh:
             if self.address_book.address_of(node_id) == dial.address:
                 self._go_reverse(node_id)
 
+    def _search_seeds(self) -> None:
+        """Dial every address of the seed names while no leader is known (spec PEER-2).
+
+        With one connection per name, nodes that share a name could pair off and never find the rest.
+        """
+        if self._cluster.leader_id is not None:
+            self.address_book.forget_alternatives()
+            return
+        for seed in self.address_book.reached_names():
+            if seed not in self._seed_lookups or self._seed_lookups[seed].done():
+                self._seed_lookups[seed] = self.node.create_task(self._find_alternatives(seed))
+
+    async def _find_alternatives(self, seed: Address) -> None:
+        try:
+            places = await self._dialler.resolve(seed)
+        except OSError as error:
+            logger.debug("%s", failure_of(seed, error), extra={"peer": str(seed)})
+            return
+        dialled = self.routes.dialled.values()
+        connected = {Address(each.peer_host, each.dial.address.port) for each in dialled if each.dial}
+        self.address_book.set_alternatives(seed, unconnected(places, connected))
+        self._dial_due()
+
     def _dial_soon(self) -> None:
         soon = self.node.loop.time() + REDIAL_SECONDS
         if soon < self._dial_timer.when and not self.node.is_ending:
@@ -285,22 +311,33 @@ class Mesh:
         if self.node.is_ending or connection.is_over:
             connection.abort()
             return
-        if connection.dial is not None and self._is_alias(connection, connection.dial):
-            self._drop_address(connection, connection.dial)
+        if connection.dial is not None and self._drop_alias(connection, connection.dial):
             return
         self.routes.pending.add(connection)
         self.node.loop.call_later(HELLO_SECONDS, self._give_up_on, connection)
         if connection.dial is not None:
             connection.send(self._handshakes.hello(connection.dial.lane))
 
-    def _is_alias(self, connection: Connection, dial: Dial) -> bool:
-        """Whether the address is another name for that of an open connection. A hello would make the peer close
-        that connection (spec PEER-7)."""
-        return self.address_book.is_doubtful(dial) and any(
-            other.is_open and other.place != dial.address and connection.leads_to_same(other)
-            for (_, lane), other in self.routes.dialled.items()
-            if lane == dial.lane
-        )
+    def _drop_alias(self, connection: Connection, dial: Dial) -> bool:
+        """Abort a dial that reached the same socket as an open connection, and return whether it did.
+
+        A hello would make the peer close the open connection (spec PEER-7).
+        """
+        for (node_id, lane), other in self.routes.dialled.items():
+            if lane != dial.lane or not other.is_open or other.dial == dial:
+                continue
+            if not connection.leads_to_same(other):
+                continue
+            if self.address_book.is_doubtful(dial):
+                self._drop_address(connection, dial)
+                return True
+            if lane == "actor" and dial.address.is_name and dial.address in self.address_book.seeds:
+                self.address_book.led_to(node_id, dial)
+                self.refusals.forget(dial.address)
+                connection.has_failed = True  # the missing hello needs no warning
+                connection.abort()
+                return True
+        return False
 
     def _drop_address(self, connection: Connection, dial: Dial) -> None:
         """Ends a dial that has led to another node than the one that was meant (spec PEER-4)."""
@@ -315,7 +352,7 @@ class Mesh:
 
     def _found_own(self, address: Address) -> None:
         text = f"{address} is this node's own address"
-        self._log.info(text, key=("own", address))
+        self._log.info(text, key=("own", address), on_change=True)
         self.address_book.found_self(address)
 
     def _accept(self, connection: Connection, hello: Hello) -> None:
@@ -553,7 +590,7 @@ class Mesh:
         if code == "STALE_DATA" and connection.dial is not None:
             self._on_stale_data(str(connection.dial.address), said.text)
         else:
-            self._note_refusal(connection.dial, code, said.text)
+            self._note_refusal(connection.dial, code, said.text, connection.peer_host)
 
     def _refusal_in(self, frame: Frame) -> ErrorFrame | None:
         """The content of an ERROR frame; None if it is malformed."""
@@ -572,8 +609,9 @@ class Mesh:
             logger.error("%s: %s", self.node.known_as, line)
         self._announce_refusal()
 
-    def _note_refusal(self, dial: Dial | None, code: str, text: str) -> None:
-        if dial is not None:
+    def _note_refusal(self, dial: Dial | None, code: str, text: str, host: str = "") -> None:
+        """Record a refusal at the IP address `host`. It counts for a name once all its addresses failed."""
+        if dial is not None and dial.via is None and not self._dialler.has_untried(dial.address, host):
             self.refusals.note(dial.address, code, text)
             self._announce_refusal()
 
@@ -596,7 +634,7 @@ class Mesh:
         connection.send(self.node.wire.encode(said))
         connection.close()
         if connection.hello is None or fault.code == "VERSION_MISMATCH":  # PEER-16 finds that after the hello
-            self._note_refusal(connection.dial, fault.code, fault.text)
+            self._note_refusal(connection.dial, fault.code, fault.text, connection.peer_host)
 
     def frame_truncated(self, connection: Connection, what: str) -> None:
         """Logs a connection that ended in the middle of a frame."""

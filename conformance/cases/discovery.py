@@ -276,8 +276,8 @@ async def node_never_dials_itself(env: CaseEnv) -> None:
     given: n1 has its own advertised address as a seed
     when: n2 names n1 at another address, and names n3 and n4. At the address of n4, each hello is answered with
         ERROR SELF_CONNECTION. A second passes
-    expect: n1 dials n3. It dials n4 at most once for each lane, and never the addresses that are said to be its
-        own
+    expect: n1 dials n3. It gives up on n4 or retries with backoff, and never dials the addresses that are said
+        to be its own
     why: a node that is its own peer counts itself twice. Behind a proxy, only the ERROR shows that it is
     """
     own, other = env.peer("decoy-1"), env.peer("decoy-2")
@@ -292,10 +292,8 @@ async def node_never_dials_itself(env: CaseEnv) -> None:
     n2.raft.send(n2.peers(("n1", other.address), ("n1", own.address), ("n3", n3.address), ("n4", mirror)))
     await n3.dialled()
     await (await scripted.client()).value("$sleep", 1.0)
-    if len(set(lanes)) < len(lanes):
-        raise ExpectationFailed(
-            "no second attempt at an address that said SELF_CONNECTION", f"hellos for {lanes}"
-        )
+    if any(lanes.count(lane) > 10 for lane in set(lanes)):  # with backoff, ten retries take over 20 s
+        raise ExpectationFailed("backoff at an address that said SELF_CONNECTION", f"{len(lanes)} hellos")
     for decoy in (own, other):
         if decoy.connections:
             raise ExpectationFailed("no connection to an address that is said to be n1's own", "a connection")

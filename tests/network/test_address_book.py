@@ -213,16 +213,18 @@ def test_nodes_that_said_hello_are_dialled_before_those_from_peer_lists() -> Non
 
 def test_a_node_does_not_dial_itself() -> None:
     """PEER-3: neither its name, nor its address, nor an address that turns out to be its own."""
-    known = book(ONE, TWO)
+    own = Address("10.0.0.1", 1)
+    known = book(ONE, own)
     known.learn(NodeId("me"), THREE, 0.0)
     known.learn(A, ME, 0.0)
     known.learn(A, Address("0.0.0.0", 1), 0.0)
     assert known.known() == []
-    known.learn(A, TWO, 0.0)
-    known.found_self(TWO)
+    known.learn(A, own, 0.0)
+    known.found_self(own)
+    known.found_self(ONE)  # a name may lead elsewhere the next time
     assert known.due(0.0) == [Dial(ONE, "actor")]
-    known.learn(B, TWO, 0.0)
-    assert known.known() == [(A, TWO)]
+    known.learn(B, own, 0.0)
+    assert known.known() == [(A, own)]
 
 
 def test_an_address_with_an_open_connection_is_not_dialled_again() -> None:

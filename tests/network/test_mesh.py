@@ -81,9 +81,9 @@ async def test_a_node_ignores_its_own_address_among_the_seeds(caplog: pytest.Log
     async with client(f"127.0.0.1:{port}", f"localhost:{port}", node_id="a", port=port) as a:  # noqa: SIM117 (reads in the order it happens)
         async with client(a, node_id="b") as b:
             await meshed(a, b)
-            await until(lambda: Address("localhost", port) in a._parts.mesh.address_book._own)
+            await until(lambda: bool(said_of_itself(caplog)))
             assert set(a.peers) == {"b"}
-            assert not [dial for dial in a._parts.mesh.address_book._wanted() if dial.address.port == port]
+            assert list(a._parts.mesh.address_book.seeds) == [Address("localhost", port)]
     assert said_of_itself(caplog) == [f"localhost:{port} is this node's own address"]
 
 
