@@ -237,7 +237,11 @@ class NotPermittedError(CastyError):
 
 
 class OverloadedError(NotExecutedError):
-    """The leader has too many commands to commit or to apply. Nothing was appended; try again later."""
+    """The cluster is too busy for this call. The call had no effect; retry it with backoff.
+
+    A message or query could not start in time to meet its timeout, an outbox is full, or too many commands are
+    waiting to be committed or applied.
+    """
 
 
 class ChangeRefusedError(CastyError):

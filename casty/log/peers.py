@@ -40,7 +40,7 @@ from casty.raft.events import (
 )
 from casty.raft.messages import Refusal
 from casty.raft.types import ClusterId, Configuration, NodeId, PeerRevision, ServerId, StoreId, Write
-from casty.wire.member_schema import OF_VERSION_0_2, Schema
+from casty.wire.member_schema import OF_VERSION_0_2, OF_VERSION_0_3, Schema
 from casty.wire.messages import ErrorFrame, Hello, Peers
 
 logger = logger_of(__name__)
@@ -454,5 +454,11 @@ def _schema_in(commands: bytes, sender: NodeId) -> Schema:
         raise ProtocolError("BAD_PAYLOAD", "PEER-16", f"PEER_LIST.commands: {error}") from None
     if schema.machines & OF_VERSION_0_2:
         text = f"node {sender} runs Casty 0.2, and cannot share a log with later versions"
+        raise ProtocolError("VERSION_MISMATCH", "PEER-16", text)
+    if OF_VERSION_0_3 in schema.machines:
+        text = (
+            f"node {sender} runs Casty 0.3, and cannot work with later versions: "
+            "stop all nodes, upgrade them, and restart them with their data"
+        )
         raise ProtocolError("VERSION_MISMATCH", "PEER-16", text)
     return schema

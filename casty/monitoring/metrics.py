@@ -105,6 +105,7 @@ REFUSALS: Final = (
     "overloaded",
     "role",
     "sessions",
+    "shed",
     "store_full",
 )
 """These begin at 0, so that a rate shows the first refusal."""

@@ -59,6 +59,13 @@ class OpenFrame:
     """That of the next request."""
     progress: object = None
     """What its earlier steps have done, if it takes several."""
+    queued_at: float = 0.0
+    """When the frame joined its queue, on the event loop's monotonic clock."""
+
+    def is_late(self, item: Sequence[Any], now: float) -> bool:
+        """Whether a message or query has a budget and has spent it in the queue (spec SESSION-11)."""
+        budget = item[-1]
+        return type(budget) is int and 1000 * (now - self.queued_at) >= budget
 
     def respond(self, number: int, outcome: Response | CastyError) -> None:
         """Answers a read."""
@@ -108,6 +115,7 @@ class RequestQueue:
         return bool(self._frames)
 
     def add(self, frame: OpenFrame) -> None:
+        frame.queued_at = asyncio.get_running_loop().time()
         self._frames.append(frame)
         self.resume()
 

@@ -39,6 +39,12 @@ class First(NamedTuple):
         return First(self.expires, b"", *response)
 
 
+def is_recorded(view: View, address: str, key: str) -> bool:
+    """Whether `run_once` would answer from the record of this idempotency key, without running the actor."""
+    stored = view.data.get(layout.idempotency_key(address, key))
+    return stored is not None and First.decode(stored).expires > view.now
+
+
 def run_once(
     executor: Executor, view: View, address: str, message: bytes, context: bytes | None, sender: Owner, key: str
 ) -> Result:

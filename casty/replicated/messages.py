@@ -15,7 +15,7 @@ from casty.replicated import layout
 from casty.replicated.callers import Caller, OpenFrame
 from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
-from casty.replicated.idempotency import run_once
+from casty.replicated.idempotency import is_recorded, run_once
 from casty.replicated.layout import OUTBOX, Channel
 from casty.replicated.leader import NO_GROWTH_SHARE, QUEUE_STORE_SHARE, Leader
 from casty.replicated.lease_actor import PREFIX, is_take, renewal
@@ -37,6 +37,7 @@ from casty.replicated.requests import (
     refusal,
 )
 from casty.replicated.sessions import RECORD_BYTES, Session
+from casty.replicated.shedding import SHED
 from casty.replicated.store import Writes
 from casty.replicated.timers import Timers
 from casty.replicated.transaction import UnreadableError
@@ -131,7 +132,7 @@ class Messages:
 
     def _run_message(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
         """Raises the error of a refusal that uses no serial."""
-        number, serial, after, address, message, context, key = item
+        number, serial, after, address, message, context, key = item[:7]
         leader = self._leader
         caller = frame.caller
         session = self._session_of(frame)
@@ -159,12 +160,30 @@ class Messages:
         arrived = min(frame.arrived, leader.pending.now)  # the clocks may have gone back since then
         if arrived >= self._timers.next_time and self._timers.run_due(address, arrived):
             return False
-        status, data = self._transact(caller, address, message, context, key)
-        if status == FAILED:
-            self._executor.failures.check(address, Response(status, data), context)
+        if frame.is_late(item, self._node.loop.time()) and self._may_shed(address, key):
+            status, data = self._shed()
+        else:
+            status, data = self._transact(caller, address, message, context, key)
+            if status == FAILED:
+                self._executor.failures.check(address, Response(status, data), context)
         leader.sessions.record(session, serial, status, data)
         leader.answer(caller, (number, status, data))
         return True
+
+    def _may_shed(self, address: str, key: str | None) -> bool:
+        """Whether a late message may be shed. A retry of one that has run must get the original response."""
+        if not address or self._executor.is_built_in(address):
+            return False
+        return key is None or not is_recorded(self._leader.pending, address, key)
+
+    def _shed(self) -> Response:
+        """Fail a late message. Unlike a refusal, a failure uses the serial, so no duplicate can run later."""
+        response = self._fail(SHED)
+        self._node.refused["shed"] += 1
+        self._log.warning(
+            "the leader is overloaded, and rejects messages that it cannot start in time", key=("shed",)
+        )
+        return response
 
     def _transact(
         self, caller: Caller, address: str, message: bytes, context: bytes | None, key: str | None

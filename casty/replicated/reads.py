@@ -28,6 +28,7 @@ from casty.replicated.pending import View
 from casty.replicated.requests import FAILED, FEED, FORWARD, OBSERVE, UNCHANGED, Done, Response, failure
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.sender import Request, RequestSender
+from casty.replicated.shedding import SHED
 from casty.replicated.store import Store
 from casty.replicated.transaction import UnreadableError
 from casty.values.packing import pack
@@ -126,10 +127,13 @@ class Reads:
             frame.caller.queue(Kind.QUERIES, self._query).add(frame)
 
     def _query(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
-        number, address, message, context = item
+        number, address, message, context = item[:4]
         query = address, message, context
         if not layout.is_address(address):
             frame.refuse_name(number, _address_error(address))
+        elif frame.is_late(item, self._node.loop.time()):
+            self._node.refused["shed"] += 1
+            frame.respond(number, SHED)
         elif (result := self._run(frame, query, partial(frame.respond, number))) is not None:
             frame.caller.respond_soon((number, result.status, result.data))
         return True

@@ -23,6 +23,7 @@ from casty.errors import (
     DiskFullError,
     NotExecutedError,
     NotSentError,
+    OverloadedError,
     StorageError,
 )
 from casty.log.log_service import checked
@@ -326,6 +327,8 @@ def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
     match error:
         case DiskFullError():
             return DiskFullError(text)
+        case OverloadedError():
+            return OverloadedError(text)
         case NotExecutedError():
             return NotSentError(f"the message was not handled: {text}")
         case CommitUncertainError():

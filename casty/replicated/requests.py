@@ -145,6 +145,8 @@ class RequestFrame(NamedTuple):
         for item in frame.items:
             if not has_form(item, forms) or (item[0] | item[1] | item[2] if is_message else item[0]) >> 63:
                 raise _bad("REQUESTS.requests", item, f"{expected}, with integers from 0 to 2^63-1")
+            if frame.kind in (MESSAGE, QUERY) and type(item[-1]) is int and item[-1] >> 63:
+                raise _bad("REQUESTS.requests", item, "a budget from 0 to 2^63-1")
         return frame
 
 
@@ -179,17 +181,20 @@ _FRAME: Final = [(str, bytes, int, list)]
 _ANSWER: Final = [(int, str, bytes)]
 _OPTIONAL: Final[tuple[type, ...]] = (NoneType, bytes)
 _OPTIONAL_TEXT: Final[tuple[type, ...]] = (NoneType, str)
-_QUERY: Final = list(product([int], [str], [bytes], _OPTIONAL)), "id, address, message and context"
+_MESSAGE: Final[list[tuple[type, ...]]] = list(
+    product([int], [int], [int], [str], [bytes], _OPTIONAL, _OPTIONAL_TEXT)
+)
+_QUERY: Final[list[tuple[type, ...]]] = list(product([int], [str], [bytes], _OPTIONAL))
 _ITEMS: Final[Mapping[str, tuple[Sequence[tuple[type, ...]], str]]] = {
     OPEN: ([(int,)], "an id"),
     CLOSE: ([(int,)], "an id"),
     MESSAGE: (
-        list(product([int], [int], [int], [str], [bytes], _OPTIONAL, _OPTIONAL_TEXT)),
-        "id, serial, after, address, message, context and key",
+        [(*form, int) for form in _MESSAGE] + _MESSAGE,
+        "id, serial, after, address, message, context, key and an optional budget",
     ),
     RENEW: ([(int, str, int)], "id, address and token"),
-    QUERY: _QUERY,
-    FORWARD: _QUERY,
+    QUERY: ([(*form, int) for form in _QUERY] + _QUERY, "id, address, message, context and an optional budget"),
+    FORWARD: (_QUERY, "id, address, message and context"),
     OBSERVE: (
         list(product([int], [str], [bytes], _OPTIONAL, _OPTIONAL)),
         "id, address, message, context and known",

@@ -15,8 +15,9 @@ from casty.log.log_service import UnsupportedError
 from casty.network.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
 from casty.replicated.handler import RequestHandler
-from casty.replicated.requests import READS, Done, RequestFrame, Response
+from casty.replicated.requests import QUERY, READS, Done, RequestFrame, Response
 from casty.replicated.sender import OpenCalls, Request, RequestSender
+from casty.replicated.shedding import budget_millis, latest_start
 from casty.wire.member_schema import STORE
 
 
@@ -57,7 +58,8 @@ class Route:
         reason = "there is no answer yet"
         while True:  # `retry` would need a timer for each call
             try:
-                return await self._endpoint.deadlines.wait(self.attempt(request), deadline)
+                outcome = self.attempt(self._with_budget(request, deadline))
+                return await self._endpoint.deadlines.wait(outcome, deadline)
             except (NotExecutedError, CommitUncertainError) as error:
                 reason = str(error)
             except OverdueError:
@@ -66,6 +68,14 @@ class Route:
             if self._endpoint.loop.time() >= deadline:
                 break
         raise NotExecutedError(f"no leader has answered within {seconds:g} s: {reason}")
+
+    def _with_budget(self, request: Request, deadline: float) -> Request:
+        """Add the budget for one attempt to a query. Other requests, such as lease renewals, are never shed."""
+        if request.kind != QUERY:
+            return request
+        now = self._endpoint.loop.time()
+        budget = budget_millis(now, latest_start(now, deadline))
+        return Request(QUERY, (*request.fields, budget), request.size)
 
 
 class NodeRoute(Route):

@@ -12,6 +12,7 @@ from casty.errors import CastyError, CommitUncertainError
 from casty.network.endpoint import Endpoint
 from casty.replicated.replies import error_text
 from casty.replicated.requests import OK, Done, Response
+from casty.replicated.shedding import SHED
 
 logger = logger_of(__name__)
 
@@ -59,6 +60,8 @@ class Sends:
             self._lose(
                 DeadLetter(message, address, None, str(outcome), isinstance(outcome, CommitUncertainError))
             )
+        elif outcome == SHED:
+            self._lose(DeadLetter(message, address, None, error_text(outcome)))
         elif outcome.status != OK:  # the actor has got it, and the leader logs a failure
             self._endpoint.dead_letters.add(DeadLetter(message, address, None, error_text(outcome)))
             observer = platform.current().failure_observer

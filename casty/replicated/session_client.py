@@ -36,6 +36,7 @@ from casty.errors import (
     DiskFullError,
     MessageTooLargeError,
     NotExecutedError,
+    OverloadedError,
     SerializationError,
 )
 from casty.log.leader_route import PAUSE_SECONDS
@@ -45,6 +46,7 @@ from casty.raft.types import ClusterId
 from casty.replicated.requests import CLOSE, EARLY, EXPIRED, MESSAGE, NIL, OK, OPEN, OUTDATED, Done, Response
 from casty.replicated.route import Route
 from casty.replicated.sender import Request
+from casty.replicated.shedding import budget_millis, latest_start
 
 SENT_MAX = 1000
 """So many messages of a session may be sent, counted from the first one without a response; others wait. A
@@ -104,12 +106,12 @@ class _Session:
         self._open_bytes += call.size
         return True
 
-    def request_for(self, call: Call) -> Request:
+    def request_for(self, call: Call, now: float) -> Request:
         """The request for the next attempt. It names no call that was given up meanwhile."""
         first_open, after = self._first_open, call.after
         while after in self._given_up:
             after = self._given_up[after]
-        fields = (
+        fields: tuple[object, ...] = (
             call.serial,
             after if after >= first_open else 0,
             call.address,
@@ -117,6 +119,8 @@ class _Session:
             call.context,
             call.key,
         )
+        if call.start_by != inf:
+            fields += (budget_millis(now, call.start_by),)
         return Request(MESSAGE, fields, call.size, self.id, first_open)
 
     def end(self, call: Call, response: Response | None) -> None:
@@ -164,6 +168,16 @@ class Call:
     """An earlier attempt may have taken effect."""
     reason: str = ""
     """Why the last attempt has failed."""
+    start_by: float = inf
+    """The loop time at which the call is shed unless it has started. Infinite for Casty's own calls."""
+
+    def set_budget(self, now: float) -> None:
+        """Derive `start_by` from the time that remains.
+
+        This is repeated after the call has waited for a leader or a session, because that wait is not overload.
+        """
+        if self.address[:1] not in ("", "$"):
+            self.start_by = latest_start(now, self.deadline)
 
     @property
     def may_have_effect(self) -> bool:
@@ -195,7 +209,7 @@ class SessionClient:
         """Each waits until the calls up to its ticket have ended."""
         self.ended: CastyError | None = None
         """The error of `end`."""
-        route.leader.on_leader(lambda leader: endpoint.loop.call_soon(self._resume))
+        route.leader.on_leader(lambda leader: endpoint.loop.call_soon(self._follow_leader))
         endpoint.on_tick(self._acknowledge)
 
     def begin(
@@ -214,8 +228,10 @@ class SessionClient:
         """
         loop, session = self._endpoint.loop, self._session
         ticket = self._last_ticket = self._last_ticket + 1
-        deadline = loop.time() + seconds
+        now = loop.time()
+        deadline = now + seconds
         call = self._open[ticket] = Call(ticket, address, message, context, key, seconds, deadline, done)
+        call.set_budget(now)
         if self.ended is not None:
             self._finish(call, self.ended)
             return call
@@ -316,6 +332,10 @@ class SessionClient:
         waiting = self._waiting
         while waiting:
             call = waiting[0][1]
+            if call.done is not None and self._is_crowded_out(call):
+                heappop(waiting)
+                self._shed(call)
+                continue
             if call.done is not None and (self._session is None or not self._session.number(call)):
                 break
             heappop(waiting)
@@ -325,6 +345,25 @@ class SessionClient:
         if waiting and not self._is_opening and (self._session is None or self._session.is_over):
             self._is_opening = True
             self._endpoint.create_task(self._open_session(), eager=True)
+
+    def _is_crowded_out(self, call: Call) -> bool:
+        """Whether an unsent call has spent its budget behind other calls, rather than waiting for a leader."""
+        session = self._session
+        if call.session is not None or session is None or session.has_ended or self._paused:
+            return False
+        return self._endpoint.loop.time() >= call.start_by
+
+    def _shed(self, call: Call) -> None:
+        text = (
+            f"the message was not sent: too many earlier calls of this client were in flight to answer it "
+            f"within {call.seconds:g} s; retry with backoff, or use a longer timeout"
+        )
+        self._finish(call, OverloadedError(text))
+
+    def _renew_waiting_budgets(self) -> None:
+        now = self._endpoint.loop.time()
+        for _, call in self._waiting:
+            call.set_budget(now)
 
     async def _open_session(self) -> None:
         """Tries while calls wait. A session that is opened twice ends by itself."""
@@ -353,6 +392,7 @@ class SessionClient:
             return False
         self._opening_problem = ""
         self._session = _Session(response.data, home)
+        self._renew_waiting_budgets()
         return True
 
     # -------------------------------------------------------------------------------------------- attempts
@@ -366,7 +406,7 @@ class SessionClient:
             self._take(call, Response(EXPIRED))
             return
         try:
-            self._route.send(session.request_for(call), partial(self._take, call))
+            self._route.send(session.request_for(call, self._endpoint.loop.time()), partial(self._take, call))
         except CastyError as error:
             self._take(call, error)
 
@@ -438,18 +478,26 @@ class SessionClient:
         if self._pause_timer.when == inf:
             self._pause_timer.set(self._endpoint.loop, self._endpoint.loop.time() + PAUSE_SECONDS)
 
+    def _follow_leader(self) -> None:
+        self._renew_waiting_budgets()
+        self._resume()
+
+    def _retry(self, call: Call) -> None:
+        call.set_budget(self._endpoint.loop.time())
+        self._attempt(call)
+
     def _resume(self) -> None:
         """Sends the paused requests again, in the order of their serials."""
         self._pause_timer.cancel()
         for ticket in sorted(self._paused):
             if (call := self._paused.pop(ticket, None)) is not None:
-                self._attempt(call)
+                self._retry(call)
 
     def _resume_first(self) -> None:
         """Sends the request that was early because of a refused one. If it is refused, too, the others would
         be early again."""
         if self._paused:
-            self._attempt(self._paused.pop(min(self._paused)))
+            self._retry(self._paused.pop(min(self._paused)))
 
     def _end_overdue(self) -> None:
         loop, calls = self._endpoint.loop, self._open
@@ -471,6 +519,8 @@ class SessionClient:
         if call.may_have_effect:
             text = f"the message may have taken effect, but there was no reply {reason}"
             self._finish(call, CommitUncertainError(text))
+        elif self._is_crowded_out(call):
+            self._shed(call)
         else:
             self._finish(call, NotExecutedError(f"no leader took the message {reason}"))
 

@@ -18,11 +18,14 @@ BYTES_MAX: Final = 1 << 18
 """A schema that would be longer is sent without its types (spec PEER-16)."""
 
 CALLBACK: Final = ""
-STORE: Final = "$store"
+STORE: Final = "$store4"
 """The names of the two state machines that a member can have."""
 
 OF_VERSION_0_2: Final = frozenset({"$leases", "$replicas"})
 """The members of that version tell these. Their commands have headers, which look like unreadable batches."""
+
+OF_VERSION_0_3: Final = "$store"
+"""The name of the store in Casty 0.3, which cannot read the requests and records of later versions."""
 
 _TYPED: Final = (p.EXT_DATACLASS, p.EXT_ENUM, p.EXT_MEMBER)
 """The extension values whose bodies begin with the name of a type."""

@@ -52,7 +52,7 @@ class Undecodable(NamedTuple):
     error: SerializationError
 
 
-REQUESTS_VERSION: Final = 3
+REQUESTS_VERSION: Final = 4
 """That of the frames REQUESTS and RESPONSES. Casty 0.2 had other ones, and tells no version."""
 
 

@@ -12,7 +12,7 @@ from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
 from conformance.outcome import ExpectationFailed
 
-REQUESTS_VERSION: Final = 3
+REQUESTS_VERSION: Final = 4
 
 
 async def light_client(env: CaseEnv, scripted: ScriptedCluster, name: str = "web", address: str = "") -> Client:
@@ -81,12 +81,12 @@ async def light_client_with_other_requests_is_refused(env: CaseEnv) -> None:
     """A node refuses a light client that has another version of the requests.
 
     given: n1 follows n2
-    when: a light client says hello without requests, and with requests 3
+    when: a light client says hello without requests, and with requests 3 and 5
     expect: VERSION_MISMATCH, and the connection is closed
     why: the client would otherwise wait for responses that never come
     """
     scripted, _, _ = await follow_n2(env)
     web = env.peer("web", member=False)
-    for version in (None, REQUESTS_VERSION + 1):
+    for version in (None, REQUESTS_VERSION - 1, REQUESTS_VERSION + 1):
         hello = web.hello("actor", light=True, requests=version)
         await expect_refused(scripted, web, hello, code="VERSION_MISMATCH")

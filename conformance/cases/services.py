@@ -272,8 +272,8 @@ async def member_tells_which_commands_it_can_read(env: CaseEnv) -> None:
 
     given: n1, which has `$kv` and a store
     when: n2 and n3 connect; then n2 connects again
-    expect: the first PEER_LIST of n1 on each connection has commands: a list with the empty str and $store, and
-        nil or a map of types
+    expect: the first PEER_LIST of n1 on each connection has commands: a list with the empty str and $store4,
+        and nil or a map of types
     why: a leader must know it before it appends a command
     """
     scripted, n2, n3 = await start_n1(env)
@@ -336,14 +336,16 @@ async def absent_members_count(env: CaseEnv) -> None:
 
 @case("K-28", "PEER-16", capabilities=("replicas",))
 async def member_with_another_form_of_log_is_refused(env: CaseEnv) -> None:
-    """A member refuses one that tells $replicas or $leases.
+    """A member refuses one that tells $replicas, $leases or $store.
 
     given: n1 runs, and n2 and n3 are connected
-    when: n2 tells $replicas, and n3 tells $leases
-    expect: VERSION_MISMATCH for both
+    when: n2 tells $replicas, and n3 tells $leases. Then n2 connects again, and tells $store
+    expect: VERSION_MISMATCH each time
     why: as a leader, such a member would append commands that n1 cannot read
     """
-    scripted, _, _ = await meet_n1(env)
-    for peer, name in zip(scripted.peers, ("$replicas", "$leases"), strict=True):
+    scripted, n2, n3 = await meet_n1(env)
+    for peer, name in ((n2, "$replicas"), (n3, "$leases"), (n2, "$store")):
+        if name == "$store":
+            await scripted.meet(peer)
         peer.raft.send(message("PEER_LIST.peers", peer.node_id, peers=[], commands=pack([["", name], {}])))
         (await peer.raft.receive("ERROR")).expect(code="VERSION_MISMATCH")

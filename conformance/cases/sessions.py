@@ -332,3 +332,28 @@ async def deposed_leader_does_not_know_the_outcome(env: CaseEnv) -> None:
     await append_with(scripted, n2, n2.stored + 1)
     await n3.ask(n3.append(scripted.term + 1, (1, scripted.term)))
     expect_response(await client.response(id), "uncertain", "a message whose batch is not committed")
+
+
+@case("Q-95", "SESSION-11", capabilities=CAPS)
+async def late_requests_are_shed(env: CaseEnv) -> None:
+    """A request that has spent its budget is shed, unless it has already run.
+
+    given: n1 leads a cluster of one, and has added 5 with an idempotency key
+    when: a client sends, with a budget of 0, a duplicate, a retry with the key, a new message, the empty
+        request and a query. It repeats the new message with a large budget
+    expect: $OverloadedError for the new message, its duplicate and the query, and ok for the others.
+        The counter stays at 5
+    why: a client reports that a shed message had no effect, so it must neither have run nor run later
+    """
+    _, client = await alone(env)
+    session = await open_session(client)
+    shed = failed("$OverloadedError")
+    await session.expect(ok(5), [*item(1, ["add", 5], key="k"), 60_000])
+    await session.expect(ok(5), [*item(1, ["add", 5], key="k"), 0])
+    await session.expect(ok(5), [*item(2, ["add", 5], key="k"), 0])
+    await session.expect(shed, [*item(3, ["add", 1]), 0])
+    await session.expect(shed, [*item(3, ["add", 1]), 60_000])
+    await session.expect(ok(None), [*item(4, [], to=""), 0])
+    response = await client.request("query", COUNTER, COUNTER_QUERY, None, 0)
+    expect_response(response, shed, "a query with a budget of 0")
+    await expect_count(client, 5)

@@ -14,7 +14,7 @@ MARK: Final = b"\xc1"
 """The first byte of a batch, and of a snapshot with a store. No msgpack value begins with it."""
 RECOVERED: Final = MARK + MARK
 """The first bytes of a user's value from before a recovery (RESTORE-2)."""
-STORE: Final = "$store"
+STORE: Final = "$store4"
 """A member that applies batches tells this name (PEER-16)."""
 STAMP_BYTES: Final = 16
 TIME_BYTES: Final = 8

@@ -193,6 +193,8 @@ def _item(kind: str, fields: list[Any]) -> str:
     match kind, fields:
         case "open" | "close", []:
             return ""
+        case ("message", [_, _, _, _, _, _, int(budget)]) | ("query", [_, _, _, int(budget)]):
+            return f"{_item(kind, fields[:-1])} budget={said(budget)}ms"
         case "message", [serial, after, address, data, context, key]:
             order = "" if after == serial - 1 else f" after={said(after)}"
             call = _call(address, data, context) if address else "(empty)"

@@ -32,7 +32,7 @@ from tests.network.test_tls import Authority
 from tests.replicated.inside import RawClient
 from tests.support.peers import Peer, frame, peer_of
 
-LIGHT: dict[str, Any] = {"light": True, "requests": 3}
+LIGHT: dict[str, Any] = {"light": True, "requests": 4}
 HEAVY: list[list[int]] = [[]] * (p.WEIGHT_MAX // 3 + 1)
 FORGED = "x\nINFO forged"
 

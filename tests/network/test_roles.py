@@ -205,7 +205,7 @@ async def test_a_light_client_has_no_side_door(ca: Authority) -> None:
     async with leader(ca) as n1:
         async with casty.connect([str(n1.listen)], cluster=CLUSTER, tls=web) as light:
             assert await light.ref("notes", Notes).ask(Lines(), timeout=BOUND) == []
-        async with peer_of(n1, tls=context(web), light=True, requests=3) as peer:
+        async with peer_of(n1, tls=context(web), light=True, requests=4) as peer:
             assert (await peer.ask("$replicas", {"op": "outbox"}))["code"] == "NOT_PERMITTED"
             requests = ["forward", b"", 0, [[1, "notes", b"\xc0", None]]]
             peer.say(p.REQUESTS, "", {"requests": msgpack.packb(requests)})
@@ -336,7 +336,7 @@ async def test_only_a_member_speaks_as_one(role: str, ca: Authority, monkeypatch
                 monkeypatch.setattr(type(n1._parts.raft_host.peers), "member_ids", ["n1", "away"])
                 hellos: list[tuple[str, dict[str, Any]]] = [
                     ("x", {"member": True}),
-                    ("x", {"member": True, "light": True, "requests": 3}),
+                    ("x", {"member": True, "light": True, "requests": 4}),
                     ("x", {"boot_id": n2.boot_id}),
                     ("n2", {"boot_id": n2.boot_id}),
                     *((name, {}) for name in ("n1", "n2", "away")),
@@ -395,7 +395,7 @@ async def test_connections_end_with_the_trust(tmp_path: Path, monkeypatch: pytes
     short, good = (replace(new.issue("a", until=NOW + days * DAY), ca=old.file) for days in (20, 30))
     async with (
         node(size=1, node_id="n1", tls=mine) as n1,
-        peer_of(n1, "a", tls=context(short), light=True, requests=3) as expiring,
+        peer_of(n1, "a", tls=context(short), light=True, requests=4) as expiring,
         peer_of(n1, "b", tls=context(old.issue("b"))) as outdated,
         peer_of(n1, "c", tls=context(good)) as staying,
     ):

@@ -169,7 +169,7 @@ local FIELDS = {
   ["ranges"] = { "string", "The keys in them are deleted first" },
   ["replicated"] = { "bool", "True for a replicated actor (REPLICA-13)" },
   ["request_term"] = { "uint64", "The request's term" },
-  ["requests"] = { "string", "The version of REQUESTS and RESPONSES: 3. From a light client, and in the answer of a node that serves it (CLIENT-3)" },
+  ["requests"] = { "string", "The version of REQUESTS and RESPONSES: 4. From a light client, and in the answer of a node that serves it (CLIENT-3)" },
   ["responses"] = { "bytes", "msgpack of an array of [id, status, data]" },
   ["revision"] = { "uint64", "The revision of the data directory (HELLO-10); absent if there is none" },
   ["room"] = { "uint64", "In a report: the free bytes of the member's disk beyond its reserve (REQUEST-9)" },
@@ -475,9 +475,9 @@ end
 local ITEMS = {
   open = { "id" },
   close = { "id" },
-  message = { "id", "serial", "after", "address", "message", "context", "key" },
+  message = { "id", "serial", "after", "address", "message", "context", "key", "budget" },
   renew = { "id", "address", "token" },
-  query = { "id", "address", "message", "context" },
+  query = { "id", "address", "message", "context", "budget" },
   forward = { "id", "address", "message", "context" },
   observe = { "id", "address", "message", "context", "known" },
   changes = { "id", "name", "message", "context", "cursor", "up_to_date" },
@@ -494,6 +494,7 @@ local function request_lines(tree, range, data, root)
     local parts = { kind.value }
     for i, name in ipairs(ITEMS[kind.value]) do
       local field = item.children[i]
+      if name == "budget" and field == nil then break end
       if field.kind == "bin" then
         local is_stamp = name == "cursor" or (name == "known" and #field.value <= 16)
         local text = is_stamp and stamp_text(field.value:sub(-16)) or encoded_text(field.value)

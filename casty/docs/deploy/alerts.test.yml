@@ -59,6 +59,8 @@ tests:
       - {series: 'casty_job_age_seconds{instance="good",job_class="shop:Ship"}', values: 86400+30x40} # a backlog
       - {series: 'casty_job_failing_seconds{instance="bad",job_class="shop:Ship"}', values: 901x40}
       - {series: 'casty_job_failing_seconds{instance="good",job_class="shop:Ship"}', values: 900x40}
+      - {series: 'casty_refusals_total{instance="bad",reason="shed"}', values: 0+10x40}
+      - {series: 'casty_refusals_total{instance="good",reason="shed"}', values: 0x17 500x22} # one burst
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 10m
@@ -82,6 +84,7 @@ tests:
           - {labels: '{alertname="CastyTimerOverdue",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyDeadLetters",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobsUnattended",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyOverloaded",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobKeepsFailing",instance="bad"}', value: 1}
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing",alertname="CastyPaused"})
         eval_time: 16m

@@ -212,3 +212,16 @@ groups:
           reason: Its handler raises an error or takes too long, or the workers cannot read the job.
           remedy: >-
             `casty actors jobs CLASS` shows the error. Remove its cause, or give the job up with `--cancel ID`.
+
+      - alert: CastyOverloaded
+        expr: rate(casty_refusals_total{reason="shed"}[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is shedding load"
+          reason: >-
+            Messages or queries keep arriving faster than this member can run them, so some callers get
+            `OverloadedError`. A short burst does not trigger this alert.
+          remedy: >-
+            Find the busiest actors with `casty actors top`. Move slow work from `receive` into jobs, and make sure
+            that clients retry with backoff.

@@ -16,7 +16,7 @@ TYPES: dict[str, Plain] = {
     "shop:Pay": [["amount"], ["note"]],
     "shop:Rights": 3,
 }
-COMMANDS: Plain = [["", "$store"], fields(**TYPES)]
+COMMANDS: Plain = [["", "$store4"], fields(**TYPES)]
 
 
 def hello_fields(**changes: Plain) -> dict[str, Plain]:
@@ -68,7 +68,7 @@ HELLO = Group(
             address="0.0.0.0:9",
             member=False,
             light=True,
-            requests=3,
+            requests=4,
         ),
         hello("HELLO-MEMBER-SAID", "member true may be present", "PAYLOAD-7", member=True, canonical=False),
         hello("HELLO-IPV6", "An IPv6 address has brackets", "HELLO-1", address="[::1]:8001"),

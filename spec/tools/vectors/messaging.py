@@ -158,9 +158,9 @@ ASKS = Group(
         requests("close", "It ends its session", "SESSION-1", [7], session=SESSION),
         requests(
             "message",
-            "A message, and the empty request after it. The client has given up serial 3",
+            "A message with a budget, and the empty request after it. The client has given up serial 3",
             "SESSION-9",
-            [7, 2, 1, *CALL, None],
+            [7, 2, 1, *CALL, None, 4000],
             [8, 4, 2, "", b"", None, None],
             session=SESSION,
             first_open=2,
@@ -183,7 +183,13 @@ ASKS = Group(
             first_open=2,
         ),
         requests("renew", "A renewal has no session", "LEASE-4", [7, "$lease/job", 41]),
-        requests("query", "A query has no session", "REPLICA-11", [7, *GET]),
+        requests(
+            "query",
+            "Queries have no session. The second has a budget",
+            "REPLICA-11",
+            [7, *GET],
+            [8, *GET, 4000],
+        ),
         requests("forward", "A member passes a query on", "REPLICA-11", [7, *GET]),
         requests(
             "observe",

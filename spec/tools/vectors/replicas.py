@@ -320,6 +320,8 @@ REPLICAS = Group(
         bad_requests("AFTER", "after is true", "message", SESSION, 1, 1, True, *KEYED),
         bad_requests("NO-KEY", "The key is missing", "message", SESSION, 1, 1, 0, *CALL),
         bad_requests("KEY", "The key is a bin", "message", SESSION, 1, 1, 0, *CALL, ADD),
+        bad_requests("BUDGET", "The budget is negative", "message", SESSION, 1, 1, 0, *KEYED, -1),
+        bad_requests("BUDGET-NIL", "The budget is nil", "query", b"", 1, *CALL, None),
         bad_requests("CURSOR", "The cursor is a str", "changes", b"", 1, *CALL, "00", False),
         bad_requests("UP-TO-DATE", "up_to_date is nil", "changes", b"", 1, *CALL, None, None),
         bad_requests("ADDRESS", "The address is a bin", "query", b"", 1, b"event", ADD, None),

@@ -1,0 +1,99 @@
+"""Load shedding (ACTOR-99, SESSION-11), with a leader whose work takes virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from casty import Client, OverloadedError
+from casty.cluster.system import parts_of
+from casty.replicated import session_client
+from casty.testing import Cluster
+from tests.replicated.inside import host_of
+from tests.replicated.scripts import ADD, COUNT, Context, Script, Scripted, do, read
+
+BURST = 80
+"""The number of calls in a burst, which is 1.6 s of work."""
+
+
+@pytest.fixture
+async def work(cluster: Cluster, client: Client) -> Script:
+    """A script that keeps the leader busy for 20 ms and increments the count."""
+    leader = cluster.computers.programs[host_of(cluster, await cluster.leader())]
+
+    def script(actor: Scripted, ctx: Context) -> None:
+        leader.process.loop.work(0.02)
+        actor.value = (actor.value or 0) + 1
+
+    return script
+
+
+def burst(client: Client, message: object, timeout: float | None) -> asyncio.Future[list[Any]]:
+    calls = [client.ref("it").ask(message, timeout=timeout) for _ in range(BURST)]
+    return asyncio.gather(*calls, return_exceptions=True)
+
+
+@pytest.mark.parametrize("kind", ["message", "query"])
+async def test_late_calls_are_shed_and_counted(
+    cluster: Cluster, client: Client, work: Script, kind: str
+) -> None:
+    message = do(work) if kind == "message" else read(work)
+    outcomes = await burst(client, message, 1)
+    answered = outcomes.count(None)
+    assert answered >= 30
+    assert {type(each) for each in outcomes[answered:]} == {OverloadedError}
+    assert await client.ref("it").ask(COUNT) == (answered if kind == "message" else 0)
+    leader = cluster.systems[await cluster.leader()]
+    assert parts_of(leader).node.refused["shed"] == BURST - answered
+
+
+@pytest.mark.parametrize("timeout", [3, None])
+async def test_a_burst_with_a_long_timeout_succeeds(
+    client: Client, work: Script, timeout: float | None
+) -> None:
+    assert await burst(client, do(work), timeout) == [None] * BURST
+
+
+async def test_calls_behind_a_full_window_are_shed_locally(
+    client: Client, work: Script, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(session_client, "SENT_MAX", 5)
+    outcomes = await burst(client, do(work), 1)
+    assert {type(each) for each in outcomes if each is not None} == {OverloadedError}
+    assert "was not sent" in str(outcomes[-1])
+    assert await client.ref("it").ask(COUNT) == outcomes.count(None)
+
+
+async def test_a_late_retry_gets_the_original_reply(client: Client, work: Script) -> None:
+    actor = client.ref("it")
+    assert await actor.ask(ADD, idempotency_key="k") == 1
+    outcomes, reply = await asyncio.gather(
+        burst(client, do(work), 1), actor.ask(ADD, idempotency_key="k", timeout=1)
+    )
+    assert isinstance(outcomes[-1], OverloadedError)
+    assert reply == 1
+
+
+async def test_a_shed_send_is_logged_as_lost(
+    client: Client, work: Script, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("casty.replicated.refs.SEND_SECONDS", 1)
+    for _ in range(BURST):
+        await client.ref("it").send(do(work))
+    handled = await client.ref("it").ask(COUNT)
+    assert caplog.text.count("is lost: OverloadedError") == BURST - handled > 0
+
+
+async def test_waiting_for_a_new_leader_is_not_overload(
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The reserve is enlarged so that the election outlasts the first budget of 0.3 s."""
+    monkeypatch.setattr("casty.replicated.shedding.RESERVE_SHARE", 0.99)
+    monkeypatch.setattr("casty.replicated.shedding.RESERVE_SECONDS_MAX", 30)
+    monkeypatch.setattr(session_client, "SENT_MAX", 2)
+    actor = client.ref("it")
+    await actor.ask(ADD, timeout=30)
+    await cluster.kill(await cluster.leader())
+    assert await asyncio.gather(*(actor.ask(ADD, timeout=30) for _ in range(4))) == [2, 3, 4, 5]
