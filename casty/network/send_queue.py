@@ -114,8 +114,9 @@ class SendQueue:
             self._loop.call_soon(self.uncork, False)
 
     def flush(self) -> None:
-        """Writes all queued frames now."""
-        if self._frames and self.transport is not None:
+        """Writes all queued frames now, unless the socket is closed."""
+        # A broken socket is reported only in the next loop iteration. Until then, asyncio logs the writes.
+        if self._frames and self.transport is not None and not self.transport.is_closing():
             data = b"".join(self._frames)  # copies nothing if it is one frame
             self._frames.clear()
             self._handed = self.queued_bytes

@@ -426,3 +426,12 @@ async def test_a_connection_without_a_socket_has_no_addresses() -> None:
     assert nameless.peer_host == ""
     assert not nameless.is_other_end_of(nameless)
     assert cast("Any", nameless).certificate is None
+
+
+async def test_nothing_is_written_to_a_broken_socket() -> None:
+    """Otherwise asyncio logs "socket.send() raised exception." until it has called `connection_lost`."""
+    connection, transport, _ = connected()
+    transport.abort()
+    connection.send(b"late", flush=True)
+    assert transport.writes == []
+    assert not connection.out.has_left(connection.out.queued_bytes)
