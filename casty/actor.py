@@ -389,7 +389,7 @@ class Spawner(Protocol):
         The actor's fault: ActorStartError if its constructor or `on_start` raises. The caller's fault:
         NameTakenError, ValueError for an invalid name or an object that was spawned before, TypeError if
         `actor` does not create a usable Actor, SystemStoppedError after `shutdown`, ActorStoppedError if the
-        parent is stopping, and RuntimeError in another event loop. After an error or a cancellation there is no
+        parent has stopped, and RuntimeError in another event loop. After an error or a cancellation there is no
         new actor.
         """
         return self._spawn(actor, args, name, supervision, kwargs)

@@ -189,8 +189,9 @@ class ActorSystem(Spawner):
             await cell.wait_stopped()
 
     async def shutdown(self) -> None:
-        """Stops all actors, the youngest first, each after its queued messages. No new ones can be spawned.
+        """Stops all actors, the youngest first, each after its queued messages.
 
+        `system.spawn` fails from now on, but actors may still spawn children to handle those messages.
         Further calls wait for the same shutdown. A call by an actor returns at once, because that actor must
         stop, too. Raises RuntimeError in another event loop.
         """
@@ -226,7 +227,7 @@ class ActorSystem(Spawner):
                 await self._disconnect()
 
     def _refuse_work(self) -> None:
-        """Phase 1: refuses new actors."""
+        """Phase 1: refuses new top-level actors."""
         self._registry.is_closed = True
         self._registry.groups.end()
 

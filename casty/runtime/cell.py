@@ -86,6 +86,7 @@ class Cell(TreeNode["Cell"]):
 
     __slots__ = (
         "_deferred",
+        "_drains",
         "_notices",
         "_queue",
         "_stop_report",
@@ -118,6 +119,7 @@ class Cell(TreeNode["Cell"]):
         """The types that messages from other nodes may have; None for any."""
         self.new_mailbox = host.new_mailbox
         self.state = STARTING
+        self._drains = True
         self.task: asyncio.Task[Any] | None = None
         # Copied from the spawner. Without it, a task would run with the variables of the sender that started
         # it.
@@ -147,7 +149,7 @@ class Cell(TreeNode["Cell"]):
 
     @property
     def is_open(self) -> bool:
-        """Whether it accepts messages, timers and children."""
+        """Whether it accepts messages and timers."""
         return self.state is LIVE or self.state is STARTING
 
     @property
@@ -161,9 +163,9 @@ class Cell(TreeNode["Cell"]):
         return len(self._queue or ())
 
     @property
-    def is_restarting(self) -> bool:
-        """Whether a new object is starting. See `SupervisedCell`."""
-        return False
+    def may_spawn(self) -> bool:
+        """Whether the actor may spawn children: it is open, or is draining its mailbox in a graceful stop."""
+        return self.is_open or (self.state is CLOSING and self._drains)
 
     # Messages.
 
@@ -494,6 +496,7 @@ class Cell(TreeNode["Cell"]):
 
     def close(self, *, drain: bool) -> None:
         """Refuses new messages. With `drain`, the actor handles the queued ones before it stops."""
+        self._drains = self._drains and drain
         if self.is_open:
             is_idle = self._queue is None
             self.state = CLOSING

@@ -28,7 +28,7 @@ from casty.errors import (
     NameTakenError,
     SystemStoppedError,
 )
-from casty.runtime.cell import LIVE, NESTED_MAX, STARTING, Cell, stop_in_order
+from casty.runtime.cell import LIVE, NESTED_MAX, Cell, stop_in_order
 from casty.runtime.construction import construct, give_context
 from casty.runtime.context import MessageContext
 from casty.runtime.groups import Groups
@@ -102,9 +102,9 @@ class Registry(Host["Cell"]):
 
         The caller must start it at once.
         """
-        if self.is_closed and not _is_in_restart(parent):
+        if self.is_closed and (parent is None or not parent.may_spawn):
             raise SystemStoppedError("the actor system has been shut down and spawns no more actors")
-        if parent is not None and not (parent.is_open or parent.is_restarting):
+        if parent is not None and not parent.may_spawn:
             raise parent.stopped_error()
         if name is not None:
             self._check_name(name)
@@ -219,13 +219,6 @@ class Registry(Host["Cell"]):
                 cell.ask(envelope)
         except CastyError as error:
             self.refuse(address, envelope, error)
-
-
-def _is_in_restart(cell: Cell | None) -> bool:
-    """Whether the actor is restarting, or is part of the start of such an actor. That needs its children."""
-    while cell is not None and cell.state is STARTING:
-        cell = cell.parent
-    return cell is not None and cell.is_restarting
 
 
 def check_name(name: str, of: str = "actor") -> None:

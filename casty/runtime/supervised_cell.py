@@ -37,7 +37,7 @@ logger = logger_of(__name__)
 class SupervisedCell(Cell):
     """Does what the strategy says when the actor fails and its `on_error` does not keep it."""
 
-    __slots__ = ("_failures", "_is_starting", "_make", "_strategy", "_values", "_wakeup")
+    __slots__ = ("_failures", "_make", "_strategy", "_values", "_wakeup")
 
     def __init__(
         self,
@@ -53,15 +53,10 @@ class SupervisedCell(Cell):
         self._make = make
         self._values = host.tracing.values() if host.tracing is not None else ()
         """The spawner's values of the context variables that travel."""
-        self._is_starting = False
         self._failures: deque[float] | None = None
         """When the actor failed within the last `within` seconds."""
         self._wakeup: asyncio.Future[None] | None = None
         """Ends a pause early."""
-
-    @property
-    def is_restarting(self) -> bool:
-        return self._is_starting and self.has_work
 
     def close(self, *, drain: bool) -> None:
         super().close(drain=drain)
@@ -128,14 +123,12 @@ class SupervisedCell(Cell):
         tracing = self.host.tracing
         if tracing is not None:
             tracing.set_values(self._values)
-        self._is_starting = True
         try:
             actor = self._make()
             give_context(actor, MessageContext(self, None))
             self.actor = actor if tracing is None else tracing.traced(actor, self.ref)
             await actor.on_start()
         except BaseException as raised:
-            self._is_starting = False
             error = safe_exception(raised)
             self.actor = ENDED  # an object that did not start has no `on_stop`
             if self._ends_task(error):
@@ -143,7 +136,6 @@ class SupervisedCell(Cell):
                 raise
             await self._restart_or_stop(Fault(error, "on_start"))
         else:
-            self._is_starting = False
             self._stop_report = None
 
     async def _end_object(self) -> None:

@@ -115,15 +115,15 @@ async def test_after_shutdown_nothing_can_be_spawned_or_entered() -> None:
         await worker.ask("a")
 
 
-async def test_no_actor_is_spawned_while_the_system_shuts_down() -> None:
-    """[ACTOR-26] Not even a child."""
+async def test_no_top_level_actor_is_spawned_while_the_system_shuts_down() -> None:
+    """[ACTOR-26] Not even by an actor."""
     outcomes: list[Exception] = []
     async with ActorSystem() as system:
         worker = await system.spawn(Worker, notes=[])
 
         async def spawn(ctx: Context[Any]) -> None:
             try:
-                await ctx.spawn(Worker, notes=[])
+                await system.spawn(Worker, notes=[])
             except Exception as error:
                 outcomes.append(error)
 
@@ -248,3 +248,26 @@ async def test_a_hundred_thousand_idle_actors_stop_in_no_time(system: ActorSyste
         iterations += 1
         await asyncio.sleep(0)
     assert iterations < 10
+
+
+@pytest.mark.parametrize("stop_first", [False, True])
+async def test_a_supervisor_spawns_children_for_its_queued_messages(notes: list[str], stop_first: bool) -> None:
+    """[ACTOR-24] [ACTOR-26] That includes the last message, but not `on_stop`."""
+
+    class Supervisor(Actor[str]):
+        async def receive(self, msg: str, ctx: Context[str]) -> None:
+            await asyncio.sleep(0)  # let the stop begin
+            await ctx.spawn(Worker, notes=notes, label=msg)
+
+        async def on_stop(self) -> None:
+            with pytest.raises(ActorStoppedError if stop_first else SystemStoppedError):
+                await self.context.spawn(Worker, notes=notes)
+            notes.append("refused")
+
+    async with ActorSystem() as system:
+        supervisor = await system.spawn(Supervisor)
+        for label in "abc":
+            await supervisor.send(label)
+        if stop_first:
+            await system.stop(supervisor)
+    assert notes == ["c stops", "b stops", "a stops", "refused"]
