@@ -20,6 +20,9 @@ from casty.base.arguments import (
     checked_texts,
     checked_timeout,
 )
+from casty.base.exceptions import for_log
+from casty.base.logs import logger_of
+from casty.base.text import text_of
 from casty.client.leader import ClientLeader
 from casty.cluster.arguments import checked_duration, checked_keys, checked_replicated, checked_tls, own_name
 from casty.cluster.parts import ref_parts
@@ -46,6 +49,8 @@ from casty.runtime.no_await import refuse_await
 from casty.runtime.tracing import tracing_of
 from casty.values.value_codec import ValueCodec
 from casty.wire.messages import MessageCodec
+
+logger = logger_of(__name__)
 
 
 class BlockingOptions(TypedDict, total=False):
@@ -122,6 +127,9 @@ class ClientParts(Endpoint):
         self.workers = Workers(self, self.replicas, types)
         self.actors = TrustedActors(self.types)
         self._closing: asyncio.Task[None] | None = None
+        self._failure: SystemStoppedError | None = None
+        self.crashed = asyncio.Event()
+        """Set when an internal error has closed the client. `require_not_over` then raises it."""
 
     def ref(self, node_id: str, address: str) -> ActorRef[Any]:
         """The ref for the parts on the wire."""
@@ -157,7 +165,24 @@ class ClientParts(Endpoint):
             self.tick()
             self.leader.connections.check()
 
+    def crash(self, what: str, error: Exception) -> None:
+        text = f"this client has closed because {what} failed: {text_of(error, repr)}; create a new client"
+        logger.error("%s", text, exc_info=for_log(error), extra={"node": self.known_as})
+        if self._failure is not None:
+            return
+        self._failure = SystemStoppedError(text)
+        self._failure.__cause__ = error
+        self.crashed.set()
+        self._closing = self._closing or self.loop.create_task(self._close())
+        for job in self.workers.by_class:
+            self.workers.retire(job)
+        self.leases.end(self._failure)
+        self.replicas.session.end(self._failure)
+        self.leader.end(self._failure)
+
     def require_not_over(self, call: str) -> None:
+        if self._failure is not None:
+            raise self._failure
         if self.is_ending:
             raise SystemStoppedError(f"{call} was called on a client that is closed; nothing was done")
         self.check_loop()
@@ -170,7 +195,7 @@ class ClientParts(Endpoint):
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
-        error = SystemStoppedError("this client is closed")
+        error = self._failure or SystemStoppedError("this client is closed")
         await self.workers.stop()
         self.leases.end(error)
         await self.leases.drain()

@@ -150,6 +150,12 @@ class Connections:
 
     def check(self) -> None:
         """Pings silent members and looks for the leader, now and then regularly."""
+        try:
+            self._check()
+        except Exception as error:
+            self._endpoint.crash("the connection check", error)
+
+    def _check(self) -> None:
         now = self._endpoint.loop.time()
         if self._certificates is not None:
             self._certificates.check()

@@ -71,6 +71,10 @@ class Endpoint(ABC):
     def require_not_over(self, call: str) -> None:
         """Raises the error that has ended it, and RuntimeError outside its event loop."""
 
+    @abstractmethod
+    def crash(self, what: str, error: Exception) -> None:
+        """Log an unexpected exception in `what`, and fail all pending and future calls to the cluster."""
+
     async def require_running(self, call: str) -> None:
         """Like `require_not_over`, and raises RuntimeError before the start."""
         try:
@@ -88,9 +92,17 @@ class Endpoint(ABC):
         self._on_tick.append(callback)
 
     def tick(self) -> None:
-        """Calls the functions of `on_tick` now, and again every second."""
-        for callback in self._on_tick:
-            callback()
+        """Calls the functions of `on_tick` now, and again every second.
+
+        A callback that raises is reported to `crash` and dropped. The others keep running, because connections
+        need their pings until the shutdown is complete.
+        """
+        for callback in tuple(self._on_tick):
+            try:
+                callback()
+            except Exception as error:
+                self._on_tick.remove(callback)
+                self.crash("a periodic task", error)
         self._tick_timer.set(self.loop, self.loop.time() + TICK_SECONDS)
 
     def stop_ticking(self) -> None:

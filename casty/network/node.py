@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from casty.base.exceptions import for_log
+from casty.base.logs import logger_of
 from casty.base.text import text_of
 from casty.errors import StorageError, SystemStoppedError
 from casty.network.address import Address
@@ -14,6 +16,8 @@ from casty.network.options import NodeOptions
 from casty.raft.types import NodeId, ServerId
 from casty.runtime.registry import Registry
 from casty.wire.messages import MessageCodec
+
+logger = logger_of(__name__)
 
 
 class Failure:
@@ -131,6 +135,12 @@ class Node(Endpoint):
     def is_running(self) -> bool:
         """Whether its start has succeeded, and it does not close its connections yet."""
         return self.start_finished.is_set() and not self.is_ending
+
+    def crash(self, what: str, error: Exception) -> None:
+        if self.failure.error is None:
+            self.failure.crash(what, error)
+        else:  # `Failure` reports only the first error
+            logger.error("%s has failed", what, exc_info=for_log(error), extra={"node": self.known_as})
 
     def require_not_over(self, call: str) -> None:
         """Raises the error that ended Raft here, SystemStoppedError after the end, and RuntimeError outside the

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import inspect
 import os
 from collections.abc import Mapping
@@ -12,13 +11,13 @@ from typing import Any
 
 from casty.base.logs import logger_of
 from casty.cli.console import complain
-from casty.cli.exit_status import EXIT_UNREACHABLE, EXIT_USAGE
+from casty.cli.exit_status import EXIT_APPLICATION, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node import process
 from casty.cli.node.application import OPTIONS, Application, SetupError, load
 from casty.cli.node.settings import Settings, settings_from
 from casty.client.client import Client, ClientOptions, parts_of
 from casty.cluster.system import DistributedActorSystem
-from casty.errors import HandshakeError
+from casty.errors import HandshakeError, SystemStoppedError
 from casty.system import ActorSystem
 
 logger = logger_of(__name__)
@@ -41,6 +40,9 @@ def run_worker(arguments: argparse.Namespace) -> int:
     except HandshakeError as error:
         complain(f"casty worker: {error}")
         return EXIT_UNREACHABLE
+    except SystemStoppedError as error:
+        complain(f"casty worker: {error}")
+        return EXIT_APPLICATION
     except (ValueError, OSError) as error:
         complain(f"casty worker: {error}")
         return EXIT_USAGE
@@ -78,7 +80,8 @@ def _client(name: str | None, settings: Settings, options: Mapping[str, Any]) ->
 
 
 async def _live(client: Client, app: Application) -> None:
-    """Raises ValueError, SetupError and HandshakeError. After its first contact it never gives up."""
+    """Raises ValueError, SetupError and HandshakeError. After its first contact, only a crash of the
+    client ends it, with SystemStoppedError."""
     async with client:
         await app.prepare(client, "worker")
         name, classes = parts_of(client).known_as, parts_of(client).workers.by_class
@@ -88,6 +91,7 @@ async def _live(client: Client, app: Application) -> None:
         jobs = ", ".join(kind.__qualname__ for kind in classes)
         logger.info("worker %s takes the jobs %s", name, jobs, extra={"node": name})
         try:
-            await asyncio.Event().wait()
+            await parts_of(client).crashed.wait()
+            parts_of(client).require_not_over("casty worker")
         finally:
             logger.info("worker %s ends its attempts", name, extra={"node": name})
