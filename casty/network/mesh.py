@@ -276,6 +276,12 @@ class Mesh:
             if self.address_book.address_of(node_id) == dial.address:
                 self._go_reverse(node_id)
 
+    @property
+    def has_untried_seeds(self) -> bool:
+        """Whether no leader is known, and a seed name has an IP address that may still lead to one."""
+        shared = filter(self._dialler.has_alternatives, self.address_book.seeds)
+        return self._cluster.leader_id is None and any(self._dialler.has_untried(seed, "") for seed in shared)
+
     def _search_seeds(self) -> None:
         """Dial every address of the seed names while no leader is known (spec PEER-2).
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 import casty
+from casty.cli.main import main
 from tests.cluster.harness import client, meshed, node, until, within
 from tests.network.test_dialling import resolve
 from tests.network.test_tls import Authority
@@ -52,3 +55,19 @@ async def test_clients_get_past_a_node_outside_the_cluster(
         ):
             await within(light.wait_ready())
             await until(lambda: light.leader_id == full.leader_id == "a")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cluster", ["casty", "other"])
+async def test_the_cli_gets_past_a_node_outside_the_cluster(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], cluster: str
+) -> None:
+    """PEER-12: the first answer does not speak for the whole name."""
+    resolve(monkeypatch, "all.test", "127.0.0.2", "127.0.0.1")
+    async with (
+        node(node_id="wanted", size=1, cluster="casty") as wanted,
+        node(node_id="x", size=3, host="127.0.0.2", port=wanted.listen.port, cluster=cluster),
+    ):
+        await within(wanted.wait_ready())
+        await asyncio.to_thread(main, ["status", "--seeds", f"all.test:{wanted.listen.port}"])
+    assert "wanted" in capsys.readouterr().out

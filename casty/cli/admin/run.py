@@ -94,6 +94,8 @@ async def _run(arguments: argparse.Namespace, settings: Settings) -> int:
         parts, end = parts_of(system), time.monotonic() + ANSWER_SECONDS
         while parts.mesh.address_book.is_reaching_seeds and time.monotonic() < end:
             await asyncio.sleep(PAUSE_SECONDS / 10)  # a slower seed may belong to another cluster
+        while parts.mesh.has_untried_seeds and time.monotonic() < end:
+            await asyncio.sleep(PAUSE_SECONDS / 10)  # the first node to answer may not have joined yet
         seeds = {cluster: str(seed) for seed, cluster in parts.raft_host.peers.binding.at_seeds.items()}
         if len(seeds) < 2:
             return await COMMANDS[arguments.command](system, arguments)
@@ -123,7 +125,9 @@ async def _find(system: DistributedActorSystem, seeds: int) -> str | None:
             await system.lookup(ACTOR, timeout=1.0)
         except ActorNotFoundError:
             reasons = [*refusals.reasons(), *refusals.troubles()]
-            if len(reasons) >= seeds:
+            if parts_of(system).mesh.has_untried_seeds:
+                await asyncio.sleep(ANSWER_SECONDS / FIND_ATTEMPTS)  # the next address is dialled with backoff
+            elif len(reasons) >= seeds:
                 break
         else:
             return None
