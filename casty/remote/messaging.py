@@ -42,6 +42,7 @@ from casty.remote.ask_errors import application_error, code_of, error_of, named
 from casty.remote.lookup import Lookups
 from casty.remote.tracing import RemoteContext
 from casty.remote.watches import ACTOR, RemoteWatches
+from casty.values.application_errors import text_only, text_only_warning
 from casty.wire.messages import (
     ActorMessage,
     AskRequest,
@@ -198,12 +199,21 @@ class RemoteAsker:
         if isinstance(error, CastyError):
             self.connection.send(wire.encode(_failure(self.number, *code_of(error))))
             return
-        response = _failure(self.number, "ACTOR_FAILED", type(error).__name__, text_of(error))
+        kind = type(error).__name__
         try:
-            frame = wire.encode(response._replace(error=wire.values.encode(error)))
+            frame = self._rejection(kind, error)
         except (SerializationError, MessageTooLargeError) as problem:
-            frame = wire.encode(self._unsendable(error, problem))
+            warning = text_only_warning(f"actor {self.actor}", error, problem)
+            log = LimitedLogger(logger, self._node.log_limiter)
+            log.warning(warning, key=("rejection", type(error)), actor=self.actor)
+            frame = self._rejection(kind, text_only(error))
         self.connection.send(frame)
+
+    def _rejection(self, kind: str, error: ApplicationError) -> bytes:
+        """Encodes the response frame for an application error whose class is named `kind` (spec VALUE-9)."""
+        wire = self._node.wire
+        response = _failure(self.number, "ACTOR_FAILED", kind, text_of(error))
+        return wire.encode(response._replace(error=wire.values.encode(error)))
 
     def _unsendable(self, value: object, problem: BaseException) -> AskResponse:
         """The error response for a reply that cannot be sent (spec MSG-8). The log names the actor."""

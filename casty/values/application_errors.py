@@ -6,12 +6,15 @@ from collections.abc import Callable, Iterator
 from types import MemberDescriptorType
 from typing import Any, Final, cast
 
-from casty.base.text import shown
+from casty.base.text import packable, shown, text_of
 from casty.errors import ApplicationError
 from casty.values.packing import has_form, unpack
 from casty.values.record_codecs import ConvertedCodec
 
 ERROR_TYPE: Final = "casty:Error"
+
+FALLBACK_TEXT_MAX: Final = 2_000
+"""Characters that `text_only` keeps. A response holds the text three times and must fit any frame."""
 
 _FORM: Final = [(str, str, list, dict)]
 ORIGINAL: Final = "$original"
@@ -49,6 +52,19 @@ def error_codec(
         return error
 
     return ConvertedCodec(ApplicationError, ERROR_TYPE, encode, decode)
+
+
+def text_only(error: ApplicationError) -> ApplicationError:
+    """Returns the base-class error that replaces one that cannot be serialized or is too large (ACTOR-77)."""
+    return ApplicationError(packable(text_of(error))[:FALLBACK_TEXT_MAX])
+
+
+def text_only_warning(source: str, error: ApplicationError, problem: BaseException) -> str:
+    """Returns the log line that explains why the error raised by `source` was replaced with `text_only`."""
+    return (
+        f"{source} raised {type(error).__qualname__}, which cannot be sent and arrives as a plain "
+        f"ApplicationError: {text_of(problem)}; give it only arguments and attributes that fit in a message"
+    )
 
 
 def text_in(data: bytes) -> str:

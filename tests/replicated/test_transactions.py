@@ -206,6 +206,38 @@ async def test_an_application_error_travels_like_a_reply(
     assert [record for record in caplog.records if "sold out" in record.getMessage()] == []
 
 
+def refuse_with(attribute: str) -> None:
+    error = SoldOutError.__new__(SoldOutError, "no tea")
+    vars(error)["detail"] = bytes(17 << 20) if attribute == "huge" else object()
+    raise error
+
+
+class Refuser(Actor[str]):
+    async def receive(self, msg: str, ctx: object) -> None:
+        refuse_with(msg)
+
+
+@pytest.mark.parametrize("attribute", ["unserializable", "huge"])
+async def test_an_error_that_cannot_be_sent_arrives_as_the_base_class(
+    cluster: Cluster,
+    system: DistributedActorSystem,
+    client: Client,
+    caplog: pytest.LogCaptureFixture,
+    attribute: str,
+) -> None:
+    """[ACTOR-77], VALUE-9: a refusal must not look like a lost reply."""
+    await cluster.run_on("n1", lambda member: member.spawn(Refuser, name="refuser"))
+    refuser = await system.lookup("refuser", timeout=5)
+    for ref, message in (
+        (refuser, attribute),
+        (client.ref("it"), do(lambda self, ctx: refuse_with(attribute))),
+    ):
+        with pytest.raises(ApplicationError, match=r"^no tea$") as caught:
+            await ref.ask(message)
+        assert caught.type is ApplicationError
+    assert "raised SoldOutError, which cannot be sent" in caplog.text
+
+
 async def test_an_asker_without_the_class_gets_the_base_class(client: Client) -> None:
     """[ACTOR-77], VALUE-9: the stored response outlives the class. A frozen dataclass cannot be raised."""
 

@@ -37,6 +37,7 @@ from casty.replicated.jobs.job import Handler, Job, JobContext
 from casty.replicated.jobs.messages import MARGIN_SECONDS, PREFIX, STATUS, Attempt, Limits, Outcome, Status
 from casty.replicated.refs import ReplicaClient
 from casty.replicated.requests import TEXT_MAX
+from casty.values.application_errors import text_only, text_only_warning
 from casty.values.dataclass_codec import is_sendable_class
 from casty.values.types import TypeRegistry, wire_name
 
@@ -304,6 +305,9 @@ class Worker:
             data = self._codec.encode(value)
             check_size(len(data), self._endpoint.wire.frame_bytes_max)
         except (SerializationError, MessageTooLargeError) as error:
+            if outcome == "rejected" and isinstance(value, ApplicationError):
+                self._warn(type(value), text_only_warning(f"a job of {self._address}", value, error))
+                return outcome, self._codec.encode(text_only(value))
             return self._lost(error)
         return outcome, data
 
