@@ -6,12 +6,14 @@ import asyncio
 import contextlib
 import ctypes
 import gc
+import importlib
 import logging.handlers
 import os
 import queue
 import re
 import signal
 import socket
+import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
@@ -36,6 +38,7 @@ from casty import (
     connect,
 )
 from casty.cluster import loop_watchdog
+from casty.replicated import time_limit
 from tests.cluster.harness import free_port, until
 from tests.processes.nodes import ALONE, BOUND, NodeProcess, node
 
@@ -90,6 +93,37 @@ def deadlock() -> None:
     libc.pthread_mutex_lock(mutex)
 
 
+def work_briefly() -> None:
+    end = time.thread_time() + 0.08
+    while time.thread_time() < end:
+        sum(range(200))
+
+
+def release_the_gil() -> None:
+    for _ in range(30):
+        time.sleep(1e-6)
+
+
+def poll() -> NoReturn:
+    while True:
+        time.sleep(0.01)
+
+
+def beside_busy_threads(act: Callable[[], object], threads: int) -> None:
+    done = threading.Event()
+
+    def compute() -> None:
+        while not done.is_set():
+            sum(range(200))
+
+    try:
+        for _ in range(threads):
+            threading.Thread(target=compute, daemon=True).start()
+        act()
+    finally:
+        done.set()
+
+
 IN_PYTHON = {each.__name__: each for each in (spin, catch_all, give_up, recurse, retry, log)}
 ACTS: dict[str, Callable[[], object]] = {
     **IN_PYTHON,
@@ -101,6 +135,13 @@ ACTS: dict[str, Callable[[], object]] = {
     "crash": lambda: os.kill(os.getpid(), signal.SIGKILL),
     "deadlock": deadlock,
     "compute": lambda: sum(range(1 << 60)),
+    "slow import": lambda: importlib.import_module("slow_library"),
+    "hung import": lambda: importlib.import_module("hung_library"),
+    "contended work": lambda: beside_busy_threads(work_briefly, 6),
+    "contended calls": lambda: beside_busy_threads(release_the_gil, 4),
+    "contended spin": lambda: beside_busy_threads(spin, 1),
+    "contended poll": lambda: beside_busy_threads(poll, 1),
+    "contended sleep": lambda: beside_busy_threads(lambda: time.sleep(3600), 1),
     "nothing": lambda: None,
 }
 
@@ -170,6 +211,9 @@ class Blocker(Actor[str]):
 async def setup(system: DistributedActorSystem) -> None:
     os.environ["CASTY_IS_NODE"] = "1"
     loop_watchdog.BLOCKED_SECONDS_MAX = 6
+    time_limit.IMPORT_SECONDS_MAX = 4
+    if "SLOW_LIBRARIES" in os.environ:
+        sys.path.append(os.environ["SLOW_LIBRARIES"])
     system.replicate("buggy", Buggy)
     system.replicate("good", Buggy)
     await system.spawn(Blocker, name="blocker")
@@ -233,6 +277,51 @@ def test_a_loop_in_another_thread_is_interrupted(tmp_path: Path) -> None:
     gc.collect()  # `retry` fills the stack, where the finalizers of earlier tests' garbage would fail
     asyncio.run(asyncio.to_thread(asyncio.run, serve()))
     assert not _records.mutex.locked()
+
+
+def write_libraries(folder: Path, seconds: float) -> None:
+    (folder / "slow_library.py").write_text(f"import time\nfor _ in range(5): time.sleep({seconds / 5})")
+    (folder / "hung_library.py").write_text("import time\nwhile True: time.sleep(0.01)")
+
+
+async def check_only_faulty_code_fails(caller: Client | DistributedActorSystem, *faulty: str) -> None:
+    buggy = caller.ref("buggy", Buggy)
+    for runs, what in enumerate(("slow import", "contended work", "contended calls"), start=1):
+        assert await buggy.ask(Act(what), timeout=BOUND) == runs
+    for what in ("hung import", "contended spin", *faulty):
+        with pytest.raises(ActorFailedError, match="TimeLimitExceeded"):
+            await buggy.ask(Act(what), timeout=BOUND)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_casty_node_does_not_count_imports_or_other_threads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-85], [ACTOR-86]: the import and the polling outlast the 3 s after which a stuck node exits."""
+    write_libraries(tmp_path, 3.4)
+    monkeypatch.setenv("SLOW_LIBRARIES", str(tmp_path))
+    async with alone(tmp_path) as (_, client):
+        await check_only_faulty_code_fails(client, "contended sleep", "contended poll")
+
+
+@pytest.mark.slow
+def test_a_node_without_signals_does_not_count_imports_or_other_threads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-85]: as on macOS, no thread can read the CPU clock of another."""
+    write_libraries(tmp_path, 0.5)
+    monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path)])
+    monkeypatch.setattr(time_limit, "IMPORT_SECONDS_MAX", 1.0)
+    monkeypatch.delattr(time, "pthread_getcpuclockid", raising=False)
+
+    async def serve() -> None:
+        system = DistributedActorSystem("127.0.0.1", 0, expected_cluster_size=1, transaction_timeout=0.2)
+        system.replicate("buggy", Buggy)
+        async with system:
+            await check_only_faulty_code_fails(system)
+
+    asyncio.run(asyncio.to_thread(asyncio.run, serve()))
 
 
 @pytest.mark.slow
