@@ -227,7 +227,13 @@ ENDINGS: dict[str, tuple[Callable[[], object], str, str, bool]] = {
     "no value": (object, "ApplicationError", "cannot be sent", True),
     "large": (lambda: bytes(3 << 20), "ApplicationError", "the limit is", True),
     "huge": (lambda: bytes(20 << 20), "ApplicationError", "cannot be sent", True),
-    "large error": (raising(DeclinedError(bytes(3 << 20))), "ApplicationError", "the limit is", True),
+    "large error": (raising(DeclinedError("no" * (1 << 20))), "ApplicationError", "nonono", False),
+    "unserializable error": (
+        raising(DeclinedError(OSError("no funds"))),
+        "ApplicationError",
+        "no funds",
+        False,
+    ),
 }
 
 

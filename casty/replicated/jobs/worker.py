@@ -30,6 +30,7 @@ from casty.errors import (
 )
 from casty.log.proposals import check_size
 from casty.network.endpoint import Endpoint
+from casty.remote.ask_errors import application_error
 from casty.replicated import causes
 from casty.replicated.context_variables import restore_context
 from casty.replicated.jobs import messages, results
@@ -37,7 +38,7 @@ from casty.replicated.jobs.job import Handler, Job, JobContext
 from casty.replicated.jobs.messages import MARGIN_SECONDS, PREFIX, STATUS, Attempt, Limits, Outcome, Status
 from casty.replicated.refs import ReplicaClient
 from casty.replicated.requests import TEXT_MAX
-from casty.values.application_errors import text_only, text_only_warning
+from casty.values.application_errors import text_in, text_only, text_only_warning
 from casty.values.dataclass_codec import is_sendable_class
 from casty.values.types import TypeRegistry, wire_name
 
@@ -306,10 +307,14 @@ class Worker:
             check_size(len(data), self._endpoint.wire.frame_bytes_max)
         except (SerializationError, MessageTooLargeError) as error:
             if outcome == "rejected" and isinstance(value, ApplicationError):
-                self._warn(type(value), text_only_warning(f"a job of {self._address}", value, error))
-                return outcome, self._codec.encode(text_only(value))
+                return outcome, self._encoded_text(value, error)
             return self._lost(error)
         return outcome, data
+
+    def _encoded_text(self, error: ApplicationError, problem: CastyError) -> bytes:
+        """Encodes the replacement for an error that cannot be sent, and logs why (ACTOR-77)."""
+        self._warn(type(error), text_only_warning(f"a job of {self._address}", error, problem))
+        return self._codec.encode(text_only(error))
 
     def _lost(self, error: CastyError) -> Report:
         self._warn("lost", text := f"the result of a job of {self._address} cannot be sent: {error}")
@@ -317,6 +322,7 @@ class Worker:
 
     async def _report(self, queue: str, attempt: Attempt, outcome: Outcome, data: bytes) -> None:
         """Repeats the report until the queue has it. A copy has no effect there."""
+        is_shortened = False
         while not self._endpoint.is_ending:
             message = messages.report(attempt, outcome, data)
             try:
@@ -328,7 +334,11 @@ class Worker:
             except CastyError as error:
                 if outcome not in ("done", "rejected"):
                     break  # the attempt ends at its deadline
-                outcome, data = self._lost(error)
+                if outcome == "rejected" and not is_shortened:
+                    data = self._encoded_text(application_error(self._codec, text_in(data), data), error)
+                    is_shortened = True
+                else:
+                    outcome, data = self._lost(error)
             else:
                 break
         self._unreported.discard((attempt.stamp, attempt.serial))
