@@ -26,6 +26,7 @@ class Report(Query[bytes]):
 
     number: int
     size: int = 0
+    steps: int = 1
 
 
 type Message = list[Any] | Count | Report
@@ -43,14 +44,19 @@ class Crowd(ReplicatedActor[Message]):
 
     async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
         match msg:
-            case Report(_, size):
-                self._work("queries")
+            case Report(_, size, steps):
+                self._work("queries", steps)
                 ctx.reply(bytes(size))
             case ["add"]:
                 self.count += 1
             case ["work"]:
                 self._work("messages")
                 self.count += 1
+            case ["mark", int(key), int(steps)]:
+                self._work("messages", steps)
+                self.rows[key] = b""
+            case ["marks"]:
+                ctx.reply(list(self.rows))
             case ["after", [*delays], later]:
                 for delay in delays:
                     ctx.send_after(delay, later)
@@ -67,8 +73,8 @@ class Crowd(ReplicatedActor[Message]):
                 pass
         ctx.reply(self.count + len(self.rows))
 
-    def _work(self, kind: str) -> None:
-        self.process.loop.work(WORK_SECONDS)
+    def _work(self, kind: str, steps: int = 1) -> None:
+        self.process.loop.work(steps * WORK_SECONDS)
         self.world.counts[f"flood: {kind}"] += 1
 
 

@@ -22,6 +22,7 @@ from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.application import LEASE_SECONDS, POISON
 from tests.simulation.apps.health import require_service
 from tests.simulation.apps.node import PORT, Node
+from tests.simulation.apps.overload import overload
 from tests.simulation.apps.tellers import order
 from tests.simulation.apps.work import burst, echo
 from tests.simulation.apps.world import EPOCH, World
@@ -466,7 +467,7 @@ EVENTS: dict[str, Callable[[World], None]] = {
     for event in (
         *(clock, evict, slow_apply, slow_snapshot, wrong_actor, local_error, poison, deploy),
         *(failover, deaf_leader, fall_behind, remove, reshuffle, lost_disk, power_cuts, quiet, outage),
-        *(cut_off, silent_leader, load.flood, load.full_disks, load.orphan),
+        *(cut_off, silent_leader, load.flood, load.full_disks, load.orphan, overload),
         *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.stranger),
         *(bank.conflicts, bank.rush, bank.upgrade, bank.lost_workers, hostile_clients.intruder),
         *(

@@ -23,10 +23,11 @@ HOSTILE_WITH_DISKS = ("crashes", "crashes", "unlucky kills", "full store")
 
 HARMLESS = (
     *("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "orphan"),
+    "overload",
     *HOSTILE,
 )
 """Events during which a cluster without faults keeps its leases. Each event is a function in `events`."""
-CALM = ("flood", "full disks", "orphan", "quiet", *HOSTILE, *HOSTILE_WITH_DISKS)
+CALM = ("flood", "overload", "full disks", "orphan", "quiet", *HOSTILE, *HOSTILE_WITH_DISKS)
 """They check what holds only without faults."""
 ANY_CLUSTER = (
     "clock",
@@ -60,6 +61,7 @@ EVENTS = (
     *OF_ENGINE_WITH_DISKS,
     *OF_LIGHTS,
     "lost workers",
+    "overload",
     *HOSTILE,
     *HOSTILE_WITH_DISKS,
 )
@@ -162,4 +164,6 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         rounds.insert(place, lost_workers)
     if rng.random() < 0.5:
         rounds.append(draw_round((*HOSTILE, *HOSTILE_WITH_DISKS * has_disks)))
+    if rng.random() < 0.2:
+        rounds.append(draw_round(("overload",)))
     return replace(plan, rounds=tuple(each for each in rounds if each.event not in without))
