@@ -26,6 +26,7 @@ from casty.replicated.layout import (
     REPEATING,
     ROWS,
     TIMERS,
+    TOMBSTONES,
 )
 from casty.replicated.leader import Leader
 from casty.replicated.namesakes import stored_groups
@@ -148,7 +149,7 @@ def _delete_actors(name: str, pending: PendingState) -> None:
     pending.set(index.switch_key(name), None)
     pending.set(index.last_change_key(name), None)
     pending.indexed.discard(name.encode())
-    for space in (ACTORS, ROWS, TIMERS, REPEATING, JOBS, IDEMPOTENCY, CHANGES):
+    for space in (ACTORS, ROWS, TIMERS, REPEATING, JOBS, IDEMPOTENCY, CHANGES, TOMBSTONES):
         for end in (b"/", b"\0"):
             prefix = space + name.encode() + end
             pending.delete_range(prefix, end_of(prefix))

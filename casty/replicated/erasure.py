@@ -103,6 +103,8 @@ class Erasure:
             await self._sweep(before, REPLIES, self._erase_replies)
             await self._sweep(before, IDEMPOTENCY, self._erase_record)
             await self._sweep(before, EXPIRY, self._erase_expiry)
+            # A leader running 0.3 removes tombstones without their pointers, which contain the actors' keys.
+            await self._sweep(before, layout.TOMBSTONES, lambda key, _: _deletion(key))
             await self._sweep(before, DUE, self._erase_due_key)
             for queue in StoredQueue.all_in(before):
                 await self._sweep(before, queue.entries_prefix, partial(self._erase_job, queue.address))

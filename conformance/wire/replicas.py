@@ -23,7 +23,7 @@ from conformance.wire.msgpack_reader import PackedError
 from conformance.wire.value import value_in
 
 _MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, OverflowError, PackedError)
-_INDEXES: Final = (b"d", b"i", b"e", b"l", b"v")
+_INDEXES: Final = (b"d", b"i", b"e", b"g", b"l", b"v")
 """These keys only repeat what the line of another key says."""
 _QUEUE: Final = b"$jobs/"
 

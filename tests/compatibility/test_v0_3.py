@@ -19,7 +19,7 @@ from casty.cluster.system import parts_of
 from casty.log.new_cluster import begin_new_cluster
 from casty.log.snapshot_data import read_chunks, read_contents
 from casty.raft.types import NodeId
-from casty.replicated.layout import SESSIONS
+from casty.replicated.layout import CHANGES, SESSIONS, TOMBSTONES
 from casty.replicated.store import Store
 from casty.storage import snapshots
 from casty.testing import check_backup
@@ -177,6 +177,20 @@ async def test_a_feed_with_repeated_tombstones_continues(virtual_time: None) -> 
         await system.ref("feed/back").ask("stop")
         seen, _ = await read_feed(system, cursor)
         assert seen == [("gone", 1), ("back", casty.Deleted)]
+
+
+async def test_old_tombstones_expire_without_disturbing_a_new_one(virtual_time: None) -> None:
+    """CHANGES-1: the six tombstones written by 0.3 have no pointers."""
+    async with restored(after=7 * 86_400 - BACKUP_TIME - 10) as system:
+        store = parts_of(system).replicas.store
+        _, cursor = await read_feed(system, None)
+        await system.ref("feed/back").ask("stop")
+        assert store.data.count(CHANGES) == 8
+        await asyncio.sleep(30)
+        assert store.data.count(CHANGES) == 2
+        assert store.data.count(TOMBSTONES) == 1
+        seen, _ = await read_feed(system, cursor)
+        assert seen == [("back", casty.Deleted)]
 
 
 async def test_sessions_stay_open_until_they_have_been_idle_for_an_hour(virtual_time: None) -> None:

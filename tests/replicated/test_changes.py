@@ -22,6 +22,7 @@ from casty import (
     UpToDate,
 )
 from casty.replicated.changes import feed, index
+from casty.replicated.layout import CHANGES, EXPIRY, TOMBSTONES
 from casty.testing import Cluster
 from tests.replicated import scripts
 from tests.replicated.inside import now, stored
@@ -146,3 +147,26 @@ async def test_a_cursor_expires_only_if_a_later_deletion_is_forgotten(cluster: C
     for copy in (late, new):
         assert await copy.read(system)
         assert copy.values == {"a": 1, "b": 1}
+
+
+async def test_repeated_deletions_leave_one_tombstone(cluster: Cluster) -> None:
+    """[ACTOR-83], CHANGES-1: replacing a tombstone expires no cursor, and the last one lasts a full week."""
+    system = await cluster.start(1, setup)
+    actor = system.ref("it/door", Scripted)
+
+    def key_counts() -> list[int]:
+        return [len(stored(cluster.systems["n1"], prefix)) for prefix in (CHANGES, EXPIRY, TOMBSTONES)]
+
+    await actor.ask(ADD)
+    copy = Copy()
+    await copy.read(system)
+    for _ in range(3):
+        await actor.ask(ADD)
+        assert key_counts() == [1, 0, 0]
+        await actor.ask(STOP)
+        await cluster.advance(days=6)
+        assert key_counts() == [1, 1, 1]
+    assert await copy.read(system)
+    assert copy.values == {}
+    await cluster.advance(days=2)
+    assert key_counts() == [0, 0, 0]

@@ -1,6 +1,10 @@
 """The index of a feed: the actors of one name in the order of their last change (spec CHANGES-1). Pure.
 
 A name has an index if the store has its `Switch`. So each leader keeps it, whatever its code declares.
+
+A deleted actor leaves a tombstone in the index. The index is ordered by stamp, so a pointer under the actor's
+key locates the tombstone, which is removed if the actor is created again. Tombstones written by 0.3 have no
+pointer and stay until they expire.
 """
 
 from __future__ import annotations
@@ -11,8 +15,8 @@ from typing import Any, Final, NamedTuple, cast
 
 from casty.base.sorted_map import SortedMap, end_of
 from casty.replicated import layout
-from casty.replicated.layout import ACTORS, CHANGES, LAST_CHANGES, SWITCHES
-from casty.replicated.store import STAMP_BYTES, Writes
+from casty.replicated.layout import ACTORS, CHANGES, LAST_CHANGES, SWITCHES, TOMBSTONES
+from casty.replicated.store import STAMP_BYTES, TIME_BYTES, Writes
 from casty.values.packing import pack, unpack
 
 DELETION_MILLIS: Final = 7 * 86_400_000
@@ -68,8 +72,30 @@ def add_changes(data: SortedMap, names: set[bytes], writes: Writes, now: int, st
             writes.keys[prefix + layout.version_of(before)] = None
         writes.keys[prefix + stamp] = (DELETED if record is None else EXISTS) + key
         writes.keys[last] = max(stamp, writes.keys.get(last) or b"")
+        if before is None or record is None:
+            _remove_tombstone(data, _pointer_key(name, key), prefix, writes)
         if record is None:
-            writes.keys[layout.expiry_key(now + DELETION_MILLIS, prefix + stamp)] = b""
+            expires = now + DELETION_MILLIS
+            writes.keys[layout.expiry_key(expires, prefix + stamp)] = b""
+            writes.keys[_pointer_key(name, key)] = expires.to_bytes(TIME_BYTES) + stamp
+
+
+def _pointer_key(name: bytes, key: bytes) -> bytes:
+    return b"%b%b\0%b" % (TOMBSTONES, name, key)
+
+
+def _remove_tombstone(data: SortedMap, pointer_key: bytes, index_prefix: bytes, writes: Writes) -> None:
+    """Add the writes that remove an actor's previous tombstone, if it has one.
+
+    No cursor expires: a reader that has not seen the tombstone will see the entry that supersedes it.
+    """
+    pointer = data.get(pointer_key)
+    if pointer is None:
+        return
+    tombstone_key = index_prefix + pointer[TIME_BYTES:]
+    writes.keys[tombstone_key] = None
+    writes.keys[layout.expiry_key(layout.time_of(pointer), tombstone_key)] = None
+    writes.keys[pointer_key] = None
 
 
 def build(data: SortedMap, name: str, stamps: Iterator[bytes]) -> Writes:
@@ -89,8 +115,16 @@ def build(data: SortedMap, name: str, stamps: Iterator[bytes]) -> Writes:
 
 
 def note_forgotten(data: SortedMap, key: bytes, writes: Writes) -> None:
-    """Adds the write that lets the cursors before this deletion expire."""
+    """Add the writes that expire the cursors before the tombstone at `key`, and remove its pointer."""
     name = layout.address_in(key)
-    if (switch := Switch.find(data, name)) is not None and data.get(key) is not None:
-        forgotten = max(switch.forgotten, key[-STAMP_BYTES:])
-        writes.keys[switch_key(name)] = pack(switch._replace(forgotten=forgotten))
+    switch = Switch.find(data, name)
+    tombstone = data.get(key)
+    if switch is None or tombstone is None:
+        return
+    stamp = key[-STAMP_BYTES:]
+    writes.keys[switch_key(name)] = pack(switch._replace(forgotten=max(switch.forgotten, stamp)))
+    pointer_key = _pointer_key(name.encode(), tombstone.removeprefix(DELETED))
+    pointer = data.get(pointer_key)
+    # If 0.3 wrote this tombstone, the pointer may belong to a newer one.
+    if pointer is not None and pointer.endswith(stamp):
+        writes.keys[pointer_key] = None

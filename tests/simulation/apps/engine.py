@@ -14,14 +14,14 @@ from casty.cluster.parts import Parts
 from casty.log.proposals import Done as Applied
 from casty.raft.types import ClusterId
 from casty.replicated.jobs.messages import take
-from casty.replicated.layout import SESSIONS
+from casty.replicated.layout import CHANGES, EXPIRY, SESSIONS, TOMBSTONES, address_in
 from casty.replicated.leader import OPEN_BATCHES_MAX, LeaderObserver
 from casty.replicated.pending import PendingState
 from casty.replicated.requests import EXPIRED, MESSAGE, Done, Response
 from casty.replicated.route import Route
 from casty.replicated.sender import Request
 from casty.replicated.sessions import SESSIONS_MAX, Session
-from casty.replicated.store import Batch, Writes
+from casty.replicated.store import TIME_BYTES, Batch, Writes
 from casty.testing.recorder import wrap
 from tests.simulation.apps.accounts import Run
 
@@ -70,6 +70,21 @@ class Engine(LeaderObserver):
         self._futile = 0
         if writes is not None and not self._node.is_stranger:
             self._world.books.note_batch(self._store.stamp, writes, self._node.name)
+            if any(key.startswith(CHANGES) for key in writes.keys):
+                self._check_feeds()
+
+    def _check_feeds(self) -> None:
+        """Check that a feed grows with the number of keys, not with the number of changes (CHANGES-1)."""
+        data = self._store.data
+        entries = dict(data.with_prefix(CHANGES))
+        actors = [(address_in(key), value[1:]) for key, value in entries.items()]
+        if len(set(actors)) != len(actors):
+            self._world.violate("a feed has one entry per key", str(actors))
+        tombstones = {key for key, value in entries.items() if value.startswith(b"-")}
+        expiring = [key[len(EXPIRY) + TIME_BYTES :] for key, _ in data.with_prefix(EXPIRY)]
+        expiring_entries = {key for key in expiring if key.startswith(CHANGES)}
+        if expiring_entries != tombstones or data.count(TOMBSTONES) != len(tombstones):
+            self._world.violate("each tombstone has one expiry key and one pointer", str(entries))
 
     def _apply(self, apply: Callable[..., bool], *batch: object) -> bool:
         self._futile += 1
