@@ -18,6 +18,21 @@ AHEAD_RATE: Final = 0.95
 """The speed of a time that is ahead of the clocks. A timer is then late by at most 5 % of its delay."""
 
 
+def due_after(now: int, delay: int) -> int:
+    """Return the due time of a timer that starts at `now`. All values are in milliseconds.
+
+    Actors see times as floats in seconds, where 2.3 - 1.5 < 0.8. If rounding would make the timer look early,
+    however the comparison is arranged, it is due one millisecond later (ACTOR-58, spec REPLICA-14).
+    """
+    due = now + delay
+    start = now / 1000
+    end = due / 1000
+    seconds = delay / 1000
+    if end < start + seconds or end - start < seconds or end - seconds < start:
+        return due + 1
+    return due
+
+
 class LogClock:
     """`agreed_time` returns the seconds since 1970 by the voters' clocks, or None without a majority."""
 

@@ -285,3 +285,35 @@ async def test_a_timer_is_not_early_by_a_sum_of_floats(world: World) -> None:
         await world.ask(f"it/{key}", do(start))
         await asyncio.sleep(5.013)
         assert min(await world.ask(f"it/{key}", NOTES)) >= 0
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("method", ["send_after", "send_every", "send_when_idle"])
+async def test_a_timer_is_not_early_by_a_difference_of_floats(cluster: Cluster, method: str) -> None:
+    """[ACTOR-58], REPLICA-14: this includes an idle timer that a message has restarted."""
+    waits: list[tuple[float, float]] = []
+
+    class Stopwatch(ReplicatedActor[str]):
+        def __init__(self) -> None:
+            self.started = 0.0
+
+        async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+            if msg == "ring":
+                waits.append((self.started, ctx.time))
+                ctx.stop()
+                return
+            self.started = ctx.time
+            if ctx.is_new:
+                getattr(ctx, method)(0.8, "ring")
+
+    system = await cluster.start(1, lambda system: system.replicate("watch", Stopwatch))
+    for key in range(40):
+        await system.ref(f"watch/{key}").ask("start")
+        if method == "send_when_idle" and key % 2:
+            await system.ref(f"watch/{key}").ask("restart")
+        await asyncio.sleep(0.113)
+    await asyncio.sleep(1)
+    assert len(waits) == 40
+    for started, fired in waits:
+        assert 0.8 <= fired - started < 0.81
+        assert fired - 0.8 >= started

@@ -14,6 +14,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from datetime import timedelta
 from typing import NamedTuple
 
+from casty.replicated.clock import due_after
 from casty.replicated.layout import LAST_TOKEN, PAUSES, SESSIONS
 from casty.replicated.store import Writes
 from casty.testing.history import History
@@ -178,11 +179,12 @@ class Books:
         for receiver, notice in run.sent:
             self.outbox[run.account, receiver].append((notice, derive("send", receiver)))
         if order.kind == "hold":
-            due = now + math.ceil(timedelta(seconds=order.seconds).total_seconds() * 1000)
+            delay = math.ceil(timedelta(seconds=order.seconds).total_seconds() * 1000)
+            due = now + delay if order.is_dated else due_after(now, max(0, delay))
             timer = derive("timer", due if order.is_dated else None)
             timers[run.id, "expire"] = Alarm(max(now, due), timer, may_wait=bool(order.asks))
             if order.interval:
-                due = now + math.ceil(order.interval * 1000)
+                due = due_after(now, math.ceil(order.interval * 1000))
                 timers[run.id, "tick"] = Alarm(due, derive("timer", None), may_wait=False)
         holds = {key for key, _, _ in run.after.holds}
         self.timers[run.account] = {key: timer for key, timer in timers.items() if key[0] in holds}
