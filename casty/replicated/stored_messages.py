@@ -171,7 +171,7 @@ class StoredMessages(LeaderObserver, ABC):
                     leader.when_applied(self._retry_after_commit)
                 return delay
         try:
-            status, data, writes, sent, _, conversions = self._executor.run(
+            status, data, effects, sent, _, conversions = self._executor.run(
                 leader.pending, address, stored.message, stored.context, cause=stored.cause, before=before
             )
         except UnreadableError as unreadable:
@@ -195,7 +195,10 @@ class StoredMessages(LeaderObserver, ABC):
             stored.after(leader.pending.now).delete_in(consume)  # one that repeats would end more processes
         if status != OK:
             return self._set_aside(stored, consume, dead_key, error)
-        writes.keys = consume.keys | writes.keys
+        # The order matters: if the actor has stopped, it deletes the next occurrence of a repeating timer.
+        writes = Writes()
+        writes.extend(consume)
+        writes.extend(effects)
         size = leader.pending.complete(writes)
         if (too_large := leader.too_large(size)) is not None:
             if conversions:

@@ -317,3 +317,17 @@ async def test_a_timer_is_not_early_by_a_difference_of_floats(cluster: Cluster, 
     for started, fired in waits:
         assert 0.8 <= fired - started < 0.81
         assert fired - 0.8 >= started
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("method", ["send_every", "send_when_idle"])
+async def test_a_repeating_timer_that_stops_its_actor_leaves_nothing(cluster: Cluster, method: str) -> None:
+    """REPLICA-14: the timer's next occurrence is deleted with the actor."""
+    system = await cluster.start(1, setup)
+    await system.ref("it/a", Scripted).ask(
+        do(lambda self, ctx: self.notes.append(getattr(ctx, method)(1, STOP)))
+    )
+    assert stored(cluster.systems["n1"], b"t")
+    await asyncio.sleep(3)
+    for prefix in (b"a", b"t", b"i", b"d"):
+        assert not stored(cluster.systems["n1"], prefix)
