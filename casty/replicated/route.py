@@ -17,7 +17,7 @@ from casty.raft.types import ClusterId, NodeId
 from casty.replicated.handler import RequestHandler
 from casty.replicated.requests import QUERY, READS, Done, RequestFrame, Response
 from casty.replicated.sender import OpenCalls, Request, RequestSender
-from casty.replicated.shedding import budget_millis, latest_start
+from casty.replicated.shedding import query_budget_millis
 from casty.wire.member_schema import STORE
 
 
@@ -58,7 +58,7 @@ class Route:
         reason = "there is no answer yet"
         while True:  # `retry` would need a timer for each call
             try:
-                outcome = self.attempt(self._with_budget(request, deadline))
+                outcome = self.attempt(self._with_budget(request, seconds, deadline))
                 return await self._endpoint.deadlines.wait(outcome, deadline)
             except (NotExecutedError, CommitUncertainError) as error:
                 reason = str(error)
@@ -69,12 +69,11 @@ class Route:
                 break
         raise NotExecutedError(f"no leader has answered within {seconds:g} s: {reason}")
 
-    def _with_budget(self, request: Request, deadline: float) -> Request:
+    def _with_budget(self, request: Request, seconds: float, deadline: float) -> Request:
         """Add the budget for one attempt to a query. Other requests, such as lease renewals, are never shed."""
         if request.kind != QUERY:
             return request
-        now = self._endpoint.loop.time()
-        budget = budget_millis(now, latest_start(now, deadline))
+        budget = query_budget_millis(self._endpoint.loop.time(), seconds, deadline)
         return Request(QUERY, (*request.fields, budget), request.size)
 
 

@@ -18,6 +18,9 @@ RESERVE_SHARE: Final = 0.25
 RESERVE_SECONDS_MAX: Final = 1.0
 """A healthy cluster commits much faster than this, so a long timeout is almost all available for queueing."""
 
+QUERY_BUDGET_MILLIS_MIN: Final = 20
+"""Two time slices of the scheduler: enough for a query to start unless other queries have piled up."""
+
 SHED: Final = failure(OVERLOADED, "the cluster was too busy to start it in time; retry with backoff")
 """The response to a shed request. It is short because the session stores it for every shed message."""
 
@@ -30,3 +33,13 @@ def latest_start(now: float, deadline: float) -> float:
 def budget_millis(now: float, start_by: float) -> int:
     """Return the budget, in milliseconds, of a request that is sent at `now` and must start by `start_by`."""
     return max(0, math.ceil(1000 * (start_by - now)))
+
+
+def query_budget_millis(now: float, timeout: float, deadline: float) -> int:
+    """Return the budget, in milliseconds, of a query that is sent at `now`. Arguments are in seconds.
+
+    A query first waits for its client's earlier messages, which under overload takes most of its timeout. A
+    share of the remainder would be too short for the reply, so the reserve is that of the whole timeout.
+    """
+    start_by = latest_start(deadline - timeout, deadline)
+    return max(QUERY_BUDGET_MILLIS_MIN, budget_millis(now, start_by))

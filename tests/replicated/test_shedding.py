@@ -66,6 +66,15 @@ async def test_calls_behind_a_full_window_are_shed_locally(
     assert await client.ref("it").ask(COUNT) == outcomes.count(None)
 
 
+async def test_queries_that_waited_for_messages_keep_their_reserve(client: Client, work: Script) -> None:
+    loop = asyncio.get_running_loop()
+    started = loop.time()
+    _, outcomes = await asyncio.gather(burst(client, do(work), 1), burst(client, read(work), 1))
+    assert outcomes[0] is None
+    assert {type(each) for each in outcomes if each is not None} == {OverloadedError}
+    assert loop.time() - started < 0.93
+
+
 async def test_a_late_retry_gets_the_original_reply(client: Client, work: Script) -> None:
     actor = client.ref("it")
     assert await actor.ask(ADD, idempotency_key="k") == 1
