@@ -20,6 +20,7 @@ from casty.errors import (
 from casty.log.compatibility import Compatibility
 from casty.log.crashes import Crashes
 from casty.log.health import wall_clock
+from casty.log.leader_probe import LeaderProbe
 from casty.log.log_storage import (
     LogStorage,
 )
@@ -82,6 +83,7 @@ class RaftPeers(MeshObserver):
         self._request_routes: dict[NodeId, Connection] = {}
         """The connection for requests to each node, as last reported to the core."""
         mesh.subscribe(self)
+        mesh.subscribe(LeaderProbe(mesh, loop))
         node.on_tick(self._tick)
 
     def on_leader(self, observer: Callable[[], None]) -> None:

@@ -62,6 +62,7 @@ class _Attempts:
     is_open: bool = False
     opened_at: float = 0.0
     hastened_at: float = -STABLE_AFTER
+    backoff_skipped_at: float = -STABLE_AFTER
     meant: tuple[NodeId, ...] = ()
     """The nodes that had this address when the last attempt began."""
 
@@ -261,6 +262,18 @@ class AddressBook:
         attempts.failures = min(attempts.failures + 1, 16)
         attempts.due = now + delay * self._random.uniform(0.5, 1.0)
         attempts.under_way = False
+
+    def skip_backoff(self, dial: Dial, now: float) -> None:
+        """Make an attempt due now, at most once in STABLE_AFTER seconds so that a flapping link backs off."""
+        attempts = self._attempts_at(dial)
+        if now - attempts.backoff_skipped_at >= STABLE_AFTER:
+            attempts.backoff_skipped_at = now
+            attempts.due = now
+
+    def has_skipped_backoff(self, dial: Dial) -> bool:
+        """Whether `skip_backoff` scheduled the current attempt."""
+        attempts = self._attempts_at(dial)
+        return attempts.due == attempts.backoff_skipped_at
 
     def due(self, now: float) -> list[Dial]:
         """The attempts to make now. Each counts as running until `opened` or `failed` is called."""

@@ -108,6 +108,9 @@ class MeshObserver:
     def dial_failed(self) -> None:
         """An attempt to dial a node has failed."""
 
+    def dial_refused(self, dial: Dial) -> None:
+        """The dialled host refused the connection, or closed it without a hello or an ERROR."""
+
     def refused(self) -> None:
         """A peer refused this node, or this node a peer; `refusals` has the reason."""
 
@@ -233,6 +236,13 @@ class Mesh:
         self.address_book.keep(members)
         self._dial_due()
 
+    def redial(self, dial: Dial) -> None:
+        """Retry a closed connection without the usual backoff (spec PEER-2)."""
+        now = self.node.loop.time()
+        self.address_book.skip_backoff(dial, now)
+        if not self.node.is_ending:
+            self._dial_timer.set(self.node.loop, now)
+
     def _dial_due(self) -> None:
         """Starts the attempts that are due, and sets the timer for the next."""
         if self.node.is_ending:
@@ -265,6 +275,8 @@ class Mesh:
         self._dial_soon()
         for observer in self._observers:
             observer.dial_failed()
+            if isinstance(error, ConnectionError):
+                observer.dial_refused(dial)
         if isinstance(error, ssl.SSLCertVerificationError):
             why = f"its certificate is not trusted: {error.verify_message}"
             self._note_refusal(dial, "CERTIFICATE_MISMATCH", why)
@@ -662,6 +674,9 @@ class Mesh:
                 self._note_silence(connection, connection.dial)
                 self._dialler.was_useless(connection.dial.address, connection.peer_host)
                 self._fail_dial(connection.dial)
+                if not connection.has_failed:
+                    for observer in self._observers:
+                        observer.dial_refused(connection.dial)
         elif connection.dial is None:
             remove_connection(self.routes.accepted, (connection.node_id, connection.hello.lane), connection)
         elif remove_connection(self.routes.dialled, (connection.node_id, connection.dial.lane), connection):
@@ -683,6 +698,8 @@ class Mesh:
         """Logs a dialled connection that ended without a hello and without an ERROR."""
         if connection.has_failed or not self.address_book.lasts(dial.address) or self.node.is_ending:
             return
+        if self.address_book.has_skipped_backoff(dial):
+            return  # a dying process may close its listener last, which is no configuration mistake
         if self.certificates is not None:
             hint = f"check that it trusts this node's certificate. {connection.cause or ''}".rstrip()
         else:

@@ -68,6 +68,15 @@ class Disconnected(NamedTuple):
     server: ServerId
 
 
+class LeaderDown(NamedTuple):
+    """The connection to this leader closed, and a new one was refused or closed too (spec ELECT-1).
+
+    This is a hint. A wrong one can cause an unnecessary election, but never affects safety.
+    """
+
+    server: ServerId
+
+
 class Discovered(NamedTuple):
     """The servers that said hello as members, this one included. Formation considers only these.
 
@@ -161,6 +170,7 @@ type Event = (
     | EntriesLoaded
     | Connected
     | Disconnected
+    | LeaderDown
     | Discovered
     | ChangeRequested
     | TransferRequested

@@ -167,6 +167,22 @@ async def pre_vote_is_denied_while_there_is_a_leader(env: CaseEnv) -> None:
         (await n3.ask(request)).expect(vote_granted=granted)
 
 
+@case("E-53", "PREVOTE-2", harm=Harm.LIVENESS)
+async def pre_vote_is_denied_after_a_connection_reset(env: CaseEnv) -> None:
+    """A voter grants no early pre-vote if its leader closes all connections but accepts a new one.
+
+    given: n1 has an election timeout of 30 s and has just heard from its leader n2
+    when: n2 closes its connections and answers n1's redial. Then n3 asks for a pre-vote
+    expect: PRE_VOTE_RESPONSE, vote_granted false
+    why: a firewall that resets connections would otherwise depose a healthy leader
+    """
+    scripted, n2, n3 = await follow_n2(env, entries(1))
+    await n2.dialled()
+    await n2.drop_connections()
+    await n2.dialled()
+    (await n3.ask(n3.request_vote(1, (2, 1), scripted.members, pre=True))).expect(vote_granted=False)
+
+
 @case("E-44", "PREVOTE-2", harm=Harm.LIVENESS, tags=("timing",))
 async def pre_vote_is_granted_after_an_election_timeout(env: CaseEnv) -> None:
     """A voter grants a pre-vote as soon as it has not heard from the leader for the shortest election timeout.

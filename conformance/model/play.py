@@ -7,6 +7,7 @@ something does not happen, a step sends a fence and waits for its answer.
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Generator
@@ -108,6 +109,8 @@ class Play:
         self.asks: dict[int, Ask] = {}
         self.heard = self.timer = (0.0, 0.0)
         """Between these times the node last heard its leader, and last restarted its election timer."""
+        self.has_lost_leader = False
+        """Whether a leader has closed its connections during this boot of the node."""
         self.reconnections = Counter[str]()
         self._ids = count(100)
         self._sent: dict[int, Sent] = {}
@@ -128,9 +131,24 @@ class Play:
     def forget_boot(self, rule: str) -> None:
         """The node was killed."""
         self.server.restart(rule)
+        self.has_lost_leader = False
         self.leadership, self._inspected, self.timer = None, None, (0.0, 0.0)
         for each in (self.asked, self.asks, self.in_flight, self.reconnections, self._early, self._seqs):
             each.clear()
+
+    def allow_fast_failover(self) -> None:
+        """Record that the leader closes its connections, perhaps including the node's redial.
+
+        The node may then request and grant pre-votes early, but need not (ELECT-1, PREVOTE-2).
+        """
+        self.has_lost_leader = True
+        self.heard = (-math.inf, self.heard[1])
+        self.timer = (-math.inf, self.timer[1])
+
+    @property
+    def may_suspect_leader(self) -> bool:
+        """Whether the node has heard no leader since its leader closed its connections (ELECT-1)."""
+        return self.heard[0] == -math.inf
 
     # What the node sends
 
@@ -178,7 +196,8 @@ class Play:
     def _read_request(self, received: Received) -> None:
         server, kind = self.server, received.kind
         if kind == "PRE_VOTE_REQUEST":
-            require(self.stage.is_hasty, "ELECT-1", "no pre-vote before the election timeout")
+            may_time_out = self.stage.is_hasty or self.has_lost_leader
+            require(may_time_out, "ELECT-1", "no pre-vote before the election timeout")
             if received["term"] == server.term and received["seq"] not in self._seqs:
                 self._seqs.add(received["seq"])
                 server.asks_for_pre_votes(received["seq"])

@@ -328,3 +328,14 @@ def test_a_server_counts_as_discovered_for_a_moment_after_its_connection() -> No
     assert known.discovered(13.0) == {one}
     known.arrived(two)
     assert known.discovered(99.0) == {one, two}
+
+
+def test_backoff_is_skipped_at_most_once_in_five_seconds() -> None:
+    """PEER-2: a leader whose connections keep closing is not redialled in a tight loop."""
+    known = book(ONE)
+    dial = known.due(0.0)[0]
+    for now, expected in ((1.0, [dial]), (2.0, []), (6.0, [dial])):
+        known.opened(A, dial, now)
+        known.closed(A, dial, now)
+        known.skip_backoff(dial, now)
+        assert known.due(now) == expected

@@ -256,6 +256,13 @@ class Peer:
             dialled.clear()
         self.requests.skip()
 
+    async def drop_connections(self) -> None:
+        """Close the current connections, but none that the node dials meanwhile. The boot id stays."""
+        for dialled in self._dialled.values():
+            dialled.clear()
+        for connection in list(self.connections):
+            await self.disconnect(connection)
+
     async def disconnect(self, connection: Connection) -> None:
         """Closes this connection only."""
         self.connections.remove(connection)

@@ -60,7 +60,7 @@ async def _prepare(play: Play, dice: Dice, *, must_win: bool) -> Peer:
         if server.me not in deciding(members) or not is_quorum(members, {server.me, *present}):
             reign.log += (world.members(dice, reign.term, present, votes=True),)
         await following.catch_up(play, peer, reign)
-    elif (server.term, server.leader) != (reign.term, peer.server):
+    elif (server.term, server.leader) != (reign.term, peer.server) or play.may_suspect_leader:
         play.send(peer, peer.append(reign.term, (0, 0)))
         await play.finish()
     return peer
@@ -73,7 +73,7 @@ async def _timeout_now(play: Play, peer: Peer, term: int) -> None:
     server.on_timeout_now(peer.server, term)
     peer.raft.send(message("TIMEOUT_NOW", peer.node_id, term=term))
     await play.fence(peer.raft)
-    if is_due and not play.stage.is_hasty:  # a pre-candidate may ignore it
+    if is_due and not (play.stage.is_hasty or play.may_suspect_leader):  # a pre-candidate may ignore it
         rule = "TRANSFER-2" if server.me in configuration(server.log).voters else "MEMBERS-5"
         await play.until(lambda: None if server.term > term else (rule, "an election"))
     if server.term > term:

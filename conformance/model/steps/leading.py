@@ -505,6 +505,8 @@ async def _reconnect(play: Play, peer: Peer, loss: str) -> None:
     if play.leadership is not None:
         play.follower(peer).open.clear()
         play.follower(peer).last_answer = None
+    if peer.server == play.server.leader:
+        play.allow_fast_failover()
     await play.stage.reconnect(peer, loss)
     if play.leadership is not None and loss == "disk":
         play.followers[peer.server] = Follower(())

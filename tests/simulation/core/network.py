@@ -14,7 +14,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from casty.network.address_book import Dial
-from casty.raft.events import Connected, Disconnected, Discovered, LostData
+from casty.raft.events import Connected, Disconnected, Discovered, LeaderDown, LostData
 from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest, Message, TimeoutNow
 from casty.raft.types import NodeId, ServerId
 from tests.simulation.core.contacts import Contacts
@@ -182,6 +182,18 @@ class Network:
             self._connect(process, target, dial)
         else:
             self._fail(process, dial)
+            if answers:
+                self._report_refusal(process, host)
+
+    def _report_refusal(self, process: Process, host: Host) -> None:
+        """Tell the core if its leader refused a dial (spec ELECT-1).
+
+        Unlike a real node, this also blames a live leader behind a firewall: a wrong hint must be safe.
+        """
+        peer = self._contacts[process].peers.get(host.node_id)
+        if peer is not None and not peer.connections and peer.process.server == process.raft.leader:
+            self.world.tally.add("leaders reported down")
+            process.happen(LeaderDown(peer.process.server))
 
     def can_dial(self, source: Host, target: Host) -> bool:
         """Whether a connection can be made in that direction. At least one of two hosts can dial the other."""

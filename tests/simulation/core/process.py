@@ -11,6 +11,7 @@ from casty.raft.events import (
     Discovered,
     EntriesLoaded,
     Event,
+    LeaderDown,
     LoadChunk,
     LoadEntries,
     Outgoing,
@@ -168,7 +169,21 @@ class Process:
         self._note(event)
         if self.readers:
             self.world.readers.hears(self, event)
+        loses_leader = isinstance(event, LeaderDown) and event.server == self.raft.leader
         self.raft.step(event, self.clock())
+        if loses_leader:
+            self._require_fast_failover()
+
+    def _require_fast_failover(self) -> None:
+        """Check that a follower gives up a leader that is down, and campaigns early if it votes (ELECT-1)."""
+        if self.raft.leader is not None:
+            raise Violation("fast failover", f"{self.server} still follows {self.raft.leader}")
+        configuration = self.raft.configuration
+        deadline = self.raft.deadline
+        if configuration is None or self.server not in configuration.voters or deadline is None:
+            return
+        if deadline - self.clock() >= self.world.plan.options.election_ms:
+            raise Violation("fast failover", f"{self.server} waits for a whole election timeout")
 
     def _note(self, event: Event) -> None:
         """What the observer wants to know of an event before the core does."""
