@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from bench import overload, overload_chart, replicated, targets
+from bench import failover, overload, overload_chart, replicated, targets
 from bench.chart import Section
 from bench.compare import GROUPS, Comparison
 from bench.publish import publish, section_of
@@ -29,7 +29,7 @@ from conformance.harness.process_reaper import ProcessReaper
 
 EXIT_INTERRUPTED: Final = 130
 NODES: Final = (1, 3, 5, 7)
-NAMES: Final = (*GROUPS, *replicated.GROUPS, "overload")
+NAMES: Final = (*GROUPS, *replicated.GROUPS, "failover", "overload")
 DESCRIPTION: Final = """\
 Measures the speed of Casty, beside other projects (--peers) and another version (--baseline).
 
@@ -45,6 +45,7 @@ measures idle clients (one second a round). All targets need --peers=postgres,db
 The other groups run only if you name them, and take some minutes. They compare their figures with targets.
 
   replicated   the memory, snapshots, failover, tables and timers of replicated actors
+  failover     the time to a client's next reply after the leader crashes or hangs; also of the --baseline
   check        the check of a large store by a member, and how it delays messages
   jobs         the time of many jobs, and the cost of a backlog
   overload     goodput and latency under open-loop load of up to three times capacity (one second a round)
@@ -111,6 +112,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error(
             "--publish replaces whole groups, as they are by default: leave out --only, --tls and --uvloop"
         )
+    if "failover" in parsed.groups and parsed.nodes == 1:
+        parser.error("the group failover needs a cluster that survives its leader: use --nodes=3 or more")
     if parsed.tls and parsed.peers:
         parser.error("--tls: the peers are measured without TLS, so leave out --peers")
     if parsed.uvloop and find_spec("uvloop") is None:
@@ -173,6 +176,8 @@ class Run:
                 await Comparison(group, operations, rounds, complain).run(self.systems, options, self.show)
             elif group == "overload":
                 await self._measure_overload(options)
+            elif group == "failover":
+                await self._measure_failover()
             else:
                 await replicated.measure(group, self.parsed.actors, nodes, rounds, partial(self.note, group))
         if "client" in groups:
@@ -194,6 +199,13 @@ class Run:
             self.note("client", await targets.idle_clients(options, min(self.parsed.rounds, 30)))
         except MissingError as error:
             complain(f"the idle clients are left out: {error}")
+
+    async def _measure_failover(self) -> None:
+        figures, ratios = await failover.measure(self.systems, self.parsed.nodes, self.parsed.rounds)
+        for figure in figures:
+            self.note("failover", figure)
+        self.targets += ratios
+        print(*ratios, sep="\n", flush=True)
 
     def note(self, group: str, figure: Figure) -> None:
         self.figures.setdefault(group, []).append(figure)

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 from child import Child, read_line, start
 
 from bench.results import Figure
-from bench.systems import CASTY, variables_of
+from bench.systems import CASTY, System, variables_of
 from casty import (
     DistributedActorSystem,
     Done,
@@ -150,7 +150,7 @@ class Cluster(NamedTuple):
 
 
 @asynccontextmanager
-async def cluster_of(nodes: int) -> AsyncIterator[Cluster]:
+async def cluster_of(nodes: int, system: System = CASTY) -> AsyncIterator[Cluster]:
     async with AsyncExitStack() as stack:
         members: list[Child] = []
         for _ in range(nodes):
@@ -159,7 +159,7 @@ async def cluster_of(nodes: int) -> AsyncIterator[Cluster]:
                 f"from {__name__} import main; main()",
                 str(nodes),
                 *(each.listen for each in members),
-                variables=variables_of(CASTY),
+                variables=variables_of(system),
             )
             members.append(await stack.enter_async_context(child))
         client = DistributedActorSystem("127.0.0.1", 0, [each.listen for each in members], member=False)
@@ -188,8 +188,15 @@ async def many_actors(cluster: Cluster, count: int) -> list[Figure]:
 
 
 async def failovers(cluster: Cluster, count: int) -> list[Figure]:
-    """From the loss of the leader to the next reply for a light client, with the default election timeout."""
-    figures: list[Figure] = []
+    return [
+        Figure(f"{count:,} actors: failover if the leader {fault}", seconds, 5, "s")
+        for fault, seconds in (await failover_seconds(cluster)).items()
+    ]
+
+
+async def failover_seconds(cluster: Cluster) -> dict[str, float]:
+    """Return the time from the loss of the leader to a client's next reply, by fault. Kills one member."""
+    seconds: dict[str, float] = {}
     async with connect([each.listen for each in cluster.members]) as client:
         device = client.ref("device/0-0", Device)
         for number, fault in ((signal.SIGSTOP, "hangs"), (signal.SIGKILL, "is killed")):
@@ -199,11 +206,10 @@ async def failovers(cluster: Cluster, count: int) -> list[Figure]:
             (leader := cluster.members[roles.index("the leader")]).signal(number)
             began = time.perf_counter()
             await device.ask(0.0, timeout=TIMEOUT_SECONDS)
-            seconds = time.perf_counter() - began
-            figures.append(Figure(f"{count:,} actors: failover if the leader {fault}", seconds, 5, "s"))
+            seconds[fault] = time.perf_counter() - began
             if number is signal.SIGSTOP:
                 leader.signal(signal.SIGCONT)
-    return figures
+    return seconds
 
 
 async def checks(cluster: Cluster, count: int) -> list[Figure]:
