@@ -125,13 +125,16 @@ def test_the_chart_and_the_limits_are_written_from_the_results(tmp_path: Path) -
 
 
 def test_a_target_is_met_missed_or_not_measured() -> None:
-    counted = Result("client", "add", 64, {"Casty": [sample(400)], "PostgreSQL": [sample(100)]})
-    observed = Result(
-        "client", "observe", 1, {"Casty": [sample(2, leader=1)], "baseline": [sample(1, leader=1)]}
-    )
-    figures = list(targets.ratios_of([counted, observed]))
-    assert [figure.value for figure in figures] == [None, None, 4, None, 0.5]
-    assert [str(figure).rpartition(": ")[2] for figure in figures[2:]] == ["met", "not measured", "MISSED"]
+    counted = Result("client", "transfer", 64, {"Casty": [sample(400)], "PostgreSQL": [sample(100)]})
+    queried = Result("client", "audit", 64, {"Casty": [sample(1, leader=1)], "baseline": [sample(2, leader=1)]})
+    figures = list(targets.ratios_of([counted, queried]))
+    assert [figure.value for figure in figures] == [None, 4, None, None, 2]
+    assert [str(figure).rpartition(": ")[2] for figure in figures[1:]] == [
+        "met",
+        "not measured",
+        "not measured",
+        "MISSED",
+    ]
 
 
 @pytest.mark.parametrize("work", ["add", "add_by_clients", "query"])

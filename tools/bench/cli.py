@@ -39,7 +39,7 @@ Measures the speed of Casty, beside other projects (--peers) and another version
   log      append_command on the leader of a cluster
 
 The group `client` checks the stored results after each measurement. It ends with its targets, for which it also
-measures idle clients (one second a round). All targets need --peers=postgres,dbos, and version 0.2 as the
+measures idle clients (one second a round). All targets need --peers=postgres, and version 0.3 as the
 --baseline.
 
 The other groups run only if you name them, and take some minutes. They compare their figures with targets.
@@ -155,7 +155,10 @@ class Run:
 
     def __init__(self, parsed: argparse.Namespace) -> None:
         self.parsed = parsed
-        baseline = [BASELINE._replace(checkout=str(parsed.baseline.resolve()))] if parsed.baseline else []
+        baseline: list[System] = []
+        if parsed.baseline:
+            checkout = str(parsed.baseline.resolve())
+            baseline = [system._replace(name=BASELINE.name, checkout=checkout) for system in (SHOP, CASTY)]
         self.systems = (SHOP, CASTY, *baseline, *parsed.peers)
         self.results: list[Result] = []
         self.figures: dict[str, list[Figure]] = {}

@@ -31,9 +31,11 @@ class Operation(NamedTuple):
 
 GROUPS: Final = {
     "client": (
+        Operation("transfer_by_clients", CLIENTS, seconds=1, setup="transfers"),
         Operation("transfer", IN_FLIGHT, seconds=1, setup="transfers"),
         Operation("transfer_among_ten", IN_FLIGHT, seconds=1, setup="transfers"),
         Operation("transfer", seconds=0.5, setup="transfers"),
+        Operation("audit", IN_FLIGHT, seconds=0.5, setup="transfers"),
         Operation("checkout", IN_FLIGHT, seconds=1, setup="checkouts"),
         Operation("checkout", seconds=0.5, setup="checkouts"),
         Operation("add", IN_FLIGHT, seconds=0.5),

@@ -18,40 +18,53 @@ BALANCE: Final = 10**9
 STOCK: Final = 10**9
 """Of a new product."""
 
+type Transfer = Callable[[str, int, int, int], Awaitable[object]]
+
 
 class Transfers:
     """Moves money between KEYS accounts, and checks the balance and the postings of each.
 
     `transfer` takes an id, two accounts and cents. It stores one posting for the first account. `audit` returns
-    the balance of an account and the number of its postings.
+    the balance of an account and the number of its postings. `transfer_alone` is like `transfer`, but uses a
+    connection that no concurrent call shares. It can be left out if `transfer` already does that.
     """
 
     def __init__(
         self,
-        transfer: Callable[[str, int, int, int], Awaitable[object]],
+        transfer: Transfer,
         audit: Callable[[int], Awaitable[Sequence[int]]],
         servers: Callable[[], Awaitable[Roles]],
+        transfer_alone: Transfer | None = None,
     ) -> None:
         self.ready = "ready"
-        self._transfer, self._audit, self._servers = transfer, audit, servers
+        self._transfer = transfer
+        self._transfer_alone = transfer_alone or transfer
+        self._audit = audit
+        self._servers = servers
         self._balances, self._postings = [BALANCE] * KEYS, [0] * KEYS
         self._random, self._numbers = Random(0), count()
 
     async def measure(self, request: Request) -> Sample | None:
         """Raises RuntimeError if an account is wrong. Only the requested work is timed."""
         if not any(self._postings):  # so that no measurement creates an account
-            await for_each(range(KEYS), lambda key: self._move(key, (key + KEYS // 2) % KEYS))
+            await for_each(range(KEYS), lambda key: self._move(self._transfer, key, (key + KEYS // 2) % KEYS))
         works = {
-            "transfer": repeated(lambda: self._move(*self._random.sample(range(KEYS), 2))),
-            "transfer_among_ten": repeated(lambda: self._move(*self._random.sample(range(10), 2))),
+            "transfer": repeated(lambda: self._move_randomly(self._transfer, KEYS)),
+            "transfer_among_ten": repeated(lambda: self._move_randomly(self._transfer, 10)),
+            "transfer_by_clients": repeated(lambda: self._move_randomly(self._transfer_alone, KEYS)),
+            "audit": repeated(lambda: self._check(self._random.randrange(KEYS))),
         }
         sample = await Worker(works, others=await self._servers(), role="client").measure(request)
         await for_each(range(KEYS), self._check)
         return sample
 
-    async def _move(self, source: int, target: int) -> None:
+    async def _move_randomly(self, transfer: Transfer, accounts: int) -> None:
+        source, target = self._random.sample(range(accounts), 2)
+        await self._move(transfer, source, target)
+
+    async def _move(self, transfer: Transfer, source: int, target: int) -> None:
         cents = self._random.randint(1, 999)
-        await self._transfer(f"transfer-{next(self._numbers):08}", source, target, cents)
+        await transfer(f"transfer-{next(self._numbers):08}", source, target, cents)
         self._balances[source] -= cents
         self._balances[target] += cents
         self._postings[source] += 1

@@ -71,6 +71,7 @@ FUNCTION: Final = POSTGRES._replace(
     name="PL/pgSQL",
     module="postgres_function",
     setups=("transfers",),
+    unsupported=("audit",),  # the same query as without the function
     note="that PostgreSQL, with a stored function",
     client_note="that PostgreSQL, with the statements of a transfer in a stored function",
 )

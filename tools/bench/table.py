@@ -10,6 +10,8 @@ from bench.systems import CASTY
 TITLES: Final = {
     ("client", "transfer"): "transfer, 1,000 accounts",
     ("client", "transfer_among_ten"): "transfer, 10 accounts",
+    ("client", "transfer_by_clients"): "transfer, a client for each call",
+    ("client", "audit"): "query 1,000 accounts",
     ("client", "checkout"): "checkout with a job",
     ("client", "add"): "add to 1,000 counters",
     ("client", "add_by_clients"): "add, a client for each call",

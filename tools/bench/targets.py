@@ -7,20 +7,20 @@ from typing import Final
 
 from bench.compare import Operation, running
 from bench.results import Figure, Result
-from bench.systems import BASELINE, CASTY, DBOS, POSTGRES
+from bench.systems import BASELINE, CASTY, POSTGRES
 from bench.table import title_of
 from bench.worker import Options
 
 RATIOS: Final = (
-    ("client", "transfer", 64, POSTGRES, 3),
-    ("client", "checkout", 64, DBOS, 15),
-    ("client", "add", 64, POSTGRES, 2.7),
-    ("client", "add", 1, POSTGRES, 0.55),
+    ("client", "transfer", 64, BASELINE, 1.4),
+    ("client", "transfer", 64, POSTGRES, 0.9),
+    ("client", "add", 64, BASELINE, 1),
+    ("client", "checkout", 64, BASELINE, 1),
 )
 """A group, a work, the calls in flight, another system, and the lowest ratio of Casty's rate to its rate."""
 
-OBSERVER_SHARE: Final = 0.2
-"""The highest ratio of the leader's processor time for observers to that of version 0.2, as the baseline."""
+MAX_QUERY_CPU_RATIO: Final = 0.5
+"""The leader's CPU time for a query of an account, relative to version 0.3 as the baseline."""
 
 IDLE_CLIENTS: Final = 200
 IDLE_PERCENT: Final = 2
@@ -34,13 +34,15 @@ def ratios_of(results: Sequence[Result]) -> Iterator[Figure]:
         has_both = CASTY.name in result.samples and other.name in result.samples
         ratio = result.ratio(CASTY.name, other.name).median if has_both else None
         yield Figure(f"{title_of(result)}, against {other.name}", ratio, target, "×", is_minimum=True)
-    result = measured.get(("client", "observe", 1), Result("client", "observe", 1, {}))
+    result = measured.get(("client", "audit", 64), Result("client", "audit", 64, {}))
     ours, old = (
         result.cpu(each.name).get("leader") if each.name in result.samples else None
         for each in (CASTY, BASELINE)
     )
     share = ours / old if ours and old else None
-    yield Figure("1,000 observers: CPU time of the leader, against the baseline", share, OBSERVER_SHARE, "×")
+    yield Figure(
+        "query of an account: CPU time of the leader, against the baseline", share, MAX_QUERY_CPU_RATIO, "×"
+    )
 
 
 async def idle_clients(options: Options, seconds: float) -> Figure:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 
 import pydantic
 
-from bench.counters import IN_FLIGHT, KEYS
+from bench.counters import CLIENTS, IN_FLIGHT, KEYS
 from bench.peers.casty import certificates, cluster, hosting, roles_of
 from bench.shop import BALANCE, STOCK, Checkouts, Transfers, receipt_of
 from bench.worker import Options, Worker
@@ -23,6 +24,7 @@ from casty import (
     Query,
     ReplicatedActor,
     ReplicatedContext,
+    ReplicatedRef,
     Request,
     Table,
     Timer,
@@ -114,6 +116,7 @@ class Audit(Query[tuple[int, int]]):
 
 
 type AccountMessage = Transfer | Credit | Review | Audit
+type Accounts = list[ReplicatedRef[AccountMessage]]
 
 
 class Account(ReplicatedActor[AccountMessage]):
@@ -229,15 +232,31 @@ def host(options: Options, number: int, seeds: list[str]) -> AbstractAsyncContex
 
 @asynccontextmanager
 async def transfers(options: Options) -> AsyncIterator[Transfers]:
-    async with cluster("host", options, "casty_shop") as members:
+    async with cluster("host", options, "casty_shop") as members, AsyncExitStack() as stack:
         await roles_of(members)
-        async with connect([each.listen for each in members], tls=certificates(options)) as client:
-            accounts = [client.ref(f"account/{key}", Account) for key in range(KEYS)]
+        seeds = [each.listen for each in members]
 
-            async def transfer(name: str, source: int, target: int, cents: int) -> None:
-                await accounts[source].ask(Transfer(id=name, to=str(target), cents=cents, at=datetime.now(UTC)))
+        async def connect_accounts() -> Accounts:
+            client = await stack.enter_async_context(connect(seeds, tls=certificates(options)))
+            return [client.ref(f"account/{key}", Account) for key in range(KEYS)]
 
-            yield Transfers(transfer, lambda key: accounts[key].ask(Audit()), lambda: roles_of(members))
+        shared = await connect_accounts()
+        idle = [await connect_accounts() for _ in range(CLIENTS)]
+
+        async def transfer(accounts: Accounts, name: str, source: int, target: int, cents: int) -> None:
+            await accounts[source].ask(Transfer(id=name, to=str(target), cents=cents, at=datetime.now(UTC)))
+
+        async def transfer_alone(name: str, source: int, target: int, cents: int) -> None:
+            accounts = idle.pop()
+            await transfer(accounts, name, source, target, cents)
+            idle.append(accounts)
+
+        yield Transfers(
+            partial(transfer, shared),
+            lambda key: shared[key].ask(Audit()),
+            lambda: roles_of(members),
+            transfer_alone,
+        )
 
 
 @asynccontextmanager
