@@ -68,7 +68,7 @@ class DataclassCodec:
         """Returns the values of the fields. One that the constructor does not need may be `ABSENT`."""
         self.required = tuple(field.name for field in fields if field.init and _has_no_default(field))
         self._defaults = tuple(field for field in fields if not _has_no_default(field))
-        self._made = tuple(field.name for field in fields if field.init and _is_made_anew(field))
+        self._made = tuple(field.name for field in fields if field.init and has_varying_default(field))
         self.constants = constant_defaults(cls)
         self.round_trips = self._inspect(cls)
         """Whether decoding surely returns an equal instance. If not, each value is tried before it is sent."""
@@ -311,7 +311,7 @@ def constant_defaults(cls: Any) -> dict[str, object]:
     return {
         field.name: field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
         for field in record_fields(cls)
-        if field.init and not _has_no_default(field) and not _is_made_anew(field)
+        if field.init and not _has_no_default(field) and not has_varying_default(field)
     }
 
 
@@ -328,7 +328,7 @@ def _has_no_default(field: dataclasses.Field[Any]) -> bool:
     return field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
 
 
-def _is_made_anew(field: dataclasses.Field[Any]) -> bool:
+def has_varying_default(field: dataclasses.Field[Any]) -> bool:
     """Whether the field's default may differ between nodes or over time."""
     factory = field.default_factory
     made = typing.get_origin(factory) or factory

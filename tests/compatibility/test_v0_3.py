@@ -23,7 +23,7 @@ from casty.replicated.layout import CHANGES, SESSIONS, TOMBSTONES
 from casty.replicated.store import Store
 from casty.storage import snapshots
 from casty.testing import check_backup
-from tests.compatibility.shop import BACKUP_TIME, TEA, Charge, Get, Ship, Size, cli, setup
+from tests.compatibility.shop import BACKUP_TIME, TEA, Cart, Charge, Get, Ship, Size, cli, setup
 
 BACKUP = Path(__file__).with_name("v0_3.backup")
 
@@ -71,6 +71,24 @@ def test_the_backup_has_every_key_prefix_of_0_3() -> None:
 def test_the_offline_tools_accept_the_backup(tmp_path: Path) -> None:
     assert main(["backup", "--verify", str(BACKUP)]) == 0
     assert main(["restore", str(BACKUP), str(tmp_path / "data"), "--node-id", "new"]) == 0
+    assert all(check_backup(BACKUP, setup).values())
+
+
+def test_check_backup_names_numbers_that_now_need_migrate(monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-95]: 0.3 stored an `int` in a `float` attribute without any type metadata."""
+    original_init = Cart.__init__
+
+    def init(self: Any) -> None:
+        original_init(self)
+        self.count = 0.0
+
+    def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+        return stored | {"count": float(stored["count"])}
+
+    monkeypatch.setattr(Cart, "__init__", init)
+    with pytest.raises(AssertionError, match=r"cart/\w+ .*'count'.*type int; expected float.*`migrate"):
+        check_backup(BACKUP, setup)
+    monkeypatch.setattr(Cart, "migrate", staticmethod(migrate), raising=False)
     assert all(check_backup(BACKUP, setup).values())
 
 
