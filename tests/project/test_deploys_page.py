@@ -1,4 +1,4 @@
-"""Each row of the table in `guides/deploys.md` is deployed to the shop and rolled back, in virtual time.
+"""Each row of `reference/schema-changes.md` is deployed to the shop and rolled back, in virtual time.
 
 `tools/stress deploys` does the same with real processes.
 """
@@ -6,21 +6,24 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from argparse import Namespace
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
 
+import casty
 from casty import ApplicationError, Client, DistributedActorSystem, JobContext
 from casty.cli.admin import repairs
 from casty.cli.admin.status import look, shown, wait_for_restart
 from casty.testing import Cluster, run
-from stress.deploys.page import CLAIMS
+from stress.deploys.page import CLAIMS, CODE
 from stress.deploys.rows import ROWS
 from stress.deploys.traffic import SteadyProviders
 from stress.deploys.trial import NODES, try_row
@@ -133,3 +136,52 @@ def test_the_deploy_and_the_rollback_end_as_the_row_says(change: str, tmp_path: 
     """[ACTOR-61], [ACTOR-62], [ACTOR-94], [ACTOR-96]."""
     with side_by_side():
         assert run(lambda: try_row(ROWS[change], partial(simulated, tmp_path), print)) == CLAIMS[change]
+
+
+class DictCatalog(casty.ReplicatedActor[str]):
+    def __init__(self) -> None:
+        self.prices: Any = {}
+
+    async def receive(self, msg: str, ctx: casty.ReplicatedContext[str]) -> None:
+        if msg == "fill":
+            self.prices = {str(number): number % 100 for number in range(5000)}
+
+
+class TableCatalog(DictCatalog):
+    def __init__(self) -> None:
+        super().__init__()
+        self.prices = casty.Table[str, int]()
+
+
+@pytest.mark.extended
+def test_a_dict_too_large_to_convert_can_be_moved_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-95]."""
+    guide = ModuleType("deploy_guide")
+    monkeypatch.setitem(sys.modules, guide.__name__, guide)
+    vars(guide).update({name: getattr(casty, name) for name in casty.__all__}, dataclass=dataclass, Any=Any)
+    exec(CODE["batches"], vars(guide))
+    versions: list[Any] = [DictCatalog, TableCatalog, guide.Catalog]
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("catalog", versions.pop(0))
+
+    async def main() -> None:
+        cluster = Cluster()
+        system = await cluster.start(1, setup, max_frame_size=80_000, transaction_timeout=0)
+        catalog = system.ref("catalog/1")
+        await catalog.ask("fill")
+
+        await cluster.restart("n1")
+        with pytest.raises(casty.ActorFailedError, match="bytes"):
+            await catalog.ask("convert")
+
+        await cluster.restart("n1")
+        assert await catalog.ask(guide.MoveBatch()) == 4000
+        assert await catalog.ask(guide.GetPrice("4998")) == 98
+        await catalog.ask(guide.SetPrice("4999", 500))
+        await guide.move_prices(catalog)
+        assert await catalog.ask(guide.MoveBatch()) == 0
+        for product, cents in {"1": 1, "2550": 50, "4998": 98, "4999": 500}.items():
+            assert await catalog.ask(guide.GetPrice(product)) == cents
+
+    run(main)

@@ -34,7 +34,12 @@ PROGRAMS = {
 CODE_OF_ROWS = "migrate", "split"
 """Blocks that the rows of `test_deploys_page.py` put into the shop."""
 
-ELSEWHERE = {"debugging": "cli/test_debugging.py", "spans": "test_otel.py", "fields": "test_log_fields.py"}
+ELSEWHERE = {
+    "batches": "project/test_deploys_page.py",
+    "debugging": "cli/test_debugging.py",
+    "spans": "test_otel.py",
+    "fields": "test_log_fields.py",
+}
 """Blocks that run among the tests of their subject."""
 
 

@@ -1,4 +1,4 @@
-"""Reads the manual's page for deploys: what its table claims, and its code."""
+"""Reads the claims in the table of schema changes, and the code in the deploy guide."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Final, Literal, NamedTuple
 
 from stress.checkouts import EXAMPLES
 
-TEXT: Final = (EXAMPLES.parent / "guides" / "deploys.md").read_text(encoding="utf-8")
+REFERENCE: Final = (EXAMPLES.parent / "reference" / "schema-changes.md").read_text(encoding="utf-8")
+GUIDE: Final = (EXAMPLES.parent / "guides" / "deploys.md").read_text(encoding="utf-8")
 
 type Deploy = Literal["works", "is refused", "does harm"]
 type Rollback = Literal["works", "needs more", "is refused"]
@@ -29,8 +30,8 @@ def _result(what_to_do: str, rollback: str) -> Result:
     return Result("does harm" if what_to_do.startswith("**Not checked.**") else "is refused", back)
 
 
-_ROWS: Final = re.findall(r"(?m)^\| (.+) \| (.+) \| (.+) \|$", TEXT)[1:]
+_ROWS: Final = re.findall(r"(?m)^\| (.+) \| (.+) \| (.+) \|$", REFERENCE)[1:]
 
 CLAIMS: Final = {change: _result(*others) for change, *others in _ROWS}
 
-CODE: Final[dict[str, str]] = dict(re.findall(r"(?s)<!-- test: (\w+) -->\n```python\n(.*?)```", TEXT))
+CODE: Final[dict[str, str]] = dict(re.findall(r"(?s)<!-- test: (\w+) -->\n```python\n(.*?)```", GUIDE))
