@@ -154,6 +154,7 @@ class Repairs(LeaderObserver):
         if kind is not None and old is not None and _kind_of(old) != kind:
             return {"refusal": "type", "old": old}
         attributes[stored_name] = value
+        notes.pop(layout.SHAPE, None)  # the next message must check the edited record in full
         if name in known:
             notes[name] = known[name].kind, ()  # the operator has chosen the type
         writes = Writes()

@@ -1,4 +1,4 @@
-"""`SlowStates` warns of a class whose attributes take long to load and to save (ACTOR-43)."""
+"""`SlowStates` warns of a class whose attributes take long to save (ACTOR-43)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class SlowStates:
         self._warned: set[str] = set()
 
     def note(self, actor_class: ActorClass, record: bytes, seconds: float) -> None:
-        """A message has taken so long to load this record and to save the actor."""
+        """Records how long it took to save the actor that was loaded from `record`."""
         key = actor_class.name, len(record).bit_length()
         self._streaks[key] = streak = self._streaks.get(key, 0) + 1 if seconds > SLOW_SECONDS else 0
         if streak >= SLOW_MESSAGES and actor_class.name not in self._warned:
@@ -35,7 +35,7 @@ class SlowStates:
                 (len(value) if isinstance(value, bytes) else 0, name) for name, value in attributes
             )
             text = (
-                "each message takes %.1f ms to load and save an actor of %s, whose attribute %r has %d bytes: "
+                "each message takes %.1f ms to save an actor of %s, whose attribute %r has %d bytes: "
                 "use a Table for what grows"
             )
             if size:  # otherwise the notes on the keys of its tables are large

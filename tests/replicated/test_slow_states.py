@@ -1,4 +1,4 @@
-"""The warning for attributes that take long to load and to save."""
+"""The warning for attributes that take long to save."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def test_a_slow_state_is_reported_once(visitor: Visitor) -> None:
     for _ in range(10):
         assert await visitor.visit(1100, [0]) == []
         warnings = await visitor.visit(5000, [0.003])
-    assert "3.0 ms to load and save an actor of Scripted, whose attribute 'value' has 5" in warnings[0]
+    assert "3.0 ms to save an actor of Scripted, whose attribute 'value' has 5" in warnings[0]
     assert await visitor.visit(5000, 20 * [0.003]) == warnings
 
 
