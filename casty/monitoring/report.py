@@ -310,13 +310,16 @@ class Report:
         if self.exit_status == 2 or self.is_changing or restarted not in self.members:
             return False
         flaws = {flaw for member in self.members.values() for flaw in self.flaws(member)}
+        checking = [node_id for node_id, member in self.members.items() if State.CHECKING in self.flaws(member)]
+        if all(self._check(node_id)["is_ready"] for node_id in checking):
+            flaws.discard(State.CHECKING)  # a ready member finishes its check in the background
         is_sound = flaws <= {State.MISSING_CODE, State.UNREADABLE} and not any(map(self.lag, self.members))
         return is_sound and self._check(restarted).get("is_ready", True)
 
     def stops_deploy(self, restarted: str) -> bool:
         """Whether this member is not ready because it cannot read the store."""
         check = self._check(restarted)
-        return bool(check.get("findings")) and not check["is_ready"]
+        return bool(check.get("findings")) and not check["is_ready"] and not check.get("awaits_peer")
 
     def _check(self, node_id: str) -> dict[str, Any]:
         return (self.nodes.get(node_id) or {}).get("check") or {}
@@ -576,7 +579,7 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
                 f"It has applied nothing for {status['stuck']:,.0f} s. Check what its apply callback waits for."
             )
         case State.CHECKING:
-            return f"It has read {status['check']['read']:,} things so far. Wait until it has finished."
+            return _check_progress(status["check"])
         case State.UNREADABLE:
             return _unreadable(status["check"])
         case State.DAMAGED:
@@ -593,11 +596,20 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
             return None
 
 
+def _check_progress(check: Mapping[str, Any]) -> str:
+    progress = f"It is {check.get('percent', 0)}% done, and has decoded {check['read']:,} records."
+    if check["is_ready"]:
+        return f"{progress} It is ready: this pass runs in the background."
+    return f"{progress} It is not ready until this pass has finished."
+
+
 def _unreadable(check: Mapping[str, Any]) -> str:
     """The findings of a member, and the remedy."""
     lines = ["Its code fails for:", *(printable(finding_text(each)) for each in check["findings"])]
     lines.append("Start a version that reads them, or repair or delete them with `casty actors`.")
-    if not check["is_ready"]:
+    if check.get("awaits_peer"):
+        lines.append("It is not ready yet: another member is still checking whether it can read them.")
+    elif not check["is_ready"]:
         lines.append(
             "It is not ready, so stop the deploy. For an urgent rollback, give it --accept-unreadable."
         )

@@ -2,8 +2,10 @@
 
 How it works.
 
-1. When the member has caught up with a leader, it reads a copy of its whole store, in short steps. It does so
-   again after a snapshot from the leader, and after its program has declared more.
+1. The member compares its class fingerprints with those it was last ready with. If none differs, it is ready
+   at once. Otherwise it catches up with a leader, and a *filtered pass* decodes what the changes affect.
+   A *complete pass* over a copy of the store follows in either case, in short steps. It is repeated after a
+   snapshot from the leader, and after the program has declared more. Without saved fingerprints it comes first.
 2. It notes the keys that a leader with other code writes. Once a second it reads these, and again all that it
    could not read. So a repair clears a finding, and members with the same code read nothing.
 3. After the first pass it is ready, unless another member can read one of its findings. It then stays ready.
@@ -36,6 +38,7 @@ from casty.network.node import Node
 from casty.raft.types import Index, NodeId, ServerId
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.executor import Executor
+from casty.replicated.fingerprints import ChangedClasses, Fingerprints
 from casty.replicated.pending import View
 from casty.replicated.requests import ACTOR
 from casty.replicated.scheduler import TURN_SECONDS, TURN_STEPS, Kind, Scheduler
@@ -76,6 +79,14 @@ class StoreCheck(MeshObserver):
     ) -> None:
         self.obstacle = ""
         """Why the check keeps this member from being ready; empty if it does not."""
+        self.changes: ChangedClasses | None = None
+        """What has changed since this member was last ready; None if that is unknown."""
+        self._fingerprints: Fingerprints | None = None
+        self._checked_schema: Schema | None = None
+        """The schema for which a filtered or complete pass has finished."""
+        self._decision: asyncio.Task[None] | None = None
+        self._awaits_peer = False
+        """Whether readiness depends on a member that has not finished its complete pass."""
         self._reason_changed = asyncio.Event()
         self._node = node
         self._host = host
@@ -111,9 +122,19 @@ class StoreCheck(MeshObserver):
         kinds = [each.kind for each in self._executor.classes.values()]
         types = self._executor.environment.types.common_types()
         self._code = code_of(self._host.compatibility.readable, [*kinds, *map(types.get, sorted(types))])
-        was_ready = self._reader.use_code(self.code)
-        self._needs_all, self._trusted = True, b""
-        self._has_passed |= (was_ready and self._code is not None) or self._node.options.accept_unreadable
+        self._reader.use_code(self.code)
+        self._needs_all = True
+        self._trusted = b""
+        self._has_passed |= self._node.options.accept_unreadable
+        self._fingerprints = self._reader.fingerprints()
+        saved = self._reader.saved
+        if self._fingerprints is not None and saved is not None:
+            self.changes = self._fingerprints.changes_since(saved)
+            if not self.changes:
+                self._has_passed = True
+            elif self._has_passed:
+                # Unchecked classes are about to write, so neither a restart nor a rollback may skip them.
+                self._reader.save(self._fingerprints.unverified_since(saved))
         self._set_obstacle("" if self._has_passed else _CHECKING)
 
     @property
@@ -192,8 +213,11 @@ class StoreCheck(MeshObserver):
         if self._host.compatibility.here is not self._schema:
             self._note_code()
         is_idle = self._task is None or self._task.done()
-        if is_idle and self._leader is not None and (self._is_due() or not self._has_passed):
+        if self._leader is None:
+            return
+        if is_idle and self._is_due():
             self._task = self._node.create_task(self._run(), eager=True)
+        self._start_decision()
 
     def _is_due(self) -> bool:
         """Findings of an unchanged store are read seldom. The program may have admitted a type meanwhile."""
@@ -204,29 +228,47 @@ class StoreCheck(MeshObserver):
     async def _run(self) -> None:
         if self._needs_all and not await self._catch_up():
             return
+        if self.changes and not self._has_passed and not self._has_checked_changes:
+            await self._read_changed(self.changes)
+            self._start_decision()
         if self._is_due():
             await self._read()
-        if not self._has_passed and self.is_done:
-            self._set_obstacle(await self._judge())
-            self._has_passed = not self.obstacle
-            if self._has_passed:
-                self._reader.note_ready()
+            self._start_decision()
+        if self.is_done and not self._findings.keys:
+            self._reader.save(self._fingerprints)
+
+    async def _read_changed(self, changes: ChangedClasses) -> None:
+        """Run the filtered pass."""
+        schema = self._schema
+        view = View(self._store.data.copy(), self._store.time)
+        findings = Findings(self._reader)
+        await self._run_pass(view, findings, findings.read_changed(view, changes))
+        self._checked_schema = schema
 
     async def _read(self) -> None:
-        """One pass."""
+        """Run the complete pass if one is needed, or else a pass over the findings and the written keys."""
         time = self._node.loop.time
+        schema = self._schema
         began, written, self._written = time(), self._written, SortedMap()
         self._reads_all, self._needs_all = self._needs_all, False
         view, self._stamp = View(self._store.data.copy(), self._store.time), self._store.stamp
-        findings = self._present = Findings(self._reader)
+        findings = Findings(self._reader)
         again = findings.read_keys(view, self._findings.keys.items(b"", b"\xff"))
         new = findings.read_keys(view, written.items(b"", b"\xff"), all_rows=False)
         steps = findings.read_all(view) if self._reads_all else chain(again, new)
-        while view.data and (seconds := await self._scheduler.run(Kind.CHECK, partial(self._step, steps))) >= 0:
-            await asyncio.sleep(seconds)  # a loop that never waits keeps the GIL from the thread of the disk
-        self._findings, self._reads_all = findings, False
+        await self._run_pass(view, findings, steps)
+        self._reads_all = False
+        self._checked_schema = schema
         pause = min(PAUSE_FACTOR * (time() - began), PAUSE_SECONDS_MAX)
         self._next_time = time() + pause if findings.keys else 0.0
+
+    async def _run_pass(self, view: View, findings: Findings, steps: Iterator[None]) -> None:
+        """Run the steps that fill `findings`, then publish and log the result."""
+        self._present = findings
+        while view.data and (seconds := await self._scheduler.run(Kind.CHECK, partial(self._step, steps))) >= 0:
+            await asyncio.sleep(seconds)  # a loop that never waits keeps the GIL from the thread of the disk
+        self._findings = findings
+        self._present = Findings(self._reader)
         for each in self.status()["findings"]:
             text = f"{self._node.known_as} cannot read {finding_text(each)}"
             self._log.warning(text, key=("check", each["name"], each["kind"]), on_change=True)
@@ -254,30 +296,65 @@ class StoreCheck(MeshObserver):
 
     # ------------------------------------------------------------------------------------------- readiness
 
-    async def _judge(self) -> str:
-        """Why the findings keep this member from being ready; empty if no other member can do better."""
+    @property
+    def _has_checked_changes(self) -> bool:
+        return self._checked_schema is self._host.compatibility.here
+
+    def _start_decision(self) -> None:
+        """Decide on readiness in a separate task, so that a retry need not wait for the complete pass."""
+        is_idle = self._decision is None or self._decision.done()
+        if is_idle and not self._has_passed and self._has_checked_changes:
+            self._decision = self._node.create_task(self._decide(), eager=True)
+
+    async def _decide(self) -> None:
+        schema = self._schema
+        obstacle, self._awaits_peer = await self._judge()
+        if schema is not self._host.compatibility.here:
+            return  # the program has declared more in the meantime
+        self._set_obstacle(obstacle)
+        self._has_passed = not obstacle
+        if self._has_passed:
+            self._reader.save(self._fingerprints)
+
+    async def _judge(self) -> tuple[str, bool]:
+        """Return why the findings keep this member from being ready, and whether that verdict is provisional.
+
+        The reason is empty if no other member can do better.
+        """
+        # Another pass may replace the findings while a question is in flight.
+        keys = self._findings.keys
+        listed = self.status()["findings"]
+        provisional = ""
         connected = self._others.intersection(self._host.health.connected)
         for server in sorted(each for each in connected if not self._has_same_code(each)):
             ref = self._remote.ref(server.node_id, ACTOR)
-            for items in batched(self._findings.keys.items(b"", b"\xff"), ASKED_KEYS):
+            for items in batched(keys.items(b"", b"\xff"), ASKED_KEYS):
                 try:
                     question = {"op": "reads", "keys": [key for key, _ in items]}
                     answer = checked(await ref.ask(question, timeout=ASK_SECONDS))
                 except (ActorNotFoundError, SerializationError):
                     break  # it is of another implementation
                 except CastyError as error:
-                    return f"it cannot read all of the store, and {server.node_id} does not answer: {error}"
+                    return (
+                        f"it cannot read all of the store, and {server.node_id} does not answer: {error}",
+                        False,
+                    )
+                reason = f"it cannot read all of the store, and {server.node_id}"
+                if answer.get("reads"):
+                    return f"{reason} can: {finding_text(listed[0])}", False
                 if answer.get("reads") is not False:
-                    what = "can" if answer.get("reads") else "has not ended its check"
-                    first = finding_text(self.status()["findings"][0])
-                    return f"it cannot read all of the store, and {server.node_id} {what}: {first}"
-        return ""
+                    provisional = f"{reason} has not ended its check: {finding_text(listed[0])}"
+                    break
+        return provisional, bool(provisional)
+
+    @property
+    def _has_new_code(self) -> bool:
+        return bool(self._executor.classes) and self._host.compatibility.here is not self._schema
 
     @property
     def is_done(self) -> bool:
         """Whether this member has read its whole store with its present code."""
-        has_new_code = self._executor.classes and self._host.compatibility.here is not self._schema
-        return not (self._needs_all or self._reads_all or has_new_code)
+        return not (self._needs_all or self._reads_all or self._has_new_code)
 
     def reads(self, keys: Iterable[bytes]) -> bool | None:
         """Whether this member can read one of these keys; None if it does not know yet."""
@@ -302,10 +379,12 @@ class StoreCheck(MeshObserver):
         ]
         return {
             "is_done": self.is_done,
-            "read": self._present.read.total() if self._reads_all else 0,
+            "read": 0 if self.is_done else self._present.read.total(),
+            "percent": 100 if self.is_done else self._present.percent,
             "unreadable": found.failed.total(),
             "findings": findings,
-            "is_ready": not self.obstacle,
+            "is_ready": not self.obstacle and (self._has_passed or not self._has_new_code),
+            "awaits_peer": self._awaits_peer,
         }
 
 

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 from zlib import crc32
@@ -23,10 +22,11 @@ from casty.base import platform
 from casty.base.disk import Disk
 from casty.base.exceptions import line_of
 from casty.base.logs import logger_of
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import KEY_BYTES, SortedMap, end_of
 from casty.errors import CastyError, SerializationError
 from casty.replicated import layout
 from casty.replicated.executor import Executor, LateError
+from casty.replicated.fingerprints import ChangedClasses, Fingerprints
 from casty.replicated.idempotency import First
 from casty.replicated.invocation import Invocation
 from casty.replicated.jobs import messages as job_messages
@@ -55,8 +55,14 @@ from casty.values.stored_errors import needing_error_classes
 logger = logger_of(__name__)
 
 FILE: Final = "checked"
-_READY, _RUNNING, _CRASHES, _NOTES = 0, 1, 2, 16
-"""The places of its numbers: the last code that was ready, the key that is being read, and fatal ones."""
+_SAVED, _RUNNING, _CRASHES, _NOTES = 0, 1, 2, 16
+"""The 64-bit slots of the file's header: the size and CRC of the fingerprints that follow the header, the key
+that is being read, and the keys that crashed the process."""
+_HEADER_BYTES: Final = 8 * _NOTES
+_MAX_FINGERPRINT_BYTES: Final = 16 << 20
+
+SEARCH_BYTES: Final = 64 << 10
+"""The filtered pass yields after searching this much of the store."""
 
 STEP_ROWS: Final = 32
 STEP_BYTES: Final = 16 << 10
@@ -104,7 +110,10 @@ class StoreReader:
         self._executor = executor
         self._retired = retired
         self._states = executor.environment.states
-        self._notes = memoryview(bytearray(8 * _NOTES)).cast("Q")
+        self._notes = memoryview(bytearray(_HEADER_BYTES)).cast("Q")
+        self._map_file: Callable[[int], memoryview] | None = None
+        self.saved: Fingerprints | None = None
+        """The fingerprints with which this member was last ready, if they are known."""
         self._fatal: set[int] = set()
         self._code = 0
         self._late = b""
@@ -112,26 +121,58 @@ class StoreReader:
 
     def open(self, directory: Path) -> None:
         """Reads what the last process has left. The node holds the lock of the directory."""
+        self._map_file = partial((platform.current().disk or Disk()).map, directory / FILE)
         try:
-            notes = self._notes = (
-                (platform.current().disk or Disk()).map(directory / FILE, 8 * _NOTES).cast("Q")
-            )
+            self._map(0)
+            size, checksum = divmod(self._notes[_SAVED], 1 << 32)
+            # Version 0.3 kept a single fingerprint in this slot, which reads as a size beyond the limit.
+            if 0 < size <= _MAX_FINGERPRINT_BYTES:
+                data = bytes(self._map(size))
+                if crc32(data) == checksum:
+                    self.saved = Fingerprints.decode(data)
         except OSError as error:
             logger.warning("the check of the store keeps nothing for the next start: %s", error)
+            self._map_file = None
             return
+        notes = self._notes
         if notes[_RUNNING]:
             notes[_CRASHES:] = notes[_RUNNING:-1]
             notes[_RUNNING] = 0
         self._fatal = {each for each, crashes in Counter(notes[_CRASHES:]).items() if each and crashes > 1}
 
-    def use_code(self, code: int) -> bool:
-        """Notes that the program has another code now. Returns whether that was the last one that was ready."""
+    def _map(self, size: int) -> memoryview:
+        """Map the file again, and return the `size` bytes after its header. Raises OSError."""
+        assert self._map_file is not None, "the file is open"
+        memory = self._map_file(_HEADER_BYTES + size)
+        self._notes = memory[:_HEADER_BYTES].cast("Q")
+        return memory[_HEADER_BYTES:]
+
+    def use_code(self, code: int) -> None:
+        """Record that the application has changed, so that values which hung or crashed it are tried again."""
         self._code = code
         self._stops.clear()
-        return self._notes[_READY] == code
 
-    def note_ready(self) -> None:
-        self._notes[_READY] = self._code
+    def fingerprints(self) -> Fingerprints | None:
+        """Fingerprint the running application. Return None if there is no file to save the result in."""
+        if self._map_file is None:
+            return None
+        return Fingerprints.of(self._executor.classes, self._retired, self._executor.environment.types)
+
+    def save(self, fingerprints: Fingerprints | None) -> None:
+        """Keep the fingerprints for the next start. If that fails, the next start checks the whole store."""
+        if fingerprints is None or fingerprints == self.saved:
+            return
+        self.saved = fingerprints
+        self._notes[_SAVED] = 0
+        data = fingerprints.encode()
+        try:
+            self._map(len(data))[:] = data
+        except OSError as error:
+            logger.warning(
+                "cannot save the class fingerprints, so the next start checks the whole store: %s", error
+            )
+            return
+        self._notes[_SAVED] = len(data) << 32 | crc32(data)
 
     def subject(self, data: SortedMap, key: bytes) -> Subject | None:
         """What has this key in one of the KINDS; None if there is nothing to read."""
@@ -319,14 +360,48 @@ class Findings:
         self.keys = SortedMap()
         """Those of the subjects that cannot be read. A dict would block the event loop when it grows."""
         self._reader = reader
+        self._visited_keys = 0
+        self._total_keys = 0
+
+    @property
+    def percent(self) -> int:
+        """The share of its keys that `read_all` or `read_changed` has visited."""
+        return 100 * self._visited_keys // max(1, self._total_keys)
+
+    def _visit(self, data: SortedMap, prefixes: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        self._total_keys = sum(map(data.count, prefixes))
+        for prefix in prefixes:
+            for item in data.with_prefix(prefix):
+                yield item
+                self._visited_keys += 1
 
     def read_all(self, view: View) -> Iterator[None]:
         """Reads the whole store, and yields after each short step."""
-        data = view.data
-        jobs = [queue.entries_prefix for queue in StoredQueue.all_in(data)]
-        return self.read_keys(
-            view, chain.from_iterable(map(data.with_prefix, [*sorted(KINDS.keys() - {ROWS}), *jobs]))
-        )
+        jobs = [queue.entries_prefix for queue in StoredQueue.all_in(view.data)]
+        return self.read_keys(view, self._visit(view.data, [*sorted(KINDS.keys() - {ROWS}), *jobs]))
+
+    def read_changed(self, view: View, changes: ChangedClasses) -> Iterator[None]:
+        """Decode only the subjects that `changes` affect. Yields after each short step."""
+        searched = 0
+        last_owner = b""
+        for key, value in self._visit(view.data, sorted(KINDS)):
+            searched += KEY_BYTES + len(value)
+            if searched >= SEARCH_BYTES:
+                searched = 0
+                yield
+            if not changes.affects(key, value):
+                continue
+            if not key.startswith(ROWS):
+                yield from self.read_keys(view, [(key, value)])
+                continue
+            # A row is read with its actor or job: once, and only if that is not selected by its own record.
+            yield
+            owner = self._reader.subject(view.data, key)
+            if owner is not None and (owner.key == key or owner.key != last_owner):
+                last_owner = owner.key
+                record = view.data.get(owner.key) or b""
+                if owner.key == key or not changes.affects(owner.key, record):
+                    yield from self.read_keys(view, [(owner.key, record)])
 
     def read_keys(
         self, view: View, items: Iterable[tuple[bytes, bytes]], *, all_rows: bool = True

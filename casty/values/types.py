@@ -235,6 +235,20 @@ class TypeRegistry:
         found |= self._loaded_in(self._loaded_at_setup or (), self._common_packages)
         return {name: Converted if cls in self._converted else cls for name, cls in found.items()}
 
+    def accepted_types(self) -> dict[str, type]:
+        """Return every application class that this node can decode now, including errors, by wire name."""
+        found: dict[str, type] = {wire_name(cls): cls for cls in error_classes()}
+        found.update(self._errors_by_name)
+        found.update(self._loaded_in(tuple(sys.modules), self._packages | self._sent))
+        return found | self._admitted
+
+    def conversion_of(self, cls: type) -> tuple[object, object] | None:
+        """Return the `encode` and `decode` functions that `cls` was registered with, if any."""
+        codec = self._converted.get(cls)
+        if codec is None:
+            return None
+        return codec.encode, codec.decode
+
     def codec_named(self, name: str) -> DataclassCodec | EnumCodec:
         """The codec for a name from the network. Raises `UnknownTypeError` if the type is not accepted."""
         if name in self._homes:

@@ -29,6 +29,7 @@ from casty.cluster.system import parts_of
 from casty.errors import ChangeRefusedError
 from casty.monitoring import metrics
 from casty.replicated.migrations import Migrations
+from casty.replicated.store_check import StoreCheck
 from casty.replicated.store_reader import STEP_ROWS, StoreReader
 from casty.testing import Cluster
 from casty.testing.cluster import Setup
@@ -167,21 +168,116 @@ async def test_an_option_accepts_the_findings(cluster: Cluster) -> None:
     assert await deploy.exit_status() == 1
 
 
-@pytest.mark.parametrize(("version", "waits"), [(Cart, False), (Commented, True)])
-async def test_only_new_code_waits_for_its_check(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, version: type[Cart], waits: bool
-) -> None:
+def stall_complete_passes(patch: pytest.MonkeyPatch) -> None:
+    step = vars(StoreCheck)["_step"]
+
+    def stalled(check: Any, steps: object) -> Any:
+        return 0.1 if check._reads_all else step(check, steps)
+
+    patch.setattr(StoreCheck, "_step", stalled)
+
+
+class Extended(Cart):
+    def __init__(self) -> None:
+        super().__init__()
+        self.coupon = ""
+
+
+async def test_changed_class_waits_for_its_check(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-96], CHECK-2"""
     deploy = await Deploy(cluster, Cart).start(carts=1)
     node, _ = await followers(cluster)
     with monkeypatch.context() as patch:
         patch.setattr("casty.replicated.store_check.StoreCheck._step", lambda self, steps: 0.1)
-        await deploy.roll(version, node)
-        assert deploy.is_ready(node) != waits
-        assert (await look(deploy.system)).troubles == {node: "checks the store"}
-        assert not (await look(deploy.system)).lets_deploy_go_on(node)
+        await deploy.roll(Extended, node)
+        assert not deploy.is_ready(node)
+        report = await look(deploy.system)
+        assert report.troubles == {node: "checks the store"}
+        assert not report.lets_deploy_go_on(node)
+        assert "0% done, and has decoded 0 records. It is not ready" in shown(report, "")
     assert await deploy.exit_status() == 0
     assert deploy.is_ready(node)
+
+
+@pytest.mark.parametrize(("version", "decoded"), [(Cart, 0), (Commented, 0), (Extended, 2)])
+async def test_deploy_does_not_wait_for_the_complete_pass(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, version: type[Cart], decoded: int
+) -> None:
+    """[ACTOR-96], CHECK-2"""
+    deploy = await Deploy(cluster, Cart).start(carts=2)
+    await asyncio.sleep(3)
+    node, _ = await followers(cluster)
+    stall_complete_passes(monkeypatch)
+    reads = calls_of(monkeypatch, StoreReader, "read")
+    await deploy.roll(version, node)
+    assert deploy.is_ready(node)
+    assert len(reads) == decoded
+    report = await wait_for_restart(deploy.system, node, "")
+    assert report.lets_deploy_go_on(node)
+    assert report.troubles == {node: "checks the store"}
+
+
+async def test_filtered_pass_finds_a_rare_class_in_a_row(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96]"""
+
+    def version(field: str) -> Setup:
+        voucher = make_dataclass("Voucher", [field])
+
+        class WithVoucher(Cart):
+            def __init__(self) -> None:
+                self.extras = Table[int, Any]()
+
+            async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+                self.extras[0] = voucher(msg) if ctx.key == "7" else msg
+
+        def setup(system: DistributedActorSystem) -> None:
+            system.register_type(voucher, "Voucher")
+            system.replicate("cart", WithVoucher)
+
+        return setup
+
+    deploy = await Deploy(cluster, version("cents")).start(carts=20)
+    await asyncio.sleep(3)
+    stall_complete_passes(monkeypatch)
+    reads = calls_of(monkeypatch, StoreReader, "read")
+    await deploy.roll(version("amount"), "n1")
+    assert len(reads) == 1
+    report = await wait_for_restart(deploy.system, "n1", "")
+    assert report.stops_deploy("n1")
+    assert "cart/7" in shown(report, "")
+
+
+async def test_background_pass_of_a_peer_does_not_fail_the_deploy(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96]: until the peer has finished, it is unknown whether any member can read the record."""
+    deploy = await Deploy(cluster, Renamed).start(carts=1)
+    await deploy.roll(Cart)
+    with monkeypatch.context() as patch:
+        stall_complete_passes(patch)
+        await deploy.roll(Cart, "n2")
+        await deploy.roll(Extended, "n1")
+        assert not deploy.is_ready("n1")
+        assert not (await look(deploy.system)).stops_deploy("n1")
+    assert (await wait_for_restart(deploy.system, "n1", "")).lets_deploy_go_on("n1")
+
+
+@pytest.mark.parametrize(
+    ("accepted", "then", "rechecks"),
+    [(Renamed, Renamed, True), (Renamed, Cart, True), (Extended, Extended, False)],
+)
+async def test_accepted_class_counts_as_changed_until_it_passes(
+    cluster: Cluster, accepted: type[Cart], then: type[Cart], rechecks: bool
+) -> None:
+    """[ACTOR-96]"""
+    deploy = await Deploy(cluster, Cart).start(carts=1, size=1, accept_unreadable=True)
+    await deploy.roll(accepted, "n1")
+    await deploy.roll(then, "n1")
+    changes = parts_of(cluster.systems["n1"]).replicas.check.changes
+    assert changes is not None
+    assert changes.affects(b"acart/0", b"") == rechecks
 
 
 @pytest.mark.parametrize("way", ["log", "snapshot"])
@@ -237,7 +333,7 @@ async def test_a_conversion_is_not_repeated_for_each_step(
     await deploy.ask("cart/large", 20 * STEP_ROWS)
     reads = calls_of(monkeypatch, StoreReader, "read")
     await deploy.roll(WithDict, "n1")
-    assert 1 <= len(reads) <= 2
+    assert 2 <= len(reads) <= 4  # in the filtered pass, and again in the complete one
 
 
 class Hostile(Renamed):

@@ -20,6 +20,8 @@ from unittest.mock import patch
 from casty import ApplicationError, CastyError, Client, DistributedActorSystem, Done, Failed, JobContext
 from casty.cluster.system import parts_of
 from casty.replicated.jobs.queue import UNREADABLE_MILLIS
+from casty.replicated.pending import View
+from casty.replicated.store_reader import Findings
 from casty.testing import Cluster, expect_failure, run
 from casty.testing.sim.loop import SimulatedLoop
 from tests.simulation.core.run import Outcome
@@ -129,9 +131,11 @@ class World:
         self.system = await self.cluster.start(1, self.set_up)
         for program in (new, back, new):
             await self.write()
+            _, already_unreadable = await self.cluster.run_on("n1", _unreadable_keys)
             self.member = program
             self.trace.append(f"=== deploy {program.label}")
             await self.cluster.restart("n1")
+            await self.compare_passes(already_unreadable)
             await self.read()
         self.seconds = loop.time()
 
@@ -338,6 +342,15 @@ class World:
         is_text = type(found) is ApplicationError  # the check accepts an error of which only the text is left
         return self.judge("idempotency keys", reading, expected, found) or is_text
 
+    async def compare_passes(self, already_unreadable: set[bytes]) -> None:
+        """Require the filtered and the complete pass to agree on what this deploy has made unreadable."""
+        await self.findings()
+        filtered, complete = await self.cluster.run_on("n1", _unreadable_keys)
+        disputed = (filtered - complete) | (complete - filtered - already_unreadable)
+        if disputed:
+            raise ViolationError("the filtered and the complete pass disagree", f"on {sorted(disputed)}")
+        self.counts["found by the filtered pass"] += len(filtered)
+
     async def findings(self) -> set[str]:
         """The kinds of things that the member's own check cannot read."""
         check = parts_of(self.cluster.systems["n1"]).replicas.check
@@ -345,6 +358,18 @@ class World:
             await asyncio.sleep(0.1)
         self.trace.append(f"the check reports {status['findings']}")
         return {each["kind"] for each in status["findings"]}
+
+
+async def _unreadable_keys(member: DistributedActorSystem) -> tuple[set[bytes], set[bytes]]:
+    """Run the filtered and the complete pass on the same state, and return the keys that each reports."""
+    replicas = parts_of(member).replicas
+    view = View(replicas.store.data.copy(), replicas.store.time)
+    filtered = Findings(replicas.reader)
+    if replicas.check.changes:
+        list(filtered.read_changed(view, replicas.check.changes))
+    complete = Findings(replicas.reader)
+    list(complete.read_all(view))
+    return set(dict(filtered.keys.items(b"", b"\xff"))), set(dict(complete.keys.items(b"", b"\xff")))
 
 
 def _rows(program: Program, holder: str, value: Any) -> object:

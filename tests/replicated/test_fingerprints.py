@@ -1,0 +1,110 @@
+"""Which edits to an application change which class fingerprints."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from casty import DistributedActorSystem
+from casty.cluster.system import parts_of
+from casty.replicated.fingerprints import Fingerprints
+
+SOURCE = """
+from collections import deque
+from dataclasses import dataclass, field
+from enum import Enum
+from uuid import UUID, uuid4
+from pydantic import BaseModel, Field, field_validator
+from casty import ReplicatedActor, Table
+
+type Cents = int
+
+class Colour(Enum):
+    RED = 1
+
+@dataclass
+class Line:
+    price: Cents = 5
+    id: UUID = field(default_factory=uuid4)
+
+class Model(BaseModel):
+    age: int = Field(gt=17)
+
+class Validated(BaseModel):
+    name: str
+    @field_validator("name")
+    def strip(cls, name): return name
+
+@dataclass
+class Hooked:
+    def __post_init__(self): pass
+
+@dataclass
+class Migrating:
+    @staticmethod
+    def migrate(stored): return stored
+
+class Custom: pass
+
+def decode(value): return Custom()
+
+class Cart(ReplicatedActor[Line | str]):
+    def __init__(self):
+        self.id = uuid4()
+        self.recent = deque(maxlen=9)
+        self.rows = Table[str, bytes]()
+    async def receive(self, msg, ctx): ctx.reply("ok")
+"""
+WITH_CODE = {"Validated", "Hooked", "Migrating", "Custom"}
+
+
+def fingerprints_of(source: str, folder: Path) -> dict[str, bytes]:
+    file = folder / "edited.py"
+    file.write_text(source, encoding="utf-8")
+    module = ModuleType("edited")
+    module.__file__ = str(file)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "edited", module)
+        exec(compile(source, file, "exec"), vars(module))
+        system = DistributedActorSystem("127.0.0.1", 0, [], 1)
+        system.register_type(module.Custom, encode=str, decode=module.decode)
+        system.replicate("cart", module.Cart)
+        executor = parts_of(system).replicas.executor
+        found = Fingerprints.of(executor.classes, (), executor.environment.types)
+    types = {name: digest for name, digest in found.types.items() if name.startswith("edited:")}
+    return found.actors | {name.removeprefix("edited:"): digest for name, digest in types.items()}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "changed"),
+    [
+        ("ok", "ok", set[str]()),
+        ('"ok"', '"fine"', WITH_CODE),
+        ("Cents = int", "Cents = str", {"Line", *WITH_CODE}),
+        ("= 5", "= 6", {"Line", *WITH_CODE}),
+        ("RED = 1", "RED = 2", {"Colour", *WITH_CODE}),
+        ("gt=17", "gt=20", {"Model", *WITH_CODE}),
+        ("Line | str", "Line", {"cart", *WITH_CODE}),
+        ("maxlen=9", "maxlen=3", {"cart", *WITH_CODE}),
+        ("str, bytes", "str, int", {"cart", *WITH_CODE}),
+    ],
+)
+async def test_edit_changes_only_the_affected_fingerprints(
+    tmp_path: Path, old: str, new: str, changed: set[str]
+) -> None:
+    """[ACTOR-96]"""
+    before = fingerprints_of(SOURCE, tmp_path)
+    after = fingerprints_of(SOURCE.replace(old, new), tmp_path)
+    assert {name for name in before if before[name] != after[name]} == changed
+
+
+def test_fingerprints_of_another_casty_version_are_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-96]"""
+    saved = Fingerprints({"cart": b"1"}, {"shop:Line": b"2"})
+    data = saved.encode()
+    assert Fingerprints.decode(data) == saved
+    monkeypatch.setattr("casty.replicated.fingerprints.__version__", "99.0")
+    assert Fingerprints.decode(data) is None
