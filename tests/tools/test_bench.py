@@ -282,7 +282,23 @@ def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> N
     ended = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
     assert (ended.returncode, complaints(ended.stderr)) == (0, "")
     figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
-    units = ["MB", "MB", "ms", "s", "s", "×", "%", "%", "s", "s", "×", "×", *2 * ["s", "s", "ms", "ms"]]
+    units = [
+        "MB",
+        "MB",
+        "ms",
+        "s",
+        "s",
+        "×",
+        "%",
+        "%",
+        "s",
+        "s",
+        "×",
+        "×",
+        *2 * ["s", "s", "ms", "ms"],
+        "s",
+        "s",
+    ]
     assert [each["unit"] for each in figures] == units
     assert all(each["value"] > 0 and each["title"] in ended.stdout for each in figures)
 

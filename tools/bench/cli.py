@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from bench import failover, overload, overload_chart, replicated, targets
+from bench import deploy_wait, failover, overload, overload_chart, replicated, targets
 from bench.chart import Section
 from bench.compare import GROUPS, Comparison
 from bench.publish import publish, section_of
@@ -46,7 +46,8 @@ The other groups run only if you name them, and take some minutes. They compare 
 
   replicated   the memory, snapshots, failover, tables and timers of replicated actors
   failover     the time to a client's next reply after the leader crashes or hangs; also of the --baseline
-  check        the check of a large store by a member, and how it delays messages
+  check        how long a deploy waits for the check of a large store, also with the --baseline (alone:
+               --only=deploy); and how the complete pass delays messages
   jobs         the time of many jobs, and the cost of a backlog
   overload     goodput and latency under open-loop load of up to three times capacity (one second a round)
 
@@ -134,6 +135,7 @@ def positive(text: str) -> int:
 
 def works(text: str) -> list[str]:
     known = dict.fromkeys(operation.name for operations in GROUPS.values() for operation in operations)
+    known["deploy"] = None  # of the group `check`
     for name in text.split(","):
         if name not in known:
             raise argparse.ArgumentTypeError(f"there is no work {name!r}; expected some of {','.join(known)}")
@@ -181,6 +183,8 @@ class Run:
                 await self._measure_overload(options)
             elif group == "failover":
                 await self._measure_failover()
+            elif group == "check":
+                await self._measure_check()
             else:
                 await replicated.measure(group, self.parsed.actors, nodes, rounds, partial(self.note, group))
         if "client" in groups:
@@ -202,6 +206,18 @@ class Run:
             self.note("client", await targets.idle_clients(options, min(self.parsed.rounds, 30)))
         except MissingError as error:
             complain(f"the idle clients are left out: {error}")
+
+    async def _measure_check(self) -> None:
+        parsed = self.parsed
+        if "deploy" not in (parsed.only or ()):
+            await replicated.measure(
+                "check", parsed.actors, parsed.nodes, parsed.rounds, partial(self.note, "check")
+            )
+        figures, ratios = await deploy_wait.measure(self.systems, parsed.actors)
+        for figure in figures:
+            self.note("check", figure)
+        self.targets += ratios
+        print(*ratios, sep="\n", flush=True)
 
     async def _measure_failover(self) -> None:
         figures, ratios = await failover.measure(self.systems, self.parsed.nodes, self.parsed.rounds)
