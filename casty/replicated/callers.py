@@ -24,13 +24,13 @@ from casty.replicated.requests import (
     ITEM_BYTES,
     LOST,
     Answer,
+    Owner,
     RequestFrame,
     Response,
     failure,
     refusal,
 )
 from casty.replicated.scheduler import Kind, Scheduler
-from casty.replicated.transaction import Owner
 from casty.values.packing import LIGHT_BYTES_MAX, too_heavy, weight_of
 
 PROMISED_BYTES_MAX: Final = 4 << 20

@@ -17,9 +17,8 @@ from casty.replicated.clock import LogClock
 from casty.replicated.leader import Leader, LeaderObserver
 from casty.replicated.messages import Messages
 from casty.replicated.reads import Reads
-from casty.replicated.requests import FEED, FORWARD, OBSERVE, READS, RENEW, Answer, RequestFrame
+from casty.replicated.requests import FEED, FORWARD, OBSERVE, READS, RENEW, Answer, Owner, RequestFrame
 from casty.replicated.scheduler import Kind, Scheduler
-from casty.replicated.transaction import Owner
 from casty.values.packing import LIGHT_BYTES_MAX, pack
 from casty.wire.messages import Requests, Responses
 

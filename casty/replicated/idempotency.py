@@ -8,9 +8,8 @@ from typing import Any, NamedTuple, cast
 from casty.replicated import causes, layout
 from casty.replicated.executor import Executor, Result
 from casty.replicated.pending import View
-from casty.replicated.requests import KEY_REUSED, LOST, OK, REJECTED, failure
+from casty.replicated.requests import KEY_REUSED, LOST, OK, REJECTED, Owner, failure
 from casty.replicated.store import Writes
-from casty.replicated.transaction import Owner
 from casty.values.packing import pack, unpack
 
 

@@ -24,8 +24,8 @@ from casty.base.logs import logger_of
 from casty.errors import CastyError, LeaseLostError
 from casty.network.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
-from casty.replicated import lease_actor
-from casty.replicated.lease_actor import LOOK, PREFIX, Holder
+from casty.replicated import lease_messages
+from casty.replicated.lease_messages import LOOK, PREFIX, Holder
 from casty.replicated.lease_times import LeaseDeadlines, free_at
 from casty.replicated.refs import ReplicaClient
 from casty.replicated.requests import RENEW
@@ -269,7 +269,7 @@ class LeaseClient:
 
     async def _ask_for(self, granted: asyncio.Future[int], name: str, seen: int, duration: float) -> None:
         me, home = self.endpoint.identity, self._leader.home
-        message = lease_actor.take(seen, me.node_id, me.store_id, me.boot_id, math.ceil(duration * 1000))
+        message = lease_messages.take(seen, me.node_id, me.store_id, me.boot_id, math.ceil(duration * 1000))
         try:
             token = await self._ask(name, message, SECONDS_MAX)
         except CastyError as error:
@@ -298,7 +298,7 @@ class LeaseClient:
 
     async def _release(self, name: str, token: int, duration: float) -> None:
         try:
-            await self._ask(name, lease_actor.release(token), free_at(duration, 0))
+            await self._ask(name, lease_messages.release(token), free_at(duration, 0))
         except CastyError as error:
             logger.info("lease %r was not given back; it ends by itself: %s", name, error)
         finally:

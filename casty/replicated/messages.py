@@ -16,15 +16,14 @@ from casty.replicated.callers import Caller, OpenFrame
 from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
 from casty.replicated.idempotency import is_recorded, run_once
-from casty.replicated.layout import OUTBOX, Channel
+from casty.replicated.layout import KEY_BYTES_MAX, OUTBOX, Channel
 from casty.replicated.leader import NO_GROWTH_SHARE, QUEUE_STORE_SHARE, Leader
-from casty.replicated.lease_actor import PREFIX, is_take, renewal
+from casty.replicated.lease_messages import PREFIX, is_take, renewal
 from casty.replicated.requests import (
     DISK_FULL,
     EARLY,
     EXPIRED,
     FAILED,
-    KEY_BYTES_MAX,
     MESSAGE,
     NIL,
     OK,

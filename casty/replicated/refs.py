@@ -32,9 +32,9 @@ from casty.network.endpoint import Endpoint
 from casty.network.gate import Gate
 from casty.network.node import Node
 from casty.replicated.actor import ReplicatedRef, is_query
+from casty.replicated.asked import AskedNamesakes
 from casty.replicated.context_variables import encode_context
 from casty.replicated.layout import address_of
-from casty.replicated.namesakes import AskedNamesakes
 from casty.replicated.replies import reply_in, with_actor
 from casty.replicated.requests import (
     ACTOR,

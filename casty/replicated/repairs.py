@@ -35,7 +35,7 @@ from casty.replicated.layout import (
     Timer,
 )
 from casty.replicated.leader import Leader, LeaderObserver
-from casty.replicated.lease_actor import PREFIX as LEASES
+from casty.replicated.lease_messages import PREFIX as LEASES
 from casty.replicated.messages import WHOLE_MARGIN
 from casty.replicated.pauses import ALL, BY_OPERATOR, BY_RESTORE, pause_key
 from casty.replicated.pending import PendingState

@@ -13,7 +13,7 @@ from casty.log.leader_route import LeaderRoute
 from casty.log.read_barriers import ReadBarriers
 from casty.network.node import Node
 from casty.remote.messaging import RemoteMessaging
-from casty.replicated import lease_actor
+from casty.replicated import lease_messages
 from casty.replicated.actor import ReplicatedActor
 from casty.replicated.changes.builder import IndexBuilder
 from casty.replicated.clock import LogClock
@@ -26,14 +26,15 @@ from casty.replicated.handler import RequestHandler
 from casty.replicated.jobs import messages as job_messages
 from casty.replicated.jobs.queue import JobQueue
 from casty.replicated.leader import Leader
+from casty.replicated.lease_actor import LeaseActor
 from casty.replicated.lease_expiry import HeldLeases
+from casty.replicated.local_route import NodeRoute
 from casty.replicated.messages import Messages
 from casty.replicated.migrations import Migrations
 from casty.replicated.namesakes import Namesakes
 from casty.replicated.outbox import Outbox
 from casty.replicated.reads import Reads
 from casty.replicated.repairs import Repairs
-from casty.replicated.route import NodeRoute
 from casty.replicated.scheduler import Scheduler
 from casty.replicated.sender import RequestSender
 from casty.replicated.store import Store
@@ -61,7 +62,7 @@ class Replicas:
         self._host = host
         self.store = store
         self.executor = executor
-        executor.add_built_in(lease_actor.NAME, lease_actor.LeaseActor)
+        executor.add_built_in(lease_messages.NAME, LeaseActor)
         executor.add_built_in(job_messages.NAME, JobQueue)
         self.clock = clock = LogClock(store, host.health.agreed_time)
         self.scheduler = scheduler = Scheduler(node)

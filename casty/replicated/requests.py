@@ -65,8 +65,6 @@ SET_ASIDE: Final = "SetAside"
 NIL: Final = pack(None)
 
 SESSION_BYTES: Final = 16
-KEY_BYTES_MAX: Final = 255
-"""Of an idempotency key."""
 
 FRAME_BYTES: Final = 32 << 10
 """A frame ends at about this size, which every node accepts. A larger request or response has its own."""
@@ -80,6 +78,15 @@ ITEMS_MAX: Final = 4096
 KIND_MAX: Final = 200
 TEXT_MAX: Final = 10_000
 """Characters of an error that a response holds: enough for a traceback, and they fit the smallest frame."""
+
+
+class Owner(NamedTuple):
+    """The client or node that has sent a message, as its certificate shows it (spec SESSION-1)."""
+
+    name: str
+    """Its role and its name; empty without TLS."""
+    is_member: bool
+    may_work: bool
 
 
 class Response(NamedTuple):

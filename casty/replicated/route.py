@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
 
 from casty.base.deadlines import OverdueError
 from casty.base.futures import settle
 from casty.errors import CommitUncertainError, NotExecutedError
-from casty.log.host import RaftHost
 from casty.log.leader_route import LeaderRoute
-from casty.log.log_service import UnsupportedError
 from casty.network.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
-from casty.replicated.handler import RequestHandler
-from casty.replicated.requests import QUERY, READS, Done, RequestFrame, Response
-from casty.replicated.sender import OpenCalls, Request, RequestSender
+from casty.replicated.requests import QUERY, Done, Response
+from casty.replicated.sender import Request, RequestSender
 from casty.replicated.shedding import query_budget_millis
-from casty.wire.member_schema import STORE
 
 
 class Route:
@@ -75,40 +70,3 @@ class Route:
             return request
         budget = query_budget_millis(self._endpoint.loop.time(), seconds, deadline)
         return Request(QUERY, (*request.fields, budget), request.size)
-
-
-class NodeRoute(Route):
-    """The requests of a node. It runs them itself if it leads, and its reads if `can_read` says so."""
-
-    def __init__(
-        self,
-        endpoint: Endpoint,
-        leader: LeaderRoute,
-        sender: RequestSender,
-        host: RaftHost,
-        handler: RequestHandler,
-        can_read: Callable[[], bool],
-    ) -> None:
-        super().__init__(endpoint, leader, sender)
-        self._host = host
-        self._handler = handler
-        self._can_read = can_read
-        self._own = OpenCalls(self._deliver)
-
-    def send(self, request: Request, done: Done) -> None:
-        if self._host.proposals.leads or (request.kind in READS and self._can_read()):
-            self._own.add(request, done)
-            return
-        connection = self.leader.connection()
-        if connection.server is not None and connection.has_listed:
-            schema = self._host.compatibility.schema_of(connection.server)
-            if schema is None or STORE not in schema.machines:  # it would drop the frame
-                raise UnsupportedError(f"there is no store on the leader, {connection.node_id}")
-        self._sender.send(connection, request, done)
-
-    def _deliver(self, frame: RequestFrame, size: int) -> None:
-        self._handler.take_own(frame, size, self._own.take)
-
-    def end(self) -> None:
-        """Ends the requests that wait on this node itself."""
-        self._own.abandon("Raft has ended on this node")

@@ -38,7 +38,7 @@ from casty.replicated.layout import (
     Timer,
 )
 from casty.replicated.leader import Job
-from casty.replicated.lease_actor import PREFIX as LEASES
+from casty.replicated.lease_messages import PREFIX as LEASES
 from casty.replicated.pauses import Pauses
 from casty.replicated.repairs import Ranges
 from casty.replicated.replicas import Replicas

@@ -14,9 +14,9 @@ import pytest
 
 from casty.base import _protocol as p
 from casty.replicated.changes.index import DELETION_MILLIS
-from casty.replicated.lease_actor import MILLIS_MAX
+from casty.replicated.layout import KEY_BYTES_MAX
+from casty.replicated.lease_messages import MILLIS_MAX
 from casty.replicated.messages import OUTBOX_MAX
-from casty.replicated.requests import KEY_BYTES_MAX
 from casty.replicated.sessions import SESSIONS_MAX
 from casty.replicated.transaction import DEPTH_MAX
 from tests.project import test_replicated_page, test_services_page

@@ -11,7 +11,7 @@ import pytest
 from casty import Client, DistributedActorSystem
 from casty.client.client import parts_of as parts_of_client
 from casty.cluster.system import parts_of
-from casty.replicated.lease_actor import PREFIX
+from casty.replicated.lease_messages import PREFIX
 from casty.replicated.requests import FAILED, MESSAGE, OPEN, Response
 from casty.replicated.sender import Request
 from casty.testing import Cluster

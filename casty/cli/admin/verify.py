@@ -29,7 +29,7 @@ from casty.replicated.layout import (
     Timer,
     actor_key,
 )
-from casty.replicated.lease_actor import PREFIX
+from casty.replicated.lease_messages import PREFIX
 from casty.replicated.service import outbox_status
 from casty.replicated.store import Store
 from casty.storage import snapshots
