@@ -62,10 +62,10 @@ if TYPE_CHECKING:
         UnusableStorageError,
     )
     from casty.network.tls import TLS
-    from casty.replicated.actor import Query, ReplicatedActor, ReplicatedContext, ReplicatedRef
-    from casty.replicated.changes.items import Changed, Deleted, QueryFailed, UpToDate
-    from casty.replicated.jobs.job import Done, Failed, Internal, Job, JobContext, JobHandle
-    from casty.replicated.table import Table
+    from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedContext, ReplicatedRef
+    from casty.replicated.api.changes import Changed, Deleted, QueryFailed, UpToDate
+    from casty.replicated.api.jobs import Done, Failed, Internal, Job, JobContext, JobHandle
+    from casty.replicated.api.table import Table
     from casty.system import ActorSystem
 
 __version__: str
@@ -146,10 +146,10 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
         "errors",
         "actor",
         "system",
-        "replicated.actor",
-        "replicated.table",
-        "replicated.jobs.job",
-        "replicated.changes.items",
+        "replicated.api.actor",
+        "replicated.api.table",
+        "replicated.api.jobs",
+        "replicated.api.changes",
         "network.tls",
         "cluster.system",
         "cluster.embedded",

@@ -33,7 +33,7 @@ from casty.runtime.local_ref import LocalRef
 from casty.runtime.message_types import class_name
 from casty.runtime.registry import Registry, check_name
 from casty.runtime.tracing import tracing_of
-from casty.values.types import ADVICE_ON_SCRIPTS
+from casty.values.registry import ADVICE_ON_SCRIPTS
 
 if TYPE_CHECKING:
     from casty.cluster.system import DistributedActorSystem

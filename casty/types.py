@@ -5,9 +5,9 @@ from casty.client.blocking import BlockingClient, BlockingRef
 from casty.cluster.admin import Member
 from casty.cluster.probe import NodeHealth
 from casty.dead_letters import DeadLetter
-from casty.log.callbacks import LogPosition
-from casty.replicated.changes.items import Change
-from casty.replicated.leases import Lease
+from casty.log.apply.callbacks import LogPosition
+from casty.replicated.api.changes import Change
+from casty.replicated.leases.client import Lease
 
 __all__ = [
     "BlockingClient",

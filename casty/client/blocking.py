@@ -36,13 +36,13 @@ from casty.errors import (
     NotSentError,
     SystemStoppedError,
 )
-from casty.replicated.actor import Query, ReplicatedActor, ReplicatedRef
-from casty.replicated.changes.items import Change
-from casty.replicated.leases import DRAIN_SECONDS, Lease
+from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef
+from casty.replicated.api.changes import Change
+from casty.replicated.leases.client import DRAIN_SECONDS, Lease
 
 if TYPE_CHECKING:
     from casty.actor import Question
-    from casty.replicated.actor import QueryOf
+    from casty.replicated.api.actor import QueryOf
 
 
 def connect_blocking(seeds: Iterable[str], **options: Unpack[BlockingOptions]) -> BlockingClient:

@@ -34,16 +34,16 @@ from casty.network.node import to_the_end
 from casty.network.options import EVERY_MEMBER, checked_cluster_name, checked_node_id, default_node_id
 from casty.network.tls import TLS
 from casty.raft.types import StoreId
-from casty.replicated.actor import Query, ReplicatedActor, ReplicatedRef
-from casty.replicated.changes.items import Change
-from casty.replicated.changes.reader import read_changes
-from casty.replicated.jobs.job import Handler, JobOf
+from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef
+from casty.replicated.api.changes import Change
+from casty.replicated.api.jobs import Handler, JobOf
+from casty.replicated.changes.client import read_changes
+from casty.replicated.client.refs import ForeignRef, ReplicaClient
+from casty.replicated.client.route import Route
+from casty.replicated.client.trusted_types import TrustedActors
+from casty.replicated.execution.builtin_types import new_registry
 from casty.replicated.jobs.worker import Workers
-from casty.replicated.leases import Lease, LeaseClient
-from casty.replicated.own_types import new_registry
-from casty.replicated.refs import ForeignRef, ReplicaClient
-from casty.replicated.route import Route
-from casty.replicated.trust import TrustedActors
+from casty.replicated.leases.client import Lease, LeaseClient
 from casty.runtime.host import running_loop
 from casty.runtime.no_await import refuse_await
 from casty.runtime.tracing import tracing_of

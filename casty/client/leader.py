@@ -12,14 +12,14 @@ from casty.base.logs import logger_of
 from casty.base.open_requests import OpenRequests
 from casty.client.connections import Connections
 from casty.errors import CastyError, NodeUnreachableError, NotExecutedError, ResultLostError
-from casty.log.leader_route import LeaderRoute
+from casty.log.calls.leader_route import LeaderRoute
 from casty.network.address import Address
 from casty.network.connection import Connection
 from casty.network.endpoint import Endpoint
 from casty.network.tls import TLS
 from casty.raft.types import ClusterId, NodeId
 from casty.remote.ask_errors import error_of
-from casty.replicated.sender import RequestSender, check_frame
+from casty.replicated.client.transport import RequestSender, check_frame
 from casty.wire.messages import AskResponse, Responses, Undecodable
 
 logger = logger_of(__name__)

@@ -26,7 +26,7 @@ from typing import Any, Final
 from casty.client.client import Client, parts_of
 from casty.client.greenlets import loop_factory
 from casty.errors import SystemStoppedError
-from casty.replicated.sends import SEND_SECONDS
+from casty.replicated.client.pending_sends import SEND_SECONDS
 from casty.runtime.host import running_loop
 
 GRACE_SECONDS: Final = 0.5

@@ -24,9 +24,9 @@ from casty.errors import (
     NotExecutedError,
     SystemStoppedError,
 )
+from casty.log.calls.leader_route import PAUSE_SECONDS, LeaderRoute
 from casty.log.host import RaftHost
-from casty.log.leader_route import PAUSE_SECONDS, LeaderRoute
-from casty.network.gate import log_call
+from casty.network.admission import log_call
 from casty.network.mesh import Mesh
 from casty.network.node import Node
 from casty.raft.events import ChangeRequested, Outcome, Result, TransferRequested
@@ -34,10 +34,10 @@ from casty.raft.node import Raft
 from casty.raft.types import Millis, NodeId, ServerId
 from casty.remote.messaging import RemoteMessaging
 from casty.remote.service import Service
-from casty.replicated.jobs.stored_queue import figures_of_jobs
-from casty.replicated.pauses import Pauses
-from casty.replicated.replicas import Replicas
-from casty.replicated.service import waiting_work
+from casty.replicated.jobs.queue_view import figures_of_jobs
+from casty.replicated.server.admin_service import waiting_work
+from casty.replicated.server.engine import Replicas
+from casty.replicated.store.pauses import Pauses
 
 type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
 

@@ -6,8 +6,8 @@ from typing import Any, cast, get_origin
 
 from casty.base.arguments import checked_seconds, checked_text, shown_value
 from casty.network.tls import TLS
-from casty.replicated.actor import ReplicatedActor
-from casty.replicated.lease_messages import MILLIS_MAX, MILLIS_MIN
+from casty.replicated.api.actor import ReplicatedActor
+from casty.replicated.protocol.lease_messages import MILLIS_MAX, MILLIS_MIN
 from casty.runtime.registry import check_name
 
 

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from casty.base import platform
 from casty.base.threads import run_in_thread
+from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.log.host import RaftHost
-from casty.log.leader_route import PAUSE_SECONDS
 from casty.raft.configuration import encode_configuration
 from casty.raft.types import Configuration, Snapshot
 

@@ -27,16 +27,16 @@ from casty.cluster.admin import Member, members_of
 from casty.cluster.arguments import checked_duration, checked_keys, checked_replicated, own_name
 from casty.cluster.parts import Parts
 from casty.events import ClusterEvent
-from casty.log.callbacks import ApplyCallback, CreateSnapshot, RestoreSnapshot
+from casty.log.apply.callbacks import ApplyCallback, CreateSnapshot, RestoreSnapshot
 from casty.network.address import Address
 from casty.network.options import checked_node_id
 from casty.raft.events import Role
 from casty.raft.types import NodeId
-from casty.replicated.actor import Query, ReplicatedActor, ReplicatedRef
-from casty.replicated.changes.items import Change
-from casty.replicated.changes.reader import read_changes
-from casty.replicated.jobs.job import Handler, JobOf
-from casty.replicated.leases import Lease
+from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef
+from casty.replicated.api.changes import Change
+from casty.replicated.api.jobs import Handler, JobOf
+from casty.replicated.changes.client import read_changes
+from casty.replicated.leases.client import Lease
 from casty.runtime.message_types import message_hint
 from casty.runtime.registry import check_name
 from casty.system import ActorSystem, check_class

@@ -8,7 +8,7 @@ from typing import Final
 
 from casty.log.host import RaftHost
 from casty.raft.types import Index
-from casty.replicated.store_check import StoreCheck
+from casty.replicated.upgrades.compatibility_check import StoreCheck
 from casty.runtime.host import running_loop
 
 BEHIND_TICKS: Final = 3

@@ -30,8 +30,8 @@ from casty.errors import (
 from casty.network.node import Node
 from casty.raft.types import NodeId
 from casty.remote.messaging import RemoteMessaging
-from casty.replicated.lease_expiry import HeldLeases
-from casty.replicated.leases import Lease, LeaseClient
+from casty.replicated.leases.client import Lease, LeaseClient
+from casty.replicated.leases.expiry import HeldLeases
 from casty.runtime.cell import Cell
 
 logger = logger_of(__name__)

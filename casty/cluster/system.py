@@ -28,7 +28,7 @@ from casty.cluster.mixins import (
 from casty.cluster.parts import Parts
 from casty.cluster.probe import NodeHealth
 from casty.errors import StorageError, SystemStoppedError
-from casty.log.snapshotter import SNAPSHOT_ENTRIES
+from casty.log.apply.snapshotter import SNAPSHOT_ENTRIES
 from casty.monitoring.http import HttpPort, http_address
 from casty.network.address import Address, parse_address
 from casty.network.node import CancelScope, to_the_end
@@ -39,7 +39,7 @@ from casty.network.options import (
 )
 from casty.network.tls import TLS
 from casty.raft.types import NodeId
-from casty.replicated.own_types import new_registry
+from casty.replicated.execution.builtin_types import new_registry
 from casty.runtime.message_types import message_hint
 
 logger = logger_of(__name__)

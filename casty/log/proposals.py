@@ -20,12 +20,12 @@ from casty.errors import (
     OverloadedError,
     ReentrancyError,
 )
-from casty.log.applier import Applier
-from casty.log.backlog import Proposal
-from casty.log.compatibility import Compatibility
-from casty.log.disk_watch import DiskWatch
-from casty.log.health import Health
+from casty.log.apply.applier import Applier
+from casty.log.apply.backlog import Proposal
 from casty.log.loop import RaftLoop
+from casty.log.members.disk_quota import DiskWatch
+from casty.log.members.health import Health
+from casty.log.members.schemas import Compatibility
 from casty.network.node import Node
 from casty.raft.events import Proposed, Ready, Role
 from casty.raft.types import EntryKind

@@ -10,7 +10,7 @@ from typing import cast
 from casty.base.containers import OrderedSet
 from casty.base.futures import fail, resolve
 from casty.errors import CastyError, HandshakeError
-from casty.log.applier import Applier
+from casty.log.apply.applier import Applier
 from casty.log.loop import RaftLoop
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh, MeshObserver

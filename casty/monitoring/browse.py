@@ -18,11 +18,12 @@ from casty.base.text import printable, shown
 from casty.monitoring.report import counted, duration, job_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, time_text, value_text
 from casty.raft.types import Millis
-from casty.replicated import inspection, layout
-from casty.replicated.inspection import DEAD_MARK, Item, Listing
-from casty.replicated.jobs.messages import PREFIX as QUEUES
-from casty.replicated.jobs.stored_queue import StoredQueue
-from casty.replicated.replicas import Replicas
+from casty.replicated.admin import inspection
+from casty.replicated.admin.inspection import DEAD_MARK, Item, Listing
+from casty.replicated.jobs.queue_view import StoredQueue
+from casty.replicated.protocol.job_messages import PREFIX as QUEUES
+from casty.replicated.server.engine import Replicas
+from casty.replicated.store import keys as store_keys
 
 PAGE_ROWS: Final = 25
 CELL_CHARACTERS_MAX: Final = 4000
@@ -158,24 +159,24 @@ class _View:
 
     def _actor_row(self, actor: tuple[str, bytes]) -> Row:
         address, record = actor
-        spaces = (layout.ROWS, layout.TIMERS, layout.JOBS)
-        counts = [f"{self._data.count(layout.prefix_of(space, address)):,}" for space in spaces]
-        return [_actor_link(address), layout.id_of(layout.version_of(record)), *counts]
+        spaces = (store_keys.ROWS, store_keys.TIMERS, store_keys.JOBS)
+        counts = [f"{self._data.count(store_keys.prefix_of(space, address)):,}" for space in spaces]
+        return [_actor_link(address), store_keys.id_of(store_keys.version_of(record)), *counts]
 
     def _actor(self, address: str) -> Iterator[Section]:
         data = self._data
-        record = data.get(layout.actor_key(address))
+        record = data.get(store_keys.actor_key(address))
         letters = inspection.dead_letters(data, address)
         if record is None and not letters.count():
             raise NotStoredError(f"No replicated actor {address!r} is stored.")
-        attributes = layout.attributes_of(record) if record else {}
+        attributes = store_keys.attributes_of(record) if record else {}
         state = (self._attribute_row(address, name, stored) for name, stored in attributes.items())
         yield Section("State", ("attribute", "value"), state)
         for name, stored in attributes.items():
             if isinstance(stored, int):
                 rows = inspection.table_rows(data, address, stored)
                 yield self._paginated(
-                    f"Table {name.removesuffix(layout.KEPT)}", ("key", "value"), rows, _table_row
+                    f"Table {name.removesuffix(store_keys.KEPT)}", ("key", "value"), rows, _table_row
                 )
         timers = inspection.timers(data, address)
         yield self._paginated("Timers", ("id", "due", "repeats", "message"), timers, _timer_row)
@@ -183,15 +184,15 @@ class _View:
         yield self._dead_letters(letters)
 
     def _attribute_row(self, address: str, name: str, stored: bytes | int) -> Row:
-        if name.endswith(layout.KEPT):
-            name = f"{name.removesuffix(layout.KEPT)} (kept for another version of the class)"
+        if name.endswith(store_keys.KEPT):
+            name = f"{name.removesuffix(store_keys.KEPT)} (kept for another version of the class)"
         if isinstance(stored, bytes):
             return [name, value_text(inspection.value_or_size(stored))]
         size = inspection.table_rows(self._data, address, stored).count()
         return [name, f"Table with {counted(size, 'row')}"]
 
     def _queue(self, name: str) -> StoredQueue:
-        if self._data.get(layout.actor_key(QUEUES + name)) is None:
+        if self._data.get(store_keys.actor_key(QUEUES + name)) is None:
             raise NotStoredError(f"No job of the class {shown(name)} has been enqueued.")
         return StoredQueue.at(self._data, QUEUES + name)
 
@@ -212,7 +213,7 @@ class _View:
         return Section(title, header, map(to_row, queues))
 
     def _job(self, queue: StoredQueue, job_id: str, address: str) -> Iterator[Section]:
-        stamp = layout.stamp_of(job_id)
+        stamp = store_keys.stamp_of(job_id)
         if stamp is None:
             raise BadQueryError(f"The job id is {shown(job_id)}; expected one such as 1.42.")
         letter = inspection.failed_job(self._data, queue.address, address, stamp)
@@ -248,7 +249,7 @@ class _View:
 
 
 def _checked_address(text: str) -> str:
-    if not layout.is_address(text):
+    if not store_keys.is_address(text):
         raise BadQueryError(f"{shown(text)} is not an actor address; expected TYPE or TYPE/KEY.")
     return text
 

@@ -28,7 +28,7 @@ from casty.monitoring.metrics import class_label, measure, of_node
 from casty.monitoring.report import conclusions, job_rows, rows, several_clusters, top_rows
 from casty.monitoring.survey import survey
 from casty.network.address import Address, parse_address
-from casty.network.shares import Places, party_of_host
+from casty.network.quotas import Places, party_of_host
 
 if TYPE_CHECKING:
     from casty.monitoring.exposition import Exposition

@@ -14,7 +14,7 @@ from casty.cluster.admin import members_of, status
 from casty.cluster.parts import Parts
 from casty.raft.events import Role
 from casty.raft.notices import Campaigning, Following, Leading
-from casty.replicated import layout
+from casty.replicated.store import keys as store_keys
 from casty.runtime.registry import Registry
 
 
@@ -159,7 +159,7 @@ def of_node(parts: Parts) -> Sample:
     node, data = parts.node, parts.replicas.store.data
     stored = Counter[type]()
     for name, actor_class in parts.replicas.executor.classes.items():
-        key = layout.actor_key(name)
+        key = store_keys.actor_key(name)
         stored[actor_class.kind] += data.count(key + b"/") + (data.get(key) is not None)
     sample = of_actors(node.registry, stored) | {"node_ready": parts.probe.health().is_ready}
     if not node.is_running:
@@ -199,7 +199,7 @@ def _of_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
         "store_unreadable": now["check"]["unreadable"],
         "store_checking": not now["check"]["is_done"],
         "clock_skew_seconds": now["skew"],
-        "sessions": parts.replicas.store.data.count(layout.SESSIONS),
+        "sessions": parts.replicas.store.data.count(store_keys.SESSIONS),
         "leases": len(parts.replicas.leases.grants),
         "outbox_messages": now["outbox"]["waiting"],
         "outbox_age_seconds": now["outbox"]["age"],

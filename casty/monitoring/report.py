@@ -10,10 +10,10 @@ from itertools import chain, starmap
 from typing import Any, Final, NamedTuple
 
 from casty.base.text import in_units, printable
-from casty.log.disk_watch import SLOW_SECONDS
+from casty.log.members.disk_quota import SLOW_SECONDS
 from casty.raft.quorum import majority
-from casty.replicated.pauses import BY_RESTORE
-from casty.replicated.store_check import finding_text
+from casty.replicated.store.pauses import BY_RESTORE
+from casty.replicated.upgrades.compatibility_check import finding_text
 
 type Status = dict[str, Any]
 """The answer of one node (`casty.cluster.admin.status`)."""

@@ -10,7 +10,7 @@ from typing import Any
 from casty.cluster.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.parts import Parts
 from casty.errors import CastyError, NodeUnreachableError
-from casty.log.leader_route import PAUSE_SECONDS
+from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.monitoring.report import Report, Status
 from casty.raft.types import NodeId
 

@@ -10,8 +10,8 @@ from typing import Any, Final, cast
 
 from casty.base import _protocol as p
 from casty.base.text import printable
-from casty.replicated.jobs.messages import HANDLE_TYPE
-from casty.replicated.layout import TIMER_TYPE, id_of
+from casty.replicated.protocol.job_messages import HANDLE_TYPE
+from casty.replicated.store.keys import TIMER_TYPE, id_of
 from casty.values.application_errors import ERROR_TYPE
 from casty.values.dataclass_codec import OPTIONAL
 from casty.values.extensions import DECODERS

@@ -21,9 +21,9 @@ from casty.base.logs import Fields, Subject, logger_of
 from casty.errors import ProtocolError
 from casty.network.address import Address
 from casty.network.address_book import Dial
+from casty.network.quotas import Share
 from casty.network.roles import MEMBER
 from casty.network.send_queue import HIGH_WATER, SendQueue
-from casty.network.shares import Share
 from casty.network.x509 import Caller, read_der
 from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.wire.frames import Frame, FrameDecoder

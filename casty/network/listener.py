@@ -19,7 +19,7 @@ from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.network.address import Address
 from casty.network.connection import Connection
-from casty.network.shares import party_of_host
+from casty.network.quotas import party_of_host
 
 logger = logger_of(__name__)
 

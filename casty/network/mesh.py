@@ -38,10 +38,10 @@ from casty.base.timer import Timer
 from casty.errors import MessageTooLargeError, ProtocolError
 from casty.network.address import Address, parse_address
 from casty.network.address_book import LANES, AddressBook, Dial
+from casty.network.admission import Gate
 from casty.network.connection import Connection
 from casty.network.dialler import Dialler, failure_of, hand_over, unconnected
 from casty.network.endpoint import TICK_SECONDS
-from casty.network.gate import Gate
 from casty.network.handshake import (
     FAULT_CHARS_MAX,
     ClusterView,

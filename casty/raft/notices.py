@@ -1,4 +1,4 @@
-"""What the core reports for the log file, one type for each notice (`casty.log.log_lines` has the
+"""What the core reports for the log file, one type for each notice (`casty.log.notices` has the
 texts)."""
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import typing
 from typing import Any, ForwardRef, Literal, NewType, TypeAliasType, TypeVar
 
 from casty.actor import Actor, Receiver, Request
-from casty.values.types import wire_name
+from casty.values.registry import wire_name
 
 type Types = tuple[type, ...]
 

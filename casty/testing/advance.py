@@ -10,10 +10,10 @@ from math import inf
 from typing import Any, Final, cast
 
 from casty.network.endpoint import TICK_SECONDS
-from casty.replicated import layout
-from casty.replicated.jobs.messages import PREFIX, STATUS, Status
-from casty.replicated.pending import View
-from casty.replicated.replicas import Replicas
+from casty.replicated.protocol.job_messages import PREFIX, STATUS, Status
+from casty.replicated.server.engine import Replicas
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.pending import View
 from casty.values.packing import unpack
 
 SETTLE_SECONDS: Final = TICK_SECONDS + 0.05
@@ -29,11 +29,11 @@ TAKE_SECONDS: Final = 15.0
 def idle_seconds(leader: Replicas) -> float:
     """The time until a timer is due or a key expires; 0 while a job runs, or while a worker may take one."""
     view = View(leader.leader.pending.data, leader.clock.now())  # `next_time` is ahead of the store, too
-    for key, _ in view.data.with_prefix(layout.actor_key(PREFIX)):
-        answer = leader.executor.run(view, key[len(layout.ACTORS) :].decode(), STATUS, None)
+    for key, _ in view.data.with_prefix(store_keys.actor_key(PREFIX)):
+        answer = leader.executor.run(view, key[len(store_keys.ACTORS) :].decode(), STATUS, None)
         status = Status(*cast("list[Any]", unpack(answer.data)))
         if status.running or (status.since is not None and view.now - status.since < 1000 * TAKE_SECONDS):
             return 0.0
-    expiry = view.data.first(layout.EXPIRY)
-    expires = inf if expiry is None else layout.time_of(expiry[len(layout.EXPIRY) :])
+    expiry = view.data.first(store_keys.EXPIRY)
+    expires = inf if expiry is None else store_keys.time_of(expiry[len(store_keys.EXPIRY) :])
     return max(0.0, (min(leader.timers.next_time, expires) - view.now) / 1000)

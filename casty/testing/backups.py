@@ -11,11 +11,11 @@ from pathlib import Path
 from casty.base.sorted_map import SortedMap
 from casty.base.text import printable
 from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.log.snapshot_data import read_chunks, read_contents
+from casty.log.apply.snapshot_format import read_chunks, read_contents
 from casty.raft.types import Millis
-from casty.replicated.pending import View
-from casty.replicated.store import Store
-from casty.replicated.store_reader import JOBS, KINDS, NO_CLASS, Findings
+from casty.replicated.store.pending import View
+from casty.replicated.store.state_machine import Store
+from casty.replicated.upgrades.scanner import JOBS, KINDS, NO_CLASS, Findings
 from casty.storage import snapshots
 from casty.testing.cluster import Setup
 from casty.testing.virtual_time import ADDRESS, run

@@ -16,7 +16,7 @@ from casty.client.client import Client, ClientOptions
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import SystemStoppedError
 from casty.raft.types import NodeId
-from casty.replicated.jobs.job import Handler, JobContext, JobOf
+from casty.replicated.api.jobs import Handler, JobContext, JobOf
 from casty.testing.advance import QUIET_SECONDS, SETTLE_SECONDS, idle_seconds
 from casty.testing.sim.computers import Computers, Program
 from casty.testing.sim.process import Host, Process

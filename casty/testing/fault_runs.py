@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, SystemStoppedError
-from casty.log.snapshot_data import SnapshotData
+from casty.log.apply.snapshot_format import SnapshotData
 from casty.testing.cluster import Cluster, Setup
 from casty.testing.failures import is_caused_by_fault
 from casty.testing.recorder import Recorder

@@ -16,16 +16,16 @@ from weakref import WeakKeyDictionary
 
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError
-from casty.log.backlog import Item
+from casty.log.apply.backlog import Item
 from casty.log.entries import is_batch
 from casty.raft.events import Committed
 from casty.raft.types import EntryKind
-from casty.replicated import session_client
-from casty.replicated.executor import Result
-from casty.replicated.layout import REPLIES
-from casty.replicated.pending import View
-from casty.replicated.requests import OK, SESSION_BYTES, Done, Response
-from casty.replicated.store import Writes
+from casty.replicated.client import session
+from casty.replicated.execution.executor import Result
+from casty.replicated.protocol.requests import OK, SESSION_BYTES, Done, Response
+from casty.replicated.store.keys import REPLIES
+from casty.replicated.store.pending import View
+from casty.replicated.store.state_machine import Writes
 from casty.testing.history import Call, History
 from casty.values.packing import unpack
 
@@ -51,7 +51,7 @@ class Recorder:
     def __init__(self) -> None:
         self.messages = History()
         self.commands = History()
-        self.sent: dict[session_client.Call, Call] = {}
+        self.sent: dict[session.Call, Call] = {}
         """The messages that may still get a serial, or another one."""
         self.by_serial: dict[tuple[bytes, int], Call] = {}
         """By session and serial, which tell equal messages apart. A message has several if its session ends."""
@@ -114,14 +114,14 @@ class _NodeRecorder:
 
     def _begin_message(
         self,
-        begin: Callable[..., session_client.Call],
+        begin: Callable[..., session.Call],
         address: str,
         message: bytes,
         context: bytes | None,
         seconds: float,
         done: Done,
         key: str | None = None,
-    ) -> session_client.Call:
+    ) -> session.Call:
         if not address or address.startswith("$"):
             return begin(address, message, context, seconds, done, key)
         call = self._recorder.messages.begin(self, f"{message!r:.100} from {self._name} to {address}")

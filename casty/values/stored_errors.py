@@ -18,9 +18,9 @@ from casty.errors import ApplicationError, UnknownTypeError
 from casty.values.application_errors import ORIGINAL
 from casty.values.dataclass_codec import DataclassCodec, constant_defaults
 from casty.values.field_types import misfits
+from casty.values.migration import build_stored, fitted_attributes, has_migrate
 from casty.values.packing import is_array
 from casty.values.records import LOOSE
-from casty.values.stored import build_stored, fitted_attributes, has_migrate
 
 _NEEDS_CLASSES: Final = ContextVar("casty.needs_error_classes", default=False)
 

@@ -17,12 +17,12 @@ from typing import Any, Final, Protocol
 from casty.base import _protocol as p
 from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
+from casty.values.codegen import record_encoder
 from casty.values.dataclass_codec import DataclassCodec, EnumCodec
+from casty.values.decoder import ValueReader, checked_ref
+from casty.values.error_path import Parts, find_fault
 from casty.values.extensions import COLLECTIONS, ENCODERS
-from casty.values.fault_path import Parts, find_fault
-from casty.values.generated import record_encoder
 from casty.values.keys import TEXTS
-from casty.values.moves import Moves
 from casty.values.packing import (
     Extension,
     NestingError,
@@ -32,9 +32,9 @@ from casty.values.packing import (
     extension,
     new_packer,
 )
-from casty.values.reader import ValueReader, checked_ref
+from casty.values.registry import TypeRegistry
+from casty.values.relocation import Moves
 from casty.values.round_trip import PLAIN, key_kinds_to_try, kinds_to_try, reject_own_equality
-from casty.values.types import TypeRegistry
 from casty.values.zones import is_named_zone
 
 type Pack = Callable[[object], bytes]

@@ -10,9 +10,9 @@ from typing import Any, Final, NamedTuple, cast
 from casty.base import _protocol as p
 from casty.base.text import shown
 from casty.values.dataclass_codec import OPTIONAL, constant_defaults
+from casty.values.migration import has_migrate
 from casty.values.packing import is_array, is_map, pack, unpack
 from casty.values.records import LOOSE, UNSET, record_fields
-from casty.values.stored import has_migrate
 
 BYTES_MAX: Final = 1 << 18
 """A schema that would be longer is sent without its types (spec PEER-16)."""

@@ -25,10 +25,10 @@ from casty.cli.arguments import parse
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError
 from casty.monitoring.report import OUTBOX_SECONDS
 from casty.monitoring.values import value_text
-from casty.replicated.service import ITEMS_MAX, ReplicaService
+from casty.replicated.server.admin_service import ITEMS_MAX, ReplicaService
 from casty.testing import Cluster
 from casty.values.packing import extension, pack
-from casty.values.types import TypeRegistry
+from casty.values.registry import TypeRegistry
 from casty.values.value_codec import ValueCodec
 from tests.cli.page import COMMAND
 from tests.support import DOCS

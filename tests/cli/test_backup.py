@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from casty.cli.main import main
-from casty.log.new_cluster import begin_new_cluster
-from casty.log.snapshot_data import SnapshotData
+from casty.log.apply.snapshot_format import SnapshotData
+from casty.log.disk.restore import begin_new_cluster
 from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, ServerId, Snapshot, StoreId, Term
-from casty.replicated.store import Batch, Store, Writes
+from casty.replicated.store.state_machine import Batch, Store, Writes
 from casty.storage import snapshots
 from casty.storage.files import FileStorage
 from casty.storage.records import Chain, RecordType

@@ -27,8 +27,8 @@ from casty.cli.admin.status import look, shown
 from casty.cluster.system import parts_of
 from casty.metrics import Collector
 from casty.monitoring.report import UNATTENDED_SECONDS
-from casty.replicated.jobs import stored_queue
-from casty.replicated.jobs.stored_queue import OLDEST_MAX
+from casty.replicated.jobs import queue_view
+from casty.replicated.jobs.queue_view import OLDEST_MAX
 from casty.testing import Cluster
 from tests.cli.page import COMMAND
 from tests.cli.test_actors import EVIL, casty
@@ -281,13 +281,13 @@ async def test_a_job_without_a_report_ends_at_its_deadline(cluster: Cluster) -> 
 
 
 async def test_a_longer_backlog_is_not_read(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    rows, decode = list[bytes](), stored_queue._decoded
+    rows, decode = list[bytes](), queue_view._decoded
 
     def count(row: bytes) -> list[Any]:
         rows.append(row)
         return decode(row)
 
-    monkeypatch.setattr(stored_queue, "_decoded", count)
+    monkeypatch.setattr(queue_view, "_decoded", count)
     system, costs = await cluster.start(1, setup), set[int]()
     for batch in (1, 2):
         await enqueue(system, 1, *[Ship()] * (OLDEST_MAX + 1))

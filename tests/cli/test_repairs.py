@@ -28,9 +28,9 @@ from casty.cli.admin.status import look, shown
 from casty.cluster.system import parts_of
 from casty.errors import ActorNotFoundError, ChangeRefusedError, SerializationError, StoreFullError
 from casty.monitoring import metrics
-from casty.replicated import repairs
-from casty.replicated.leases import Lease
-from casty.replicated.timers import Timers
+from casty.replicated.admin import repairs
+from casty.replicated.leader.timers import Timers
+from casty.replicated.leases.client import Lease
 from casty.testing import Cluster
 from tests.cli.page import COMMAND
 from tests.cli.test_actors import Hold, Pay, casty, outbox, start_events, tell

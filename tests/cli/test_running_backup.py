@@ -14,9 +14,9 @@ from casty import DistributedActorSystem
 from casty.cli.admin.backup import back_up
 from casty.cluster.backups import KEEP_SECONDS, PART_BYTES
 from casty.cluster.system import parts_of
-from casty.log.snapshot_files import SnapshotFiles
+from casty.log.disk.snapshot_files import SnapshotFiles
 from casty.monitoring.survey import ask_again
-from casty.replicated.layout import NAMESAKES
+from casty.replicated.store.keys import NAMESAKES
 from casty.storage import snapshots
 from casty.testing import Cluster
 from tests.log.appliers import states_in

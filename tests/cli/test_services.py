@@ -16,7 +16,7 @@ from casty.base import _protocol as p
 from casty.cli.node.services import offer
 from casty.errors import CommitUncertainError, StorageError
 from casty.raft.types import Index
-from casty.values.moves import Moves
+from casty.values.relocation import Moves
 from tests.cluster.harness import cluster, leader_of, until
 from tests.support.peers import Peer, peer_of
 

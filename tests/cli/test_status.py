@@ -11,7 +11,7 @@ from casty import CommitUncertainError, DistributedActorSystem
 from casty.cli.admin.status import look, shown, wait_for_restart
 from casty.errors import ChangeRefusedError
 from casty.monitoring.report import State
-from casty.network.duplicates import FORGET_SECONDS
+from casty.network.duplicate_ids import FORGET_SECONDS
 from casty.testing import Cluster, run
 from casty.testing.cluster import PORT
 from casty.testing.virtual_time import ADDRESS

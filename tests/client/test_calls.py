@@ -13,8 +13,8 @@ import pytest
 
 import casty
 from casty import ActorRef, Client, DistributedActorSystem, ReplicatedActor
-from casty.replicated.executor import Executor
-from casty.replicated.sends import SENDS_MAX
+from casty.replicated.client.pending_sends import SENDS_MAX
+from casty.replicated.execution.executor import Executor
 from casty.testing import Cluster, Probe
 from casty.types import DeadLetter
 from tests.client.actors import Add, Counter, Do, Get, Keep, Read, request_id

@@ -13,7 +13,7 @@ from casty import Client, DistributedActorSystem
 from casty.client.client import parts_of
 from casty.cluster.system import parts_of as parts_of_node
 from casty.network.endpoint import Endpoint
-from casty.replicated.executor import Executor
+from casty.replicated.execution.executor import Executor
 from casty.testing import Cluster
 from casty.wire.messages import MessageCodec, Requests, Responses
 from tests.client.actors import Add, Counter, Do, Get, Read, seeds_of, setup

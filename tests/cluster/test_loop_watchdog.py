@@ -12,7 +12,7 @@ import pytest
 from casty import Actor, Context
 from casty.base.histogram import Histogram
 from casty.cluster.loop_watchdog import LoopWatchdog
-from casty.replicated.time_limit import TimeLimit
+from casty.replicated.execution.time_limit import TimeLimit
 from tests.cluster.harness import cluster, until, within
 
 

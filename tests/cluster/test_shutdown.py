@@ -20,7 +20,7 @@ from casty import (
     NodeUnreachableError,
     SystemStoppedError,
 )
-from casty.log.log_storage import open_storage
+from casty.log.disk.writer import open_storage
 from casty.network import connection as connection_module
 from casty.raft.types import NodeId
 from casty.storage.files import FileStorage

@@ -16,11 +16,11 @@ from casty import DistributedActorSystem
 from casty.cli.admin.backup import log_of_restore
 from casty.cli.main import main
 from casty.cluster.system import parts_of
-from casty.log.new_cluster import begin_new_cluster
-from casty.log.snapshot_data import read_chunks, read_contents
+from casty.log.apply.snapshot_format import read_chunks, read_contents
+from casty.log.disk.restore import begin_new_cluster
 from casty.raft.types import NodeId
-from casty.replicated.layout import CHANGES, SESSIONS, TOMBSTONES
-from casty.replicated.store import Store
+from casty.replicated.store.keys import CHANGES, SESSIONS, TOMBSTONES
+from casty.replicated.store.state_machine import Store
 from casty.storage import snapshots
 from casty.testing import check_backup
 from tests.compatibility.shop import BACKUP_TIME, TEA, Cart, Charge, Get, Ship, Size, cli, setup

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from casty.raft.messages import Message
-from casty.values.types import TypeRegistry
+from casty.values.registry import TypeRegistry
 from casty.values.value_codec import ValueCodec
 from casty.wire.messages import Hello, MessageCodec
 from conformance.trace.record import Record, Sent

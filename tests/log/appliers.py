@@ -13,15 +13,15 @@ from typing import Any
 from casty.base.futures import fail
 from casty.base.threads import run_in_thread
 from casty.errors import CastyError, StorageError
-from casty.log.applier import Applier
-from casty.log.backlog import Proposal, ReadEntries
-from casty.log.callback_applier import Sources
-from casty.log.skips import Skips
-from casty.log.snapshot_data import SnapshotData, read_chunks, read_contents
-from casty.log.snapshotter import SnapshotSchedule
+from casty.log.apply.applier import Applier
+from casty.log.apply.backlog import Proposal, ReadEntries
+from casty.log.apply.callback_applier import Sources
+from casty.log.apply.skips import Skips
+from casty.log.apply.snapshot_format import SnapshotData, read_chunks, read_contents
+from casty.log.apply.snapshotter import SnapshotSchedule
 from casty.raft.events import Committed, Restored, Stored
 from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, Millis, Snapshot, Term
-from casty.replicated.store import Batch, Store, Writes
+from casty.replicated.store.state_machine import Batch, Store, Writes
 from tests.cluster.harness import until
 from tests.support.snapshots import DATA, with_data
 

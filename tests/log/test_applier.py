@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from casty.errors import ApplyError, CommitUncertainError, StorageError, SystemStoppedError
-from casty.log.callback_applier import YIELD_EVERY
+from casty.log.apply.callback_applier import YIELD_EVERY
 from casty.raft.events import Committed
 from casty.raft.types import Entry, EntryKind, Index, Term
 from tests.cluster.harness import until, within
@@ -31,7 +31,7 @@ async def test_a_store_that_cannot_be_read_ends_raft() -> None:
 
 async def test_entries_that_wait_too_long_leave_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """STORE-22: on a node whose state machine is slow, or not there yet, while others go on."""
-    monkeypatch.setattr("casty.log.backlog.MEMORY_BYTES_MAX", 1000)
+    monkeypatch.setattr("casty.log.apply.backlog.MEMORY_BYTES_MAX", 1000)
     async with bench() as b:
         seen: list[Any] = []
         for index in range(1, 200):
@@ -259,7 +259,7 @@ async def test_batches_do_not_take_the_callback_past_values_that_it_lacks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """SNAP-6, ACTOR-74: the disk has lost them to a snapshot, which the store has not reached yet."""
-    monkeypatch.setattr("casty.log.backlog.MEMORY_BYTES_MAX", -1)
+    monkeypatch.setattr("casty.log.apply.backlog.MEMORY_BYTES_MAX", -1)
     async with bench() as b:
         seen: list[Any] = []
         b.set_callbacks(seen.append, bytes, seen.append)

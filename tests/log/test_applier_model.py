@@ -11,12 +11,12 @@ from random import Random
 import pytest
 
 from casty import CastyError, CommitUncertainError, NotExecutedError, testing
-from casty.log import backlog
-from casty.log.backlog import Proposal
-from casty.log.snapshot_data import SnapshotData
+from casty.log.apply import backlog
+from casty.log.apply.backlog import Proposal
+from casty.log.apply.snapshot_format import SnapshotData
 from casty.raft.events import Committed, Stored
 from casty.raft.types import Entry, Index
-from casty.replicated.store import Batch, Store
+from casty.replicated.store.state_machine import Batch, Store
 from casty.types import LogPosition
 from tests.log.appliers import Bench, batch, bench, entry_of, states_in
 from tests.support import seeds

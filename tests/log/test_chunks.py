@@ -13,9 +13,9 @@ from zlib import crc32
 import pytest
 
 from casty import DistributedActorSystem, StorageError
-from casty.log import snapshot_data
+from casty.log.apply import snapshot_format
 from casty.raft.types import ClusterId, Configuration, Index, NodeId, Snapshot, Term
-from casty.replicated.store import Store
+from casty.replicated.store.state_machine import Store
 from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, append, node, set_core_options, until, within
 from tests.log.appliers import batch, bench, states_in
@@ -70,7 +70,7 @@ async def test_a_new_member_gets_the_state_in_chunks(tmp_path: Path, monkeypatch
         sizes.append(size)
         return read(store, snapshot, offset, size)
 
-    monkeypatch.setattr(snapshot_data, "CHUNK_BYTES", CHUNK)
+    monkeypatch.setattr(snapshot_format, "CHUNK_BYTES", CHUNK)
     monkeypatch.setattr(FileStorage, "read_chunk", reading)
     one, two, again = (Lines(tmp_path / name) for name in ("one", "two", "again"))
     async with member(tmp_path / "n1", one, node_id="n1") as n1:
@@ -112,11 +112,11 @@ def test_the_header_gets_the_size_of_the_store_last(
     count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """REQUEST-5: the file has it in its place, and the checksum includes it."""
-    monkeypatch.setattr(snapshot_data, "CHUNK_BYTES", 5)
+    monkeypatch.setattr(snapshot_format, "CHUNK_BYTES", 5)
     store = Store()
     for number in range(count):
         store.apply(batch(number, number + 1).encode())
-    data = snapshot_data.SnapshotData(store.snapshot(), iter([b"the state ", b"of the callback"]))
+    data = snapshot_format.SnapshotData(store.snapshot(), iter([b"the state ", b"of the callback"]))
     with closing(FileStorage.open(tmp_path, NodeId("n1"))) as storage:
         storage.load()
         empty = Snapshot(Index(1), Term(1), (), Configuration(ClusterId(b""), ()))

@@ -11,10 +11,10 @@ from uuid import UUID, uuid4
 import pytest
 
 from casty.errors import NotExecutedError, SerializationError
-from casty.log.compatibility import Compatibility
+from casty.log.members.schemas import Compatibility
 from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId
 from casty.values.packing import pack
-from casty.values.types import CommonTypes, TypeRegistry
+from casty.values.registry import CommonTypes, TypeRegistry
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import BYTES_MAX, CALLBACK, STORE, Bits, ClassSchema, Fields, Schema, Values
 

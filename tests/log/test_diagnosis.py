@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from casty.log.log_lines import log_line
+from casty.log.notices import log_line
 from casty.log.readiness import diagnosis
 from casty.raft.notices import UnexpectedSize, WaitingToBeAdded
 from casty.raft.options import Options

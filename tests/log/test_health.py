@@ -18,7 +18,7 @@ from casty import (
     ReplicatedContext,
     StorageError,
 )
-from casty.log.callbacks import is_of_computer
+from casty.log.apply.callbacks import is_of_computer
 from casty.testing import Cluster
 from tests.cluster.harness import BOUND, Recorder, append, node, until, within
 from tests.log.members import Lines, Members, Notes, commit, with_notes

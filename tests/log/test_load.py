@@ -9,9 +9,9 @@ from random import Random
 import pytest
 
 from casty import DistributedActorSystem, OverloadedError, testing
-from casty.log.backlog import MEMORY_BYTES_MAX
-from casty.log.callback_applier import AHEAD_MAX
-from casty.log.snapshotter import SNAPSHOT_BYTES
+from casty.log.apply.backlog import MEMORY_BYTES_MAX
+from casty.log.apply.callback_applier import AHEAD_MAX
+from casty.log.apply.snapshotter import SNAPSHOT_BYTES
 from tests.cluster.harness import BOUND, cluster, until
 from tests.log.appliers import bench
 from tests.log.members import raft_of

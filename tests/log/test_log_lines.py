@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from casty.log.log_lines import log_line
+from casty.log.notices import log_line
 from casty.raft.messages import Refusal
 from casty.raft.notices import (
     Campaigning,

@@ -12,7 +12,7 @@ import pytest
 from casty import CommitUncertainError, UnusableStorageError
 from casty.base.disk import Disk
 from casty.base.threads import run_in_thread
-from casty.log import log_storage as log_storage
+from casty.log.disk import writer as log_storage
 from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, node, until, within
 

@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 
 from casty.errors import StorageError
-from casty.log.log_storage import SAVED_PAUSES, LogWriter
+from casty.log.disk.writer import SAVED_PAUSES, LogWriter
 from casty.raft.types import HardState, Write
 from tests.cluster.harness import until
 from tests.replicated.inside import calls_of
@@ -80,7 +80,7 @@ async def test_a_failed_write_is_not_repeated(error: Exception) -> None:
 
 async def test_on_a_fast_disk_a_write_is_durable_when_submit_returns(monkeypatch: pytest.MonkeyPatch) -> None:
     """PERSIST-1: the event loop waits, which costs less than to be woken later."""
-    monkeypatch.setattr("casty.log.log_storage.WAIT_SECONDS", 20)
+    monkeypatch.setattr("casty.log.disk.writer.WAIT_SECONDS", 20)
     disk, durable = Disk(), list[int]()
     writer = LogWriter(cast("Any", disk), asyncio.get_running_loop(), durable.append, lambda error: None)
     writer.start()
@@ -96,7 +96,7 @@ async def test_on_a_fast_disk_a_write_is_durable_when_submit_returns(monkeypatch
 
 async def test_the_loop_waits_for_a_slow_disk_only_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
     """LEADER-1, APPEND-8: heartbeats and their answers leave while a disk hangs."""
-    monkeypatch.setattr("casty.log.log_storage.PAUSE_SECONDS", 3600)
+    monkeypatch.setattr("casty.log.disk.writer.PAUSE_SECONDS", 3600)
     disk, durable, failed = Disk(), list[int](), list[StorageError]()
     writer = LogWriter(cast("Any", disk), asyncio.get_running_loop(), durable.append, failed.append)
     writer.start()
@@ -104,7 +104,7 @@ async def test_the_loop_waits_for_a_slow_disk_only_now_and_then(monkeypatch: pyt
     assert durable == []
     disk.go_on.release()
     await until(lambda: durable == [1])
-    monkeypatch.setattr("casty.log.log_storage.WAIT_SECONDS", 3600)
+    monkeypatch.setattr("casty.log.disk.writer.WAIT_SECONDS", 3600)
     writer.submit(write(2))
     disk.go_on.release()
     await until(lambda: durable == [1, 2])

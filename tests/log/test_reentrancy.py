@@ -18,7 +18,7 @@ from casty import (
     DistributedActorSystem,
     ReentrancyError,
 )
-from casty.log import reentrancy
+from casty.log.apply import reentrancy
 from tests.cluster.actors import Mute, spawned
 from tests.cluster.harness import cluster, until, within
 from tests.log.members import raft_of

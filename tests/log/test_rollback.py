@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from casty.base._protocol import BOOTS_MAX
-from casty.log.rollback import PEERS_MAX, REFUSED_MAX, RollbackDetector
+from casty.log.members.stale_data import PEERS_MAX, REFUSED_MAX, RollbackDetector
 from casty.raft.events import LostData
 from casty.raft.types import Boot, Index, NodeId, PeerRevision, ServerId, StoreId, Term
 

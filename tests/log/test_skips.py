@@ -12,7 +12,7 @@ from zlib import crc32
 import pytest
 
 from casty import ApplyError, DistributedActorSystem, SerializationError, StorageError
-from casty.log.skips import Skips, name_of
+from casty.log.apply.skips import Skips, name_of
 from casty.raft.types import Entry, EntryKind, Index, Term
 from tests.cluster.harness import (
     BOUND,

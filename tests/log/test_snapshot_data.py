@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from casty.log import snapshot_data
-from casty.log.callbacks import Callbacks
+from casty.log.apply import snapshot_format
+from casty.log.apply.callbacks import Callbacks
+from casty.log.apply.snapshot_format import SnapshotData, read_contents
 from casty.log.entries import as_recovered, is_batch, value_of
-from casty.log.snapshot_data import SnapshotData, read_contents
 from casty.raft.types import Entry, EntryKind, Index, Term
 from casty.types import LogPosition
 from tests.log.appliers import batch, entry_of
@@ -31,7 +31,7 @@ def test_a_snapshot_has_the_specified_bytes_for_all_states(
     forms["function"] = lambda: forms["iterator"]
     made = SnapshotData(None if store is None else iter(store), None if callback is None else forms[form])
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(snapshot_data, "CHUNK_BYTES", 5)
+        patch.setattr(snapshot_format, "CHUNK_BYTES", 5)
         data = made.whole()
     header = b"\xc1" + len(of_store).to_bytes(8) + bytes([callback is not None])
     is_plain = store is None and callback is not None and not of_callback.startswith(b"\xc1")

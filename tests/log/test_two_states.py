@@ -8,7 +8,7 @@ import pytest
 
 from casty import DistributedActorSystem, NotExecutedError
 from casty.cluster.system import parts_of
-from casty.log import backlog
+from casty.log.apply import backlog
 from casty.testing import Cluster
 from tests.log.members import Lines, Members, Notes, commit
 

@@ -25,7 +25,7 @@ from casty import (
     UnusableStorageError,
 )
 from casty.cluster.system import parts_of
-from casty.log.compatibility import Compatibility
+from casty.log.members.schemas import Compatibility
 from casty.raft import configuration
 from casty.raft.types import Configuration
 from casty.wire import messages

@@ -16,7 +16,8 @@ from casty.base.sorted_map import SortedMap
 from casty.cluster.events import CLI_ADDRESS
 from casty.monitoring import browse
 from casty.network.address import Address
-from casty.replicated import inspection, layout
+from casty.replicated.admin import inspection
+from casty.replicated.store import keys as store_keys
 from tests.cli import test_jobs as shop
 from tests.cli.test_actors import Event, Hold, casty, tell
 from tests.cluster.harness import cluster, leader_of, node
@@ -52,7 +53,7 @@ def test_pages_cover_exactly_the_actors_of_one_type() -> None:
     carts = ["cart", *(f"cart/{number:04}" for number in range(700))]
     data = SortedMap()
     for address in (*carts, "cart-item/1", "cart0", "$lease/a"):
-        data.set(layout.actor_key(address), b"")
+        data.set(store_keys.actor_key(address), b"")
     assert inspection.actor_types(data) == ["cart", "cart-item", "cart0"]
     listing = inspection.actors(data, "cart")
     assert listing.count() == len(carts)

@@ -16,7 +16,7 @@ from casty import ApplicationError, CastyError, Client, DistributedActorSystem, 
 from casty.cli.admin.status import look, shown
 from casty.metrics import Collector
 from casty.otel import Spans
-from casty.replicated import messages
+from casty.replicated.leader import client_writes
 from casty.testing import Cluster
 from tests.cli.test_actors import casty
 from tests.monitoring.test_metrics import scrape
@@ -130,7 +130,7 @@ async def unreadable_state(watched: Watched) -> None:
 
 async def full_outbox(watched: Watched) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(messages, "OUTBOX_MAX", 0)
+        patch.setattr(client_writes, "OUTBOX_MAX", 0)
         await watched.ask(do(lambda self, ctx: ctx.ref("it/2").send(ADD)))
 
 

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from casty.cluster.system import parts_of
-from casty.replicated import top
+from casty.replicated.execution import actor_stats
 from casty.testing import Cluster
 from tests.cli.test_actors import casty
 from tests.replicated.scripts import ADD, COUNT, Do, Scripted, do, setup
@@ -30,7 +30,7 @@ async def test_the_largest_are_found_with_any_steps(
     step_keys: int, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Many keys are prefixes of others, and the rows of one actor take several steps."""
-    monkeypatch.setattr(top, "STEP_KEYS", step_keys)
+    monkeypatch.setattr(actor_stats, "STEP_KEYS", step_keys)
     system, random = await cluster.start(1, setup), Random(step_keys)
     sizes = dict(zip((f"it/{key}" for key in range(25)), random.sample(range(0, 75, 3), 25), strict=True))
     for address, size in sizes.items():
@@ -44,7 +44,7 @@ async def test_the_largest_are_found_with_any_steps(
 async def test_the_busiest_are_those_of_the_last_minute(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(top, "KEPT_PER_TICK", 5)
+    monkeypatch.setattr(actor_stats, "KEPT_PER_TICK", 5)
     system = await cluster.start(1, setup)
     for second in range(3):
         cold = [system.ref(f"it/{second}-{key}", Scripted).ask(ADD) for key in range(30)]

@@ -17,11 +17,11 @@ import casty
 from casty import Actor, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext
 from casty.base import _protocol as p
 from casty.dead_letters import DeadLetter
-from casty.network import gate
-from casty.network.shares import Pool, party_of_host
+from casty.network import admission
+from casty.network.quotas import Pool, party_of_host
 from casty.raft.types import NodeId
-from casty.replicated import sessions
-from casty.replicated.requests import EXPIRED, OK
+from casty.replicated.leader import sessions
+from casty.replicated.protocol.requests import EXPIRED, OK
 from casty.testing import Cluster
 from casty.values.packing import weight_of
 from casty.wire.frames import encode_frame
@@ -132,7 +132,7 @@ async def test_the_party_with_the_most_connections_loses_one(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """CLIENT-5, [ACTOR-87]: members and administrators need no place."""
-    monkeypatch.setattr(gate, "CONNECTIONS_MAX", 4)
+    monkeypatch.setattr(admission, "CONNECTIONS_MAX", 4)
     async with leader(ca) as n1, AsyncExitStack() as stack:
 
         async def connect(name: str, role: str) -> Peer:
@@ -154,7 +154,7 @@ async def test_the_party_with_the_most_connections_loses_one(
 @pytest.mark.extended
 async def test_open_asks_and_watches_have_shares(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-5, [ACTOR-87]: an answer, a timeout and the end of the connection give the bytes back."""
-    monkeypatch.setattr(gate, "POOL_BYTES", 11 * gate.ASK_BYTES)
+    monkeypatch.setattr(admission, "POOL_BYTES", 11 * admission.ASK_BYTES)
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     async with leader(ca) as n1, peer_of(n1, "web", tls=other) as web:
         await n1.spawn(Silent, name="silent")
@@ -179,8 +179,8 @@ async def test_open_asks_and_watches_have_shares(ca: Authority, monkeypatch: pyt
 
 async def test_messages_that_a_member_passes_on_have_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-5, [ACTOR-87]: each counts until its outcome. The others keep their order."""
-    monkeypatch.setattr(gate, "POOL_BYTES", 6 * gate.ASK_BYTES)
-    monkeypatch.setattr("casty.replicated.sends.SENDS_MAX", 2)
+    monkeypatch.setattr(admission, "POOL_BYTES", 6 * admission.ASK_BYTES)
+    monkeypatch.setattr("casty.replicated.client.pending_sends.SENDS_MAX", 2)
     n1 = node(size=1, node_id="n1")
     n1.replicate("notes", Notes)
     letters: list[DeadLetter] = []
@@ -198,8 +198,8 @@ async def test_messages_that_a_member_passes_on_have_a_share(monkeypatch: pytest
 @pytest.mark.extended
 async def test_observers_do_not_use_the_share_of_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-5: and those of a connection that has ended count no longer."""
-    monkeypatch.setattr(gate, "POOL_BYTES", 4000)
-    monkeypatch.setattr("casty.replicated.observers.WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(admission, "POOL_BYTES", 4000)
+    monkeypatch.setattr("casty.replicated.scheduling.observers.WAIT_SECONDS", 0.0)
     setup(n1 := node(size=1, node_id="n1"))
     async with n1:
         await n1.wait_ready()
@@ -218,7 +218,7 @@ async def test_the_party_with_the_largest_buffers_loses_a_connection(
     is_reply: bool, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """CLIENT-5, [ACTOR-87]: incomplete frames and unread replies. Another party keeps the largest one."""
-    monkeypatch.setattr(gate, "BUFFER_BYTES", 24 << 20)
+    monkeypatch.setattr(admission, "BUFFER_BYTES", 24 << 20)
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     largest, large = (frame(p.ASK_REQ, "echo", {"id": 1, "message": bytes(size << 20)}) for size in (11, 10))
     async with leader(ca) as n1, peer_of(n1, tls=other, **LIGHT) as web, AsyncExitStack() as stack:
@@ -246,7 +246,7 @@ async def test_without_tls_the_host_with_the_most_sessions_loses_one(
         modest = RawClient(await stack.enter_async_context(cluster.connect()))
         session = await modest.open()
         monkeypatch.setattr(
-            gate, "party_of_host", "another {}".format
+            admission, "party_of_host", "another {}".format
         )  # all clients of a test have one computer
         greedy = RawClient(await stack.enter_async_context(cluster.connect()))
         opened = [await greedy.open() for _ in range(5)]
@@ -349,7 +349,7 @@ async def test_a_member_sends_values_of_any_weight() -> None:
 
 async def test_heavy_frames_of_many_connections_leave_time_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each has a loop iteration of its own. None is lost, even if its connection is closed after it."""
-    monkeypatch.setattr(gate, "REST_WEIGHT", 1000)
+    monkeypatch.setattr(admission, "REST_WEIGHT", 1000)
     async with client(node_id="a") as a, AsyncExitStack() as stack:
         events: list[object] = []
 
@@ -378,11 +378,11 @@ async def test_small_frames_of_many_connections_share_the_time_of_an_iteration(
         def handle(_: object, message: Any) -> None:
             events.append(message.message)
             loop.call_soon(events.append, "other work")
-            end = loop.time() + 2 * gate.TURN_SECONDS
+            end = loop.time() + 2 * admission.TURN_SECONDS
             while loop.time() < end:
                 pass
 
-        monkeypatch.setattr(gate, "TURN_SECONDS", 0.002)
+        monkeypatch.setattr(admission, "TURN_SECONDS", 0.002)
         monkeypatch.setitem(n1._parts.mesh._handlers, p.ACTOR_MSG, handle)
         peers = [await stack.enter_async_context(peer_of(n1, f"greedy:{n}", tls=greedy)) for n in range(8)]
         peers.append(await stack.enter_async_context(peer_of(n1, "web", tls=other)))

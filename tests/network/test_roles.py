@@ -36,7 +36,7 @@ from casty.network.roles import ADMINISTRATOR, CLIENT, FRAMES, MEMBER, OPEN_ACTO
 from casty.network.tls import Certificates
 from casty.network.x509 import Caller, read_pem
 from casty.raft.types import ClusterId, NodeId
-from casty.replicated.requests import FAILED, NIL, OK
+from casty.replicated.protocol.requests import FAILED, NIL, OK
 from casty.wire.messages import Peers
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
@@ -50,10 +50,10 @@ from tests.support.peers import Peer, frame, peer_of
 SERVICES = {
     "$actors": ("remote/service.py", "ActorService"),
     "$cluster": ("cluster/admin.py", ""),
-    "$log": ("log/log_service.py", "LogService"),
+    "$log": ("log/calls/log_service.py", "LogService"),
     "$probes": ("cli/node/services.py", "Probes"),
     "$raft": ("cli/node/services.py", "Introspection"),
-    "$replicas": ("replicated/service.py", "ReplicaService"),
+    "$replicas": ("replicated/server/admin_service.py", "ReplicaService"),
 }
 ADMINISTRATIVE = {
     "$probes": ("spawn",),

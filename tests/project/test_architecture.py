@@ -210,7 +210,7 @@ def _is_pure(module: str) -> bool:
 def test_pure_modules_use_no_clock_no_random_numbers_and_no_disk() -> None:
     """architecture.md: so that one seed replays one cluster."""
     modules = list(filter(_is_pure, MODULES))
-    assert {"casty.raft.node", "casty.log.entries", "casty.replicated.store"} <= set(modules)
+    assert {"casty.raft.node", "casty.log.entries", "casty.replicated.store.state_machine"} <= set(modules)
     for name in modules:
         for found in _imports(name):
             root = found.of.split(".")[0]

@@ -27,7 +27,7 @@ import casty.testing
 import casty.types
 from casty import ActorSystem, DistributedActorSystem
 from casty.cli.admin.backup import back_up
-from casty.log.skips import name_of
+from casty.log.apply.skips import name_of
 from casty.raft.types import Index
 from tests.cli.page import SECONDS, settled, with_output
 from tests.cluster.harness import pair

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from casty.base import _protocol as p
-from casty.replicated.changes.index import DELETION_MILLIS
-from casty.replicated.layout import KEY_BYTES_MAX
-from casty.replicated.lease_messages import MILLIS_MAX
-from casty.replicated.messages import OUTBOX_MAX
-from casty.replicated.sessions import SESSIONS_MAX
-from casty.replicated.transaction import DEPTH_MAX
+from casty.replicated.execution.transaction import DEPTH_MAX
+from casty.replicated.leader.client_writes import OUTBOX_MAX
+from casty.replicated.leader.sessions import SESSIONS_MAX
+from casty.replicated.protocol.lease_messages import MILLIS_MAX
+from casty.replicated.store.change_index import DELETION_MILLIS
+from casty.replicated.store.keys import KEY_BYTES_MAX
 from tests.project import test_replicated_page, test_services_page
 from tests.project.test_docs import BLOCK, GUIDE, GUIDE_TESTS, PAGES, VIRTUAL_TESTS
 from tests.support import DOCS, ROOT

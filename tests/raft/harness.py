@@ -14,7 +14,7 @@ import logging
 from collections.abc import Iterable
 from random import Random
 
-from casty.log.log_lines import log_line
+from casty.log.notices import log_line
 from casty.raft.events import (
     ChangeRequested,
     ChunkLoaded,

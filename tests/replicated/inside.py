@@ -11,9 +11,9 @@ import pytest
 from casty import Client, DistributedActorSystem
 from casty.client.client import parts_of as parts_of_client
 from casty.cluster.system import parts_of
-from casty.replicated.lease_messages import PREFIX
-from casty.replicated.requests import FAILED, MESSAGE, OPEN, Response
-from casty.replicated.sender import Request
+from casty.replicated.client.transport import Request
+from casty.replicated.protocol.lease_messages import PREFIX
+from casty.replicated.protocol.requests import FAILED, MESSAGE, OPEN, Response
 from casty.testing import Cluster
 from casty.testing.sim.process import Host
 from casty.testing.virtual_time import ADDRESS

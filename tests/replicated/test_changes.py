@@ -21,8 +21,9 @@ from casty import (
     QueryFailed,
     UpToDate,
 )
-from casty.replicated.changes import feed, index
-from casty.replicated.layout import CHANGES, EXPIRY, TOMBSTONES
+from casty.replicated.changes import feed
+from casty.replicated.store import change_index
+from casty.replicated.store.keys import CHANGES, EXPIRY, TOMBSTONES
 from casty.testing import Cluster
 from tests.replicated import scripts
 from tests.replicated.inside import now, stored
@@ -68,7 +69,7 @@ async def test_a_reader_that_resumes_misses_no_actor(
 ) -> None:
     """[ACTOR-83], CHANGES-1, CHANGES-2: the index is built late, and kept by leaders whose code has none."""
     monkeypatch.setattr(feed, "PAGE_STEPS", 4)
-    monkeypatch.setattr(index, "BUILD_KEYS", 3)
+    monkeypatch.setattr(change_index, "BUILD_KEYS", 3)
     random, model, copy, version = Random(seed), dict[str, int](), Copy(), [scripts.setup]
     system = await cluster.start(3, lambda member: version[-1](member))
 

@@ -26,7 +26,7 @@ from casty.cli.admin.erase import erase
 from casty.cli.arguments import parse
 from casty.cluster.backups import KEEP_SECONDS
 from casty.cluster.system import parts_of
-from casty.replicated.requests import OK, OUTDATED
+from casty.replicated.protocol.requests import OK, OUTDATED
 from casty.testing import Cluster
 from tests.replicated.inside import RawClient, followers, host_of, until
 

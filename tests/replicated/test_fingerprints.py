@@ -10,7 +10,7 @@ import pytest
 
 from casty import DistributedActorSystem
 from casty.cluster.system import parts_of
-from casty.replicated.fingerprints import Fingerprints
+from casty.replicated.upgrades.fingerprints import Fingerprints
 
 SOURCE = """
 from collections import deque
@@ -106,5 +106,5 @@ def test_fingerprints_of_another_casty_version_are_discarded(monkeypatch: pytest
     saved = Fingerprints({"cart": b"1"}, {"shop:Line": b"2"})
     data = saved.encode()
     assert Fingerprints.decode(data) == saved
-    monkeypatch.setattr("casty.replicated.fingerprints.__version__", "99.0")
+    monkeypatch.setattr("casty.replicated.upgrades.fingerprints.__version__", "99.0")
     assert Fingerprints.decode(data) is None

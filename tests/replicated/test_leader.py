@@ -15,12 +15,12 @@ from casty import (
 )
 from casty.cluster.system import parts_of
 from casty.log.proposals import Proposals
-from casty.replicated import leader as leader_module
-from casty.replicated import scheduler
-from casty.replicated.executor import Executor
-from casty.replicated.leader import OPEN_BATCHES_MAX
-from casty.replicated.requests import EXPIRED, FAILED, OK, OUTDATED, QUERY, RENEW
-from casty.replicated.sessions import Sessions
+from casty.replicated.execution.executor import Executor
+from casty.replicated.leader import pipeline as leader_module
+from casty.replicated.leader.pipeline import OPEN_BATCHES_MAX
+from casty.replicated.leader.sessions import Sessions
+from casty.replicated.protocol.requests import EXPIRED, FAILED, OK, OUTDATED, QUERY, RENEW
+from casty.replicated.scheduling import scheduler
 from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.cluster.harness import set_core_options

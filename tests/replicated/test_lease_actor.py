@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from casty import DistributedActorSystem
-from casty.replicated.requests import FAILED, OK, QUERY, RENEW
+from casty.replicated.protocol.requests import FAILED, OK, QUERY, RENEW
 from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.replicated.inside import RawClient, hold_commits, now, stored, until

@@ -1,4 +1,4 @@
-"""The argument in `casty.replicated.lease_times`, attacked with random clocks, delays and pauses."""
+"""The argument in `casty.replicated.leases.timing`, attacked with random clocks, delays and pauses."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from casty.replicated.lease_times import LeaseDeadlines, free_at
+from casty.replicated.leases.timing import LeaseDeadlines, free_at
 from tests.support import seeds
 
 DURATION = 10.0

@@ -11,9 +11,9 @@ import pytest
 from casty import Client, DistributedActorSystem, LeaseLostError, StorageError, SystemStoppedError
 from casty.base.platform import Platform
 from casty.cluster.system import parts_of
-from casty.replicated.executor import Executor
-from casty.replicated.lease_times import LeaseDeadlines
-from casty.replicated.leases import CHECK_SECONDS
+from casty.replicated.execution.executor import Executor
+from casty.replicated.leases.client import CHECK_SECONDS
+from casty.replicated.leases.timing import LeaseDeadlines
 from casty.testing import Cluster
 from casty.types import Lease
 from tests.cluster.harness import BOUND, node

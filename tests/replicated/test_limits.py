@@ -38,7 +38,7 @@ from casty import (
     connect,
 )
 from casty.cluster import loop_watchdog
-from casty.replicated import time_limit
+from casty.replicated.execution import time_limit
 from tests.cluster.harness import free_port, until
 from tests.processes.nodes import ALONE, BOUND, NodeProcess, node
 

@@ -21,7 +21,7 @@ from casty import (
     ResultLostError,
     Table,
 )
-from casty.replicated.layout import NAMESAKES
+from casty.replicated.store.keys import NAMESAKES
 from casty.testing.cluster import Setup
 from tests.replicated.inside import followers, stored
 from tests.replicated.scripts import World

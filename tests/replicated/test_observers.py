@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from casty import ActorFailedError, Client, DistributedActorSystem
-from casty.replicated import scheduler
-from casty.replicated.executor import Executor
+from casty.replicated.execution.executor import Executor
+from casty.replicated.scheduling import scheduler
 from casty.testing import Cluster
 from tests.replicated.inside import calls_of
 from tests.replicated.scripts import ADD, COUNT, NOTES, STOP, Scripted, World, do, note, read, setup

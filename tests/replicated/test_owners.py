@@ -11,8 +11,8 @@ import pytest
 
 import casty
 from casty import DistributedActorSystem, SerializationError
-from casty.replicated import sessions
-from casty.replicated.requests import CLOSE, EXPIRED, FORWARD, OK, RENEW
+from casty.replicated.leader import sessions
+from casty.replicated.protocol.requests import CLOSE, EXPIRED, FORWARD, OK, RENEW
 from casty.testing import Probe
 from casty.values.packing import pack
 from tests.cluster.harness import BOUND, CLUSTER, node, until

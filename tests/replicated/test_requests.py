@@ -12,8 +12,7 @@ from hypothesis import strategies as st
 
 from casty import Client, CommitUncertainError, NotExecutedError, OverloadedError, SerializationError
 from casty.errors import ProtocolError
-from casty.replicated import callers
-from casty.replicated.requests import (
+from casty.replicated.protocol.requests import (
     FAILED,
     FEED,
     ITEMS_MAX,
@@ -26,6 +25,7 @@ from casty.replicated.requests import (
     decode_answers,
     outcome_of,
 )
+from casty.replicated.scheduling import request_queues
 from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.replicated.inside import RawClient, calls_of, hold_commits
@@ -193,8 +193,8 @@ async def test_the_reads_of_a_connection_that_has_ended_get_no_refusals(
 ) -> None:
     """There may be 250,000 of them, and all would be refused in one step."""
     await cluster.start(1, setup)
-    monkeypatch.setattr(callers.RequestQueue, "resume", _stay_queued)
-    refused = calls_of(monkeypatch, callers.OpenFrame, "refuse")
+    monkeypatch.setattr(request_queues.RequestQueue, "resume", _stay_queued)
+    refused = calls_of(monkeypatch, request_queues.OpenFrame, "refuse")
     async with cluster.connect() as client:
         with pytest.raises(NotExecutedError):
             await client.ref("it", Scripted).ask(COUNT, timeout=3)
@@ -202,5 +202,5 @@ async def test_the_reads_of_a_connection_that_has_ended_get_no_refusals(
     assert not refused
 
 
-def _stay_queued(queue: callers.RequestQueue) -> None:
+def _stay_queued(queue: request_queues.RequestQueue) -> None:
     """Gives the scheduler no work."""

@@ -14,7 +14,7 @@ from casty import DistributedActorSystem, Done, Failed, Job, JobHandle, Replicat
 from casty.base import platform
 from casty.cli.admin.backup import log_of_restore
 from casty.cli.admin.status import look, shown
-from casty.log.new_cluster import begin_new_cluster
+from casty.log.disk.restore import begin_new_cluster
 from casty.raft.types import NodeId, Snapshot
 from casty.storage.files import FileStorage
 

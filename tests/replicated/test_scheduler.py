@@ -15,7 +15,7 @@ import pytest
 
 from casty import Client
 from casty.client.client import parts_of
-from casty.replicated.scheduler import (
+from casty.replicated.scheduling.scheduler import (
     SLICE_SECONDS,
     SLICE_STEPS,
     TURN_STEPS,

@@ -23,9 +23,9 @@ from casty import (
     SerializationError,
     SystemStoppedError,
 )
-from casty.replicated import sessions
-from casty.replicated.layout import REPLIES, SESSIONS
-from casty.replicated.requests import CLOSE
+from casty.replicated.leader import sessions
+from casty.replicated.protocol.requests import CLOSE
+from casty.replicated.store.keys import REPLIES, SESSIONS
 from casty.testing import Cluster
 from tests.replicated.inside import RawClient, cut, followers, hold_commits, now, stored, until
 from tests.replicated.scripts import ADD, COUNT, NOTES, Scripted, do, echo, note, read, setup

@@ -10,12 +10,12 @@ import pytest
 
 from casty import Client, DistributedActorSystem
 from casty.raft.types import Index, Millis
-from casty.replicated import sessions
-from casty.replicated.layout import REPLIES, SESSIONS
-from casty.replicated.pending import PendingState
-from casty.replicated.requests import CLOSE, EARLY, EXPIRED, OK, OUTDATED, Response
-from casty.replicated.sessions import IDLE_MILLIS, REPLIES_MAX, Sessions
-from casty.replicated.store import Store, stamps
+from casty.replicated.leader import sessions
+from casty.replicated.leader.sessions import IDLE_MILLIS, REPLIES_MAX, Sessions
+from casty.replicated.protocol.requests import CLOSE, EARLY, EXPIRED, OK, OUTDATED, Response
+from casty.replicated.store.keys import REPLIES, SESSIONS
+from casty.replicated.store.pending import PendingState
+from casty.replicated.store.state_machine import Store, stamps
 from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.replicated.inside import RawClient, cut, stored

@@ -9,7 +9,7 @@ import pytest
 
 from casty import Client, OverloadedError
 from casty.cluster.system import parts_of
-from casty.replicated import session_client
+from casty.replicated.client import session
 from casty.testing import Cluster
 from tests.replicated.inside import host_of
 from tests.replicated.scripts import ADD, COUNT, Context, Script, Scripted, do, read
@@ -59,7 +59,7 @@ async def test_a_burst_with_a_long_timeout_succeeds(
 async def test_calls_behind_a_full_window_are_shed_locally(
     client: Client, work: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_client, "SENT_MAX", 5)
+    monkeypatch.setattr(session, "SENT_MAX", 5)
     outcomes = await burst(client, do(work), 1)
     assert {type(each) for each in outcomes if each is not None} == {OverloadedError}
     assert "was not sent" in str(outcomes[-1])
@@ -88,7 +88,7 @@ async def test_a_late_retry_gets_the_original_reply(client: Client, work: Script
 async def test_a_shed_send_is_logged_as_lost(
     client: Client, work: Script, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("casty.replicated.refs.SEND_SECONDS", 1)
+    monkeypatch.setattr("casty.replicated.client.refs.SEND_SECONDS", 1)
     for _ in range(BURST):
         await client.ref("it").send(do(work))
     handled = await client.ref("it").ask(COUNT)
@@ -99,9 +99,9 @@ async def test_waiting_for_a_new_leader_is_not_overload(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The reserve is enlarged so that the election outlasts the first budget of 0.3 s."""
-    monkeypatch.setattr("casty.replicated.shedding.RESERVE_SHARE", 0.99)
-    monkeypatch.setattr("casty.replicated.shedding.RESERVE_SECONDS_MAX", 30)
-    monkeypatch.setattr(session_client, "SENT_MAX", 2)
+    monkeypatch.setattr("casty.replicated.protocol.shedding.RESERVE_SHARE", 0.99)
+    monkeypatch.setattr("casty.replicated.protocol.shedding.RESERVE_SECONDS_MAX", 30)
+    monkeypatch.setattr(session, "SENT_MAX", 2)
     actor = client.ref("it")
     await actor.ask(ADD, timeout=30)
     await cluster.kill(await cluster.leader())

@@ -9,8 +9,8 @@ import pytest
 from casty.base import sorted_map
 from casty.log.entries import MARK
 from casty.raft.types import Index, Millis
-from casty.replicated.pending import PendingState
-from casty.replicated.store import Batch, Store, Writes, stamps
+from casty.replicated.store.pending import PendingState
+from casty.replicated.store.state_machine import Batch, Store, Writes, stamps
 from casty.values.packing import pack
 from tests.support import for_each, seeds
 

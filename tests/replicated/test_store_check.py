@@ -28,9 +28,9 @@ from casty.cli.node.run import LEADER_SECONDS, is_checking
 from casty.cluster.system import parts_of
 from casty.errors import ChangeRefusedError
 from casty.monitoring import metrics
-from casty.replicated.migrations import Migrations
-from casty.replicated.store_check import StoreCheck
-from casty.replicated.store_reader import STEP_ROWS, StoreReader
+from casty.replicated.upgrades.compatibility_check import StoreCheck
+from casty.replicated.upgrades.migrations import Migrations
+from casty.replicated.upgrades.scanner import STEP_ROWS, StoreReader
 from casty.testing import Cluster
 from casty.testing.cluster import Setup
 from tests.cli.commands import PAUSE_SECONDS
@@ -188,7 +188,7 @@ async def test_changed_class_waits_for_its_check(cluster: Cluster, monkeypatch: 
     deploy = await Deploy(cluster, Cart).start(carts=1)
     node, _ = await followers(cluster)
     with monkeypatch.context() as patch:
-        patch.setattr("casty.replicated.store_check.StoreCheck._step", lambda self, steps: 0.1)
+        patch.setattr("casty.replicated.upgrades.compatibility_check.StoreCheck._step", lambda self, steps: 0.1)
         await deploy.roll(Extended, node)
         assert not deploy.is_ready(node)
         report = await look(deploy.system)
@@ -495,8 +495,8 @@ async def test_a_migration_outlives_its_command_and_its_leader(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-97], REPAIR-6"""
-    monkeypatch.setattr("casty.replicated.scheduler.SLICE_STEPS", 1)
-    monkeypatch.setattr("casty.replicated.leader.BATCH_BYTES", 1000)
+    monkeypatch.setattr("casty.replicated.scheduling.scheduler.SLICE_STEPS", 1)
+    monkeypatch.setattr("casty.replicated.leader.pipeline.BATCH_BYTES", 1000)
     deploy = await start_shop(cluster, 30)
     await deploy.roll(shop(1)[0])
     leader, (follower, _) = await cluster.leader(), await followers(cluster)
@@ -517,8 +517,8 @@ async def test_a_migration_begins_again_after_a_deploy(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-97], REPAIR-6: its first steps have written what the old code writes."""
-    monkeypatch.setattr("casty.replicated.scheduler.SLICE_STEPS", 1)
-    monkeypatch.setattr("casty.replicated.leader.BATCH_BYTES", 1)
+    monkeypatch.setattr("casty.replicated.scheduling.scheduler.SLICE_STEPS", 1)
+    monkeypatch.setattr("casty.replicated.leader.pipeline.BATCH_BYTES", 1)
     deploy = await Deploy(cluster, Cart).start(100, size=1)
     steps = calls_of(monkeypatch, Migrations, "_rewrite")
     command = asyncio.create_task(casty(deploy.system, "casty actors migrate cart"))

@@ -16,7 +16,7 @@ from casty.base.sorted_map import KEY_BYTES, SortedMap
 from casty.cluster.system import parts_of
 from casty.monitoring.report import State, conclusions
 from casty.monitoring.survey import survey
-from casty.replicated.store import CHUNK_BYTES, Store
+from casty.replicated.store.state_machine import CHUNK_BYTES, Store
 from casty.testing import Cluster
 from tests.replicated.inside import RawClient
 from tests.replicated.scripts import NOTES, STOP, Do, Scripted, do, echo, note, setup

@@ -18,9 +18,9 @@ import pytest
 from casty import ApplicationError, Table
 from casty.base import sorted_map
 from casty.base.sorted_map import SortedMap
-from casty.replicated.layout import NO_NOTE, split_record
-from casty.replicated.store import Writes
-from casty.replicated.table import Rows
+from casty.replicated.api.table import Rows
+from casty.replicated.store.keys import NO_NOTE, split_record
+from casty.replicated.store.state_machine import Writes
 from casty.values.packing import pack, unpack
 from tests.replicated.inside import stored
 from tests.replicated.scripts import Context, Scripted, World, do

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedContext
-from casty.replicated.layout import DUE_KEYS_MAX
+from casty.replicated.store.keys import DUE_KEYS_MAX
 from casty.testing import Cluster
 from tests.replicated.inside import host_of, pause, stored
 from tests.replicated.scripts import (

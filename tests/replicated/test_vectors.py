@@ -24,13 +24,14 @@ from casty import (
 from casty.cli.node.kv import KeyValue, checked
 from casty.cluster.system import parts_of
 from casty.errors import ProtocolError, SerializationError
+from casty.log.apply.snapshot_format import SnapshotData, read_chunks, read_contents
 from casty.log.entries import is_batch, value_of
-from casty.log.snapshot_data import SnapshotData, read_chunks, read_contents
 from casty.raft.types import Entry, EntryKind, Index, Millis, Term
-from casty.replicated import causes, layout
-from casty.replicated.requests import RequestFrame, decode_answers
-from casty.replicated.store import STAMP_BYTES, Batch, Store, Writes
-from casty.replicated.table_keys import sort_key
+from casty.replicated.api.table_keys import sort_key
+from casty.replicated.protocol.requests import RequestFrame, decode_answers
+from casty.replicated.store import ids as store_ids
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.state_machine import STAMP_BYTES, Batch, Store, Writes
 from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.replicated.inside import stored
@@ -98,11 +99,14 @@ def test_timers_and_stored_messages_have_their_bytes() -> None:
     """REPLICA-6: the library reads them, and writes the same keys again. Cases check the other kinds."""
     data = Member(bytes.fromhex(BY_ID["STORE-KINDS"]["snapshot"])).store.data
     writes = Writes()
-    for key, value in data.with_prefix(layout.TIMERS):
-        layout.Timer.decode(key, value).write_to(writes)
-    for space, kind in ((layout.OUTBOX, layout.OutboxMessage), (layout.DEAD, layout.DeadLetter)):
+    for key, value in data.with_prefix(store_keys.TIMERS):
+        store_keys.Timer.decode(key, value).write_to(writes)
+    for space, kind in (
+        (store_keys.OUTBOX, store_keys.OutboxMessage),
+        (store_keys.DEAD, store_keys.DeadLetter),
+    ):
         for key, value in data.with_prefix(space):
-            writes.keys[layout.Channel.of(key).prefix(space) + key[-16:]] = kind.decode(value).encode()
+            writes.keys[store_keys.Channel.of(key).prefix(space) + key[-16:]] = kind.decode(value).encode()
     assert writes.keys == {key: value for space in b"diotx" for key, value in data.with_prefix(bytes([space]))}
     assert len(writes.keys) == 7
 
@@ -110,7 +114,7 @@ def test_timers_and_stored_messages_have_their_bytes() -> None:
 def test_fingerprints_have_their_bytes() -> None:
     """JOB-2."""
     rows = BY_ID["IDS-FINGERPRINTS"]["fingerprints"]
-    found = [(row["value"], causes.fingerprint(bytes.fromhex(row["data"])).hex()) for row in rows]
+    found = [(row["value"], store_ids.fingerprint(bytes.fromhex(row["data"])).hex()) for row in rows]
     assert found == [(row["value"], row["fingerprint"]) for row in rows]
 
 
@@ -154,7 +158,7 @@ def test_each_time_of_a_timer_is_another_cause() -> None:
     """JOB-2."""
     row = BY_ID["IDS-CHAIN"]["ids"][-1]
     id, time = plain(row["parts"])
-    assert layout.Timer("order/7", Millis(time), b"", b"", None, "e", 1, id).cause.hex() == row["id"]
+    assert store_keys.Timer("order/7", Millis(time), b"", b"", None, "e", 1, id).cause.hex() == row["id"]
 
 
 @dataclass(frozen=True)
@@ -208,7 +212,8 @@ async def test_a_leader_continues_from_the_keys_of_jobs(cluster: Cluster) -> Non
     assert await order.ask("seen") == [[id, "tea", False], [id, "250 for order/7"]]
     [record] = stored(cluster.systems[await cluster.leader()], b"a$jobs/").values()
     assert (
-        layout.attributes_of(record).keys() == layout.attributes_of(data[b"a$jobs/shop:Charge"] or b"").keys()
+        store_keys.attributes_of(record).keys()
+        == store_keys.attributes_of(data[b"a$jobs/shop:Charge"] or b"").keys()
     )
 
 

@@ -24,7 +24,7 @@ from casty import (
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.verify import verify
 from casty.cluster.system import parts_of
-from casty.replicated.store_reader import EXAMPLES_MAX
+from casty.replicated.upgrades.scanner import EXAMPLES_MAX
 from casty.testing import Cluster, check_backup, expect_failure, run
 from casty.testing.cluster import Setup
 

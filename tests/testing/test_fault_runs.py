@@ -25,9 +25,9 @@ from casty import (
 )
 from casty.log.proposals import Proposals
 from casty.raft.types import Index
-from casty.replicated.requests import NIL, OK, Done, Response
-from casty.replicated.session_client import Call
-from casty.replicated.sessions import Session, Sessions
+from casty.replicated.client.session import Call
+from casty.replicated.leader.sessions import Session, Sessions
+from casty.replicated.protocol.requests import NIL, OK, Done, Response
 from casty.testing import run_with_faults
 from casty.testing.fault_runs import Operation
 from tests.support import seeds

@@ -13,7 +13,7 @@ import pytest
 
 from casty.base import _protocol as p
 from casty.errors import SerializationError
-from casty.values.types import CommonTypes, TypeRegistry
+from casty.values.registry import CommonTypes, TypeRegistry
 from casty.values.value_codec import ValueCodec
 from tests.wire.nodes import value_codec
 

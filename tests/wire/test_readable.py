@@ -28,7 +28,7 @@ from hypothesis import strategies as st
 
 from casty.base import _protocol as p
 from casty.errors import SerializationError
-from casty.values.types import CommonTypes, TypeRegistry
+from casty.values.registry import CommonTypes, TypeRegistry
 from casty.values.value_codec import ValueCodec
 from casty.wire.messages import ActorMessage
 from tests.support import SEEDS_FACTOR
@@ -417,7 +417,7 @@ READ_AGAIN = """
 import json, sys
 from casty.errors import SerializationError
 from tests.wire.nodes import value_codec
-from casty.values.types import TypeRegistry
+from casty.values.registry import TypeRegistry
 import tests.wire.test_readable
 codec = value_codec(TypeRegistry(("tests",)))
 outcomes = []

@@ -28,7 +28,7 @@ from pydantic import (
 from pydantic.dataclasses import dataclass as validated
 
 from casty.errors import SerializationError, UnknownTypeError
-from casty.values.types import CommonTypes, TypeRegistry
+from casty.values.registry import CommonTypes, TypeRegistry
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import Schema, first_unreadable
 

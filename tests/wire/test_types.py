@@ -17,8 +17,8 @@ import pytest
 
 from casty.base import _protocol as p
 from casty.errors import SerializationError, UnknownTypeError
+from casty.values.registry import TypeRegistry, wire_name
 from casty.values.type_hints import classes_in
-from casty.values.types import TypeRegistry, wire_name
 from tests.wire.nodes import value_codec
 from tests.wire.orders import Add, Color, Get, Item, Order
 

@@ -13,7 +13,7 @@ import msgpack
 import pytest
 
 from casty.errors import SerializationError
-from casty.values.types import TypeRegistry
+from casty.values.registry import TypeRegistry
 from tests.wire.nodes import value_codec
 from tests.wire.orders import Item, Order
 

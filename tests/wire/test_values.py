@@ -18,7 +18,7 @@ import pytest
 
 from casty.base import _protocol as p
 from casty.errors import SerializationError
-from casty.values.types import TypeRegistry
+from casty.values.registry import TypeRegistry
 from casty.values.value_codec import ValueCodec, copy_value
 from tests.wire.nodes import Ref, value_codec
 from tests.wire.orders import Access, Add, Color, Get, Item, Order

@@ -14,9 +14,9 @@ from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorNotFoundError, ChangeRefusedError
 from casty.monitoring.report import aligned, counted, duration, job_findings, job_rows, outbox_summary, top_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, time_text, value_text
-from casty.replicated.inspection import DEAD_MARK
-from casty.replicated.layout import KEPT, address_of
-from casty.replicated.service import Message
+from casty.replicated.admin.inspection import DEAD_MARK
+from casty.replicated.server.admin_service import Message
+from casty.replicated.store.keys import KEPT, address_of
 
 
 class Change(NamedTuple):

@@ -19,15 +19,15 @@ from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, UnusableStorageError
-from casty.log.new_cluster import begin_new_cluster
-from casty.log.snapshot_data import Read, read_chunks, read_contents
+from casty.log.apply.snapshot_format import Read, read_chunks, read_contents
+from casty.log.disk.restore import begin_new_cluster
 from casty.monitoring.report import GONE, Report, State
 from casty.monitoring.survey import ask_again
 from casty.network.options import checked_node_id
 from casty.raft.configuration import decode_configuration
 from casty.raft.types import Entry, EntryKind, Index, Snapshot, Term, base_after
-from casty.replicated.pauses import batch_of_restore
-from casty.replicated.store import head_of
+from casty.replicated.store.pauses import batch_of_restore
+from casty.replicated.store.state_machine import head_of
 from casty.storage import snapshots
 from casty.storage.files import FileStorage
 from casty.storage.refusals import OtherFormatError

@@ -11,10 +11,10 @@ from casty.base.text import printable
 from casty.cli.admin.status import look, look_at_one_cluster
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN
 from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.log.log_service import checked
+from casty.log.calls.log_service import checked
 from casty.monitoring.report import GONE, Listed, Report, State, counted
-from casty.replicated.requests import ACTOR
-from casty.replicated.service import Message
+from casty.replicated.protocol.requests import ACTOR
+from casty.replicated.server.admin_service import Message
 
 POLL_SECONDS: Final = 0.5
 

@@ -11,7 +11,7 @@ from casty.base.threads import run_in_thread
 from casty.cli.admin.status import look, look_at_one_cluster, shown
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ChangeRefusedError, CommitUncertainError
-from casty.log.leader_route import PAUSE_SECONDS
+from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.monitoring.report import Listed, Report
 from casty.raft.quorum import majority
 

@@ -25,15 +25,15 @@ from casty.errors import (
     NotExecutedError,
     SerializationError,
 )
-from casty.log.log_service import checked
+from casty.log.calls.log_service import checked
 from casty.monitoring.report import aligned, counted, pause_findings
 from casty.monitoring.values import value_text
-from casty.replicated.jobs.messages import PREFIX as QUEUES
-from casty.replicated.layout import BUILT_IN
-from casty.replicated.lease_times import RENEW
-from casty.replicated.requests import ACTOR
-from casty.replicated.service import Message
-from casty.values.types import TypeRegistry
+from casty.replicated.leases.timing import RENEW
+from casty.replicated.protocol.job_messages import PREFIX as QUEUES
+from casty.replicated.protocol.requests import ACTOR
+from casty.replicated.server.admin_service import Message
+from casty.replicated.store.keys import BUILT_IN
+from casty.values.registry import TypeRegistry
 from casty.values.value_codec import ValueCodec
 
 type Repair = Callable[[DistributedActorSystem, argparse.Namespace], Awaitable[None]]

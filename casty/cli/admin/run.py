@@ -23,7 +23,7 @@ from casty.cluster.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.events import CLI_ADDRESS
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
-from casty.log.leader_route import PAUSE_SECONDS
+from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.monitoring.report import Report, Status, several_clusters
 
 FIND_ATTEMPTS = 5

@@ -10,14 +10,16 @@ from pathlib import Path
 from casty.base.sorted_map import SortedMap
 from casty.base.text import in_units, printable
 from casty.errors import UnusableStorageError
-from casty.log.snapshot_data import read_chunks, read_contents
+from casty.log.apply.snapshot_format import read_chunks, read_contents
 from casty.monitoring.report import counted
 from casty.raft.types import Millis
-from casty.replicated.changes.index import Switch
-from casty.replicated.idempotency import First
-from casty.replicated.jobs import messages as job_messages
-from casty.replicated.jobs.stored_queue import StoredQueue
-from casty.replicated.layout import (
+from casty.replicated.execution.idempotency import First
+from casty.replicated.jobs.queue_view import StoredQueue
+from casty.replicated.protocol import job_messages
+from casty.replicated.protocol.lease_messages import PREFIX
+from casty.replicated.server.admin_service import outbox_status
+from casty.replicated.store.change_index import Switch
+from casty.replicated.store.keys import (
     ACTORS,
     DEAD,
     IDEMPOTENCY,
@@ -29,9 +31,7 @@ from casty.replicated.layout import (
     Timer,
     actor_key,
 )
-from casty.replicated.lease_messages import PREFIX
-from casty.replicated.service import outbox_status
-from casty.replicated.store import Store
+from casty.replicated.store.state_machine import Store
 from casty.storage import snapshots
 
 

@@ -24,10 +24,10 @@ from casty.errors import (
     StorageError,
     SystemStoppedError,
 )
-from casty.log.callbacks import LogPosition
+from casty.log.apply.callbacks import LogPosition
 from casty.raft.types import Index, ServerId, Term
 from casty.remote.service import Service
-from casty.replicated.actor import Query, ReplicatedActor, ReplicatedContext
+from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedContext
 
 CAPABILITIES = (
     "introspect",

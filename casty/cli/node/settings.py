@@ -24,8 +24,8 @@ from casty.base.node_ids import is_node_id
 from casty.base.platform import absolute
 from casty.cli.node import application
 from casty.cli.node.event_loop import checked_choice
-from casty.log.skips import checked_name
-from casty.log.snapshotter import SNAPSHOT_ENTRIES
+from casty.log.apply.skips import checked_name
+from casty.log.apply.snapshotter import SNAPSHOT_ENTRIES
 from casty.monitoring.http import http_address
 from casty.network.address import parse_address
 from casty.network.options import (

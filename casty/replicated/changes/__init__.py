@@ -1,1 +1,1 @@
-"""The feed of changes: the answer to one query for each actor of a name, and again after each change."""
+"""Change feeds: streams of the latest state of every actor of a type, which readers resume from a cursor."""

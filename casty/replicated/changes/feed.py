@@ -15,15 +15,9 @@ from typing import Any, Final, NamedTuple
 
 from casty.base.text import shown
 from casty.errors import CastyError, SerializationError
-from casty.replicated import causes, layout
-from casty.replicated.callers import OpenFrame
-from casty.replicated.changes.index import DELETED, Switch, last_change_key, switch_key
-from casty.replicated.clock import LogClock
-from casty.replicated.executor import Executor
-from casty.replicated.layout import CHANGES
-from casty.replicated.observers import Observers
-from casty.replicated.pending import View
-from casty.replicated.requests import (
+from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.protocol.requests import (
     CURSOR_EXPIRED,
     FRAME_BYTES,
     GONE,
@@ -36,8 +30,15 @@ from casty.replicated.requests import (
     Response,
     failure,
 )
-from casty.replicated.store import STAMP_BYTES, Store
-from casty.replicated.transaction import UnreadableError
+from casty.replicated.scheduling.observers import Observers
+from casty.replicated.scheduling.request_queues import OpenFrame
+from casty.replicated.store import ids
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.change_index import DELETED, Switch, last_change_key, switch_key
+from casty.replicated.store.clock import LogClock
+from casty.replicated.store.keys import CHANGES
+from casty.replicated.store.pending import View
+from casty.replicated.store.state_machine import STAMP_BYTES, Store
 from casty.values.packing import pack
 
 PAGE_STEPS: Final = 256
@@ -134,7 +135,7 @@ class Feeds:
     def _begin(self, frame: OpenFrame, item: Sequence[Any]) -> _Page | Response | CastyError | None:
         """The page to fill, or the outcome. None if the request waits."""
         _, name, query, _, known, is_up_to_date = item
-        if not layout.is_address(name) or "/" in name:
+        if not store_keys.is_address(name) or "/" in name:
             text = f"the changes are those of {shown(name)}; expected the name of actors"
             frame.caller.share.refuse("name", text)
             return SerializationError(text)
@@ -148,7 +149,7 @@ class Feeds:
             self._executor.check_query(self._view(), name, query)
         except UnreadableError as error:
             return failure(error.kind, str(error))
-        feed = causes.derive(self._home(), name, switch.stamp, causes.fingerprint(query))[:_FEED_BYTES]
+        feed = ids.derive(self._home(), name, switch.stamp, ids.fingerprint(query))[:_FEED_BYTES]
         last = data.get(last_change_key(name)) or _NO_STAMP
         cursor = Cursor(feed, last, _NO_STAMP) if known is None else Cursor.decode(known)
         if cursor.feed != feed or len(cursor.start) != STAMP_BYTES:
@@ -164,7 +165,7 @@ class Feeds:
         return None
 
     def _next_key(self, name: str, cursor: Cursor) -> bytes | None:
-        prefix = layout.prefix_of(CHANGES, name)
+        prefix = store_keys.prefix_of(CHANGES, name)
         return self._store.data.first(prefix, prefix + cursor.position + b"\0")
 
     def _step(self, frame: OpenFrame, page: _Page, item: Sequence[Any], done: Done) -> bool:
@@ -179,10 +180,10 @@ class Feeds:
             done(page.response(is_last=place is None))
             return False
         value, cursor = data.get(place) or b"", page.cursor._replace(position=place[-STAMP_BYTES:])
-        address = layout.address_of(name, key := value[1:].decode())
+        address = store_keys.address_of(name, key := value[1:].decode())
         response: Response | None
         if value.startswith(DELETED):
-            is_news = cursor.position > cursor.start and data.get(layout.actor_key(address)) is None
+            is_news = cursor.position > cursor.start and data.get(store_keys.actor_key(address)) is None
             response = Response(GONE) if is_news else None
         else:
             try:

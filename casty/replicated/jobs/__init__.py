@@ -1,1 +1,1 @@
-"""Jobs: how replicated actors act on the outside."""
+"""Durable jobs: the built-in queue actor that stores them, and the workers that run them."""

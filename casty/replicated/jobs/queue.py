@@ -23,11 +23,11 @@ from typing import Any, Final, Literal, cast, get_args
 from casty.base import platform
 from casty.base.text import shown
 from casty.errors import ApplicationError, NotPermittedError, SerializationError
-from casty.replicated import causes, layout
-from casty.replicated.actor import ReplicatedActor, ReplicatedContext
-from casty.replicated.invocation import Invocation, StoredTimer
-from casty.replicated.jobs import messages
-from casty.replicated.jobs.messages import (
+from casty.replicated.api.actor import ReplicatedActor, ReplicatedContext
+from casty.replicated.api.table import Table
+from casty.replicated.execution.invocation import Invocation, StoredTimer
+from casty.replicated.protocol import job_messages
+from casty.replicated.protocol.job_messages import (
     DONE_TYPE,
     FAILED_TYPE,
     MARGIN_SECONDS,
@@ -36,10 +36,11 @@ from casty.replicated.jobs.messages import (
     Outcome,
     Status,
 )
-from casty.replicated.layout import DEAD, LINE_STARTS, Channel, DeadLetter, JobEnd, OutboxMessage
-from casty.replicated.pauses import ALL, Pauses
-from casty.replicated.store import TIME_BYTES
-from casty.replicated.table import Table
+from casty.replicated.store import ids
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.keys import DEAD, LINE_STARTS, Channel, DeadLetter, JobEnd, OutboxMessage
+from casty.replicated.store.pauses import ALL, Pauses
+from casty.replicated.store.state_machine import TIME_BYTES
 from casty.values.application_errors import ORIGINAL, text_in
 from casty.values.packing import check_msgpack, pack, record_of_packed, too_heavy, weight_limit, weight_of
 
@@ -148,12 +149,14 @@ class JobQueue(ReplicatedActor[list[Any]]):
         """The queue that this class has under its name in another version."""
         invocation = self.context
         queue = invocation.queue_for(invocation.key)
-        invocation.transaction.read[messages.NAME] = None  # so an observer looks again, if there is none yet
+        invocation.transaction.read[job_messages.NAME] = (
+            None  # so an observer looks again, if there is none yet
+        )
         return None if queue == invocation.address else queue
 
     def _status(self) -> Status:
         first = next(self._places(Pauses.of(self.context.transaction.view.data)), None)
-        waiting, since = (0, None) if first is None else (self.counts["waiting"], layout.time_of(first))
+        waiting, since = (0, None) if first is None else (self.counts["waiting"], store_keys.time_of(first))
         return Status(waiting, self.counts["running"], self.counts["paused"], since, self.attempts)
 
     def _places(self, pauses: Pauses) -> Iterator[bytes]:
@@ -218,7 +221,9 @@ class JobQueue(ReplicatedActor[list[Any]]):
                 break
             if pauses and pauses.holds(entry.actor):
                 skipped = True
-                if layout.time_of(place) < self._now:  # another job may still get a place before a newer one
+                if (
+                    store_keys.time_of(place) < self._now
+                ):  # another job may still get a place before a newer one
                     self.context.writes.keys[line_start_key(self.context.address)] = place + b"\0"
                 continue
             progress = self._leave(stamp)
@@ -315,9 +320,11 @@ class JobQueue(ReplicatedActor[list[Any]]):
         self.failures += 1
         progress.may_have_acted |= progress.cluster != self._cluster
         fields = {"job": entry.job, "error": error, "may_have_acted": pack(progress.may_have_acted)}
-        failed = record_of_packed(FAILED_TYPE, fields | {"id": pack(causes.text_of(entry.id))})
+        failed = record_of_packed(FAILED_TYPE, fields | {"id": pack(ids.text_of(entry.id))})
         is_void = error == self._error(CANCELLED) and not progress.may_have_acted  # so it needs no operator
-        end = JobEnd(stamp, None if is_void else messages.enqueue((stamp, entry)), text_in(error)[:PROBLEM_MAX])
+        end = JobEnd(
+            stamp, None if is_void else job_messages.enqueue((stamp, entry)), text_in(error)[:PROBLEM_MAX]
+        )
         self._tell_actor(entry, failed if entry.takes_failed else b"", end)
         if progress.is_overdue:
             self._enter(stamp, progress, "failed", LATE_SECONDS)
@@ -358,9 +365,7 @@ def line_start_key(queue: str) -> bytes:
 
 
 def _done(entry: Entry, result: bytes) -> bytes:
-    return record_of_packed(
-        DONE_TYPE, {"job": entry.job, "result": result, "id": pack(causes.text_of(entry.id))}
-    )
+    return record_of_packed(DONE_TYPE, {"job": entry.job, "result": result, "id": pack(ids.text_of(entry.id))})
 
 
 def _pause(first_millis: int, millis_max: int, attempts: int) -> float:

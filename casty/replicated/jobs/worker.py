@@ -31,16 +31,24 @@ from casty.errors import (
 from casty.log.proposals import check_size
 from casty.network.endpoint import Endpoint
 from casty.remote.ask_errors import application_error
-from casty.replicated import causes
-from casty.replicated.context_variables import restore_context
-from casty.replicated.jobs import messages, results
-from casty.replicated.jobs.job import Handler, Job, JobContext
-from casty.replicated.jobs.messages import MARGIN_SECONDS, PREFIX, STATUS, Attempt, Limits, Outcome, Status
-from casty.replicated.refs import ReplicaClient
-from casty.replicated.requests import TEXT_MAX
+from casty.replicated.api.jobs import Handler, Job, JobContext
+from casty.replicated.client.refs import ReplicaClient
+from casty.replicated.protocol import job_messages, job_results
+from casty.replicated.protocol.context import restore_context
+from casty.replicated.protocol.job_messages import (
+    MARGIN_SECONDS,
+    PREFIX,
+    STATUS,
+    Attempt,
+    Limits,
+    Outcome,
+    Status,
+)
+from casty.replicated.protocol.requests import TEXT_MAX
+from casty.replicated.store import ids
 from casty.values.application_errors import text_in, text_only, text_only_warning
 from casty.values.dataclass_codec import is_sendable_class
-from casty.values.types import TypeRegistry, wire_name
+from casty.values.registry import TypeRegistry, wire_name
 
 logger = logger_of(__name__)
 
@@ -219,7 +227,7 @@ class Worker:
         """Begins attempts. Returns whether more jobs may wait."""
         sent_at, room, queue = self._endpoint.loop.time(), self._room, self._address
         try:
-            response = await self._client.session.call(queue, messages.take(room), None, CALL_SECONDS)
+            response = await self._client.session.call(queue, job_messages.take(room), None, CALL_SECONDS)
             taken = self._client.reply_in(response, queue, "take")
         except CastyError as error:
             return error
@@ -265,7 +273,7 @@ class Worker:
         deadline = min(now, sent_at + MARGIN_SECONDS / 2) + timeout
         if self._is_stopping or deadline - now < timeout / 2:  # other handlers may have blocked the loop
             return "returned", b""
-        ctx = JobContext(causes.text_of(attempt.id), attempt.number, attempt.actor)
+        ctx = JobContext(ids.text_of(attempt.id), attempt.number, attempt.actor)
         tracing = self._endpoint.tracing
         scope, thread = asyncio.timeout_at(deadline), None
         try:
@@ -293,7 +301,7 @@ class Worker:
             who = f"attempt {ctx.attempt} of the job {type(job).__qualname__} of {ctx.actor}"
             self._warn(type(failure), f"{who} has failed: {text}", failure)
             return "failed", _text(text)
-        return self._encoded("done", results.marked(job, result))
+        return self._encoded("done", job_results.marked(job, result))
 
     def _decode(self, data: bytes) -> object:
         job = self._codec.decode(data)
@@ -324,7 +332,7 @@ class Worker:
         """Repeats the report until the queue has it. A copy has no effect there."""
         is_shortened = False
         while not self._endpoint.is_ending:
-            message = messages.report(attempt, outcome, data)
+            message = job_messages.report(attempt, outcome, data)
             try:
                 response = await self._client.session.call(queue, message, None, CALL_SECONDS)
                 self._client.reply_in(response, queue, "report")

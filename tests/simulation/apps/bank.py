@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any, cast
 
 from casty.cluster.system import parts_of
-from casty.replicated import layout
-from casty.replicated.jobs.messages import MARGIN_SECONDS, PREFIX
-from casty.replicated.store import Store
+from casty.replicated.protocol.job_messages import MARGIN_SECONDS, PREFIX
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.state_machine import Store
 from casty.values.packing import unpack
 from tests.simulation.apps import health, tellers
 from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, CHANGES, RUN_ID, Ask, Charge, Order, Statement
@@ -254,18 +254,19 @@ def _has_latest_copy(node: Node) -> bool:
 
 def _work_in(store: Store) -> list[object]:
     """A job that has failed may keep a timer for a late report."""
-    data, queues = store.data, store.data.with_prefix(layout.actor_key(PREFIX))
+    data, queues = store.data, store.data.with_prefix(store_keys.actor_key(PREFIX))
     counts = [
-        cast("dict[str, int]", unpack(cast("bytes", layout.attributes_of(row)["counts"]))) for _, row in queues
+        cast("dict[str, int]", unpack(cast("bytes", store_keys.attributes_of(row)["counts"])))
+        for _, row in queues
     ]
     failed = sum(each.pop("failed") for each in counts)
-    expected = {layout.OUTBOX: 0, layout.JOBS: 0, layout.TIMERS: failed, layout.DUE: failed}
+    expected = {store_keys.OUTBOX: 0, store_keys.JOBS: 0, store_keys.TIMERS: failed, store_keys.DUE: failed}
     left = [(space, data.count(space)) for space, count in expected.items() if data.count(space) != count]
     return [*left, *(each for each in counts if any(each.values()))]
 
 
 def _check_dead_letters(world: World, store: Store) -> None:
-    letters = {key: letter for key, letter in store.data.with_prefix(layout.DEAD) if b"hostile/" not in key}
+    letters = {key: letter for key, letter in store.data.with_prefix(store_keys.DEAD) if b"hostile/" not in key}
     of_jobs = [letter for key, letter in letters.items() if PREFIX.encode() in key]
     if (count := len(letters) - len(of_jobs)) != len(expected := world.books.dead_letters):
         world.fail("a message that fails is a dead letter", f"{count} are stored; expected {expected}")

@@ -14,9 +14,9 @@ from collections.abc import Hashable, Mapping, Sequence
 from datetime import timedelta
 from typing import NamedTuple
 
-from casty.replicated.clock import due_after
-from casty.replicated.layout import LAST_TOKEN, PAUSES, SESSIONS
-from casty.replicated.store import Writes
+from casty.replicated.store.clock import due_after
+from casty.replicated.store.keys import LAST_TOKEN, PAUSES, SESSIONS
+from casty.replicated.store.state_machine import Writes
 from casty.testing.history import History
 from tests.simulation.apps.accounts import KEY_SECONDS, Answer, Notice, Order, Run, State, worth
 from tests.simulation.apps.jobs import Jobs

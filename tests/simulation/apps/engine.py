@@ -13,15 +13,15 @@ from casty import CastyError, CommitUncertainError, OverloadedError
 from casty.cluster.parts import Parts
 from casty.log.proposals import Done as Applied
 from casty.raft.types import ClusterId
-from casty.replicated.jobs.messages import take
-from casty.replicated.layout import CHANGES, EXPIRY, SESSIONS, TOMBSTONES, address_in
-from casty.replicated.leader import OPEN_BATCHES_MAX, LeaderObserver
-from casty.replicated.pending import PendingState
-from casty.replicated.requests import EXPIRED, MESSAGE, Done, Response
-from casty.replicated.route import Route
-from casty.replicated.sender import Request
-from casty.replicated.sessions import SESSIONS_MAX, Session
-from casty.replicated.store import TIME_BYTES, Batch, Writes
+from casty.replicated.client.route import Route
+from casty.replicated.client.transport import Request
+from casty.replicated.leader.pipeline import OPEN_BATCHES_MAX, LeaderObserver
+from casty.replicated.leader.sessions import SESSIONS_MAX, Session
+from casty.replicated.protocol.job_messages import take
+from casty.replicated.protocol.requests import EXPIRED, MESSAGE, Done, Response
+from casty.replicated.store.keys import CHANGES, EXPIRY, SESSIONS, TOMBSTONES, address_in
+from casty.replicated.store.pending import PendingState
+from casty.replicated.store.state_machine import TIME_BYTES, Batch, Writes
 from casty.testing.recorder import wrap
 from tests.simulation.apps.accounts import Run
 

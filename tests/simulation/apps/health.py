@@ -13,7 +13,7 @@ from casty.base.open_requests import OpenRequests
 from casty.cli.admin.status import look
 from casty.client.client import parts_of as client_parts
 from casty.cluster.system import parts_of
-from casty.log.disk_watch import SLOW_TICKS
+from casty.log.members.disk_quota import SLOW_TICKS
 from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.process import Host
 from tests.simulation.apps import hostile

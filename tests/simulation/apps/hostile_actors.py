@@ -11,9 +11,9 @@ from itertools import count, cycle, islice
 
 from casty import ActorFailedError, Client, StoreFullError
 from casty.cluster.system import parts_of
-from casty.replicated import layout
-from casty.replicated.requests import SET_ASIDE, TIME_LIMIT
-from casty.replicated.stored_messages import SLOW_ATTEMPTS
+from casty.replicated.leader.delivery import SLOW_ATTEMPTS
+from casty.replicated.protocol.requests import SET_ASIDE, TIME_LIMIT
+from casty.replicated.store import keys as store_keys
 from tests.simulation.apps import health, load
 from tests.simulation.apps.crowd import Count
 from tests.simulation.apps.hostile import LIMIT_SECONDS, Peek
@@ -103,8 +103,10 @@ def _require_outcome(
 def _dead_letters(world: World, name: str) -> list[str]:
     """The types of their errors."""
     stores = [parts_of(node.started).replicas.store for node in world.running(world.members)]
-    letters = max(stores, key=lambda store: store.stamp).data.with_prefix(layout.prefix_of(layout.DEAD, name))
-    return [layout.DeadLetter.decode(letter).error.partition(":")[0] for _, letter in letters]
+    letters = max(stores, key=lambda store: store.stamp).data.with_prefix(
+        store_keys.prefix_of(store_keys.DEAD, name)
+    )
+    return [store_keys.DeadLetter.decode(letter).error.partition(":")[0] for _, letter in letters]
 
 
 def loops(world: World) -> None:

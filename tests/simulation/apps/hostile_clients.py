@@ -15,9 +15,9 @@ from unittest.mock import patch
 from casty import Actor, Client, Context, DistributedActorSystem
 from casty.base import _protocol as p
 from casty.cluster.system import parts_of
-from casty.network import gate
-from casty.replicated.requests import OBSERVE, OPEN, QUERY
-from casty.replicated.sessions import SESSIONS_MAX
+from casty.network import admission
+from casty.replicated.leader.sessions import SESSIONS_MAX
+from casty.replicated.protocol.requests import OBSERVE, OPEN, QUERY
 from casty.testing.sim.process import Process
 from casty.values.packing import pack
 from casty.wire.frames import encode_frame
@@ -136,7 +136,7 @@ ACTS: dict[Callable[[Intruder], Awaitable[None]], str] = {
 def _small_limits(leader: Node) -> Generator[None]:
     requests, observers = parts_of(leader.started).mesh.gate._pools
     with (
-        patch.multiple(gate, CONNECTIONS_MAX=CONNECTIONS, BUFFER_BYTES=BUFFER_BYTES),
+        patch.multiple(admission, CONNECTIONS_MAX=CONNECTIONS, BUFFER_BYTES=BUFFER_BYTES),
         patch.object(requests, "limit", POOL_BYTES),
         patch.object(observers, "limit", POOL_BYTES),
     ):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from casty.log.rollback import RollbackDetector
+from casty.log.members.stale_data import RollbackDetector
 from casty.raft.events import (
     ChunkLoaded,
     Committed,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from logging import getLevelName
 from typing import TYPE_CHECKING
 
-from casty.log.log_lines import log_line
+from casty.log.notices import log_line
 from casty.raft.events import Committed, Ready, Restored, Stored
 from casty.raft.messages import (
     AppendEntriesRequest,

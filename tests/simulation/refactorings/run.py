@@ -20,8 +20,8 @@ from unittest.mock import patch
 from casty import ApplicationError, CastyError, Client, DistributedActorSystem, Done, Failed, JobContext
 from casty.cluster.system import parts_of
 from casty.replicated.jobs.queue import UNREADABLE_MILLIS
-from casty.replicated.pending import View
-from casty.replicated.store_reader import Findings
+from casty.replicated.store.pending import View
+from casty.replicated.upgrades.scanner import Findings
 from casty.testing import Cluster, expect_failure, run
 from casty.testing.sim.loop import SimulatedLoop
 from tests.simulation.core.run import Outcome

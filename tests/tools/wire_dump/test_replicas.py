@@ -13,7 +13,7 @@ from uuid import UUID
 import pytest
 
 from casty import ApplicationError, Job, JobContext
-from casty.replicated.store import Store
+from casty.replicated.store.state_machine import Store
 from casty.testing import Cluster
 from conformance.wire.batch import Batch
 from conformance.wire.describe import details

@@ -1,0 +1,240 @@
+"""`Snapshotter` takes snapshots and saves them. `SnapshotSchedule` says when."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from random import Random
+from typing import Final
+
+from casty.base.exceptions import ENDS_PROGRAM, raise_from_loop, safe_exception, text_of
+from casty.base.futures import fail, resolve, settle
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.errors import CastyError, SystemStoppedError
+from casty.log.apply.reentrancy import CallbackCalls
+from casty.log.apply.snapshot_format import SnapshotData, as_failure
+from casty.raft.types import Index, Snapshot
+
+logger = logger_of(__name__)
+
+SNAPSHOT_ENTRIES: Final = 100_000
+"""By default, a snapshot is due after so many entries."""
+
+SNAPSHOT_BYTES: Final = 64 << 20
+"""A snapshot is also due after so many bytes of commands, or as many as the last snapshot had."""
+
+
+class SnapshotSchedule:
+    """Counts what was applied since the last snapshot.
+
+    `every` is the most entries between two snapshots; None means that none is ever due. With `random`, each is
+    taken up to a quarter earlier, so that members do not take theirs together and fill equal disks at once.
+    """
+
+    def __init__(self, every: int | None, random: Random | None) -> None:
+        self.last_index = Index(0)
+        """Where the latest snapshot ends."""
+        self.last_bytes = 0
+        """The size of the latest snapshot."""
+        self._every = every
+        self._random = random
+        self._tried_index = Index(0)
+        """The index of the last attempt at a snapshot, successful or not."""
+        self.bytes = 0
+        """The size of the commands applied since that attempt."""
+        self._most = self._draw()
+
+    def count(self, size: int) -> None:
+        """Counts an applied entry of `size` bytes."""
+        self.bytes += size
+
+    def note(self, index: Index, size: int) -> None:
+        """Notes a snapshot that was saved or restored."""
+        self.last_index = max(self.last_index, index)
+        self.last_bytes = size
+
+    def forget(self) -> None:
+        """Forgets the latest snapshot, because it is damaged."""
+        self.last_index = Index(0)
+
+    def is_due(self, last_applied: Index) -> bool:
+        """Whether enough was applied."""
+        count = last_applied - max(self.last_index, self._tried_index)
+        if self._every is None or count <= 0:
+            return False
+        return count >= self._most or self.bytes >= max(SNAPSHOT_BYTES, self.last_bytes)
+
+    def begin(self, index: Index) -> None:
+        """Notes an attempt at a snapshot that ends at `index`."""
+        self._tried_index = index
+        self._most, self.bytes = self._draw(), 0
+
+    def _draw(self) -> int:
+        every = self._every or 0
+        return every - self._random.randint(0, every // 4) if self._random is not None else every
+
+
+class Snapshotter:
+    """Collects the requests for a snapshot. The task of the callbacks calls `take` between two commands.
+
+    `save` stores a snapshot of the state after an index, and compacts the log. `refusal` says why none can be
+    taken, or is empty. `wake` wakes that task.
+    """
+
+    def __init__(
+        self,
+        calls: CallbackCalls,
+        schedule: SnapshotSchedule,
+        save: Callable[[Index, SnapshotData], Awaitable[bool]],
+        refusal: Callable[[], str],
+        wake: Callable[[], None],
+    ) -> None:
+        self.failure = ""
+        """Why the last snapshot failed; empty if it did not."""
+        self.failures = 0
+        self._refusal = refusal
+        self._calls = calls
+        self._schedule = schedule
+        self._save = save
+        self._wake = wake
+        self._log = LimitedLogger(logger)
+        self._wanted: asyncio.Future[bool] | None = None
+        self._saving: asyncio.Task[bool] | None = None
+        self._ended: CastyError | None = None
+
+    @property
+    def is_saving(self) -> bool:
+        return self._saving is not None and not self._saving.done()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a snapshot is requested or being saved."""
+        return self._wanted is not None or self.is_saving
+
+    @property
+    def unsaved_bytes(self) -> int:
+        """The size of the commands that were applied since the last attempt at a snapshot."""
+        return self._schedule.bytes
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether `take` is due. A snapshot that is requested while another is being saved waits for that
+        one."""
+        return self._wanted is not None and not self.is_saving
+
+    def follow(self, last_applied: Index) -> None:
+        """Requests a snapshot if one is due."""
+        if self._schedule.is_due(last_applied):
+            self.request_if_possible()
+
+    def note_restored(self, snapshot: Snapshot) -> None:
+        self._schedule.note(snapshot.last_included_index, snapshot.size)
+
+    def refuse(self, reason: str) -> None:
+        """Fails the open request, because the state of the callback cannot be taken."""
+        if self.is_wanted:
+            settle(self._wanted, _refused(reason))
+            self._wanted = None
+
+    def create(self) -> asyncio.Future[bool]:
+        """Requests a snapshot of the state between two commands. Calls that overlap share one.
+
+        The future is True when the snapshot is saved, and False if nothing was applied since the last one. It
+        raises the exception of the callback, TypeError if the callback returns no bytes, and the error of
+        `end`. The future is shared, so the caller must shield it from its own cancellation.
+        """
+        if self._ended is not None:
+            raise self._ended
+        if refusal := self._refusal():
+            raise _refused(refusal)
+        self._calls.refuse_itself("create_snapshot()")
+        return self._request()
+
+    def replace(self) -> asyncio.Future[bool]:
+        """Like `create`, but also if nothing was applied since the last one, whose data is damaged."""
+        self._schedule.forget()
+        return self.create()
+
+    def request_if_possible(self) -> None:
+        """Requests a snapshot that has no caller. Its failure is logged."""
+        is_idle = self._ended is None and self._wanted is None and not self.is_saving
+        if is_idle and not self._refusal():
+            self._request().add_done_callback(self._log_failure)
+
+    def _request(self) -> asyncio.Future[bool]:
+        if self._wanted is None:
+            self._wanted = asyncio.get_running_loop().create_future()
+            self._wanted.add_done_callback(self._note_outcome)
+            self._wake()
+        return self._wanted
+
+    def _note_outcome(self, snapshot: asyncio.Future[bool]) -> None:
+        error = snapshot.exception() if not snapshot.cancelled() else None
+        self.failure = text_of(error, repr) if error is not None and self._ended is None else ""
+        self.failures += bool(self.failure)
+
+    def _log_failure(self, snapshot: asyncio.Future[bool]) -> None:
+        error = snapshot.exception() if not snapshot.cancelled() else None
+        if error is None:
+            self._log.reset("snapshot")
+        elif not isinstance(error, SystemStoppedError):
+            self._log.error(f"the snapshot failed: {text_of(error, repr)}", key=("snapshot",), on_change=True)
+
+    async def take(self, index: Index, create: Callable[[], Awaitable[SnapshotData]]) -> None:
+        """Gets the state after entry `index`. The next commands are applied while it is saved, and while its
+        bytes are made if the callback returned a function or an iterator."""
+        if (wanted := self._wanted) is None:  # after `end`
+            return
+        if refusal := self._refusal():  # a callback may have been set since the request
+            self.refuse(refusal)
+            return
+        self._schedule.begin(index)
+        try:
+            data = await create() if index > self._schedule.last_index else None
+        except BaseException as raised:
+            error = safe_exception(raised)
+            if self._calls.ends_task(error):
+                raise
+            fail(wanted, as_failure(error))
+            if isinstance(error, ENDS_PROGRAM):
+                raise_from_loop(error)
+        else:
+            if data is None:
+                resolve(wanted, False)
+            else:
+                self._saving = asyncio.ensure_future(self._save_state(index, data))
+                self._saving.add_done_callback(partial(self._saved, wanted))
+        self._wanted = None
+
+    async def _save_state(self, index: Index, data: SnapshotData) -> bool:
+        is_saved = await self._save(index, data)
+        if is_saved:
+            self._schedule.note(index, data.size)
+        return is_saved
+
+    def _saved(self, wanted: asyncio.Future[bool], saving: asyncio.Task[bool]) -> None:
+        if saving.cancelled():
+            fail(wanted, self._ended or SystemStoppedError("the node ended while the snapshot was saved"))
+        elif (error := saving.exception()) is not None:
+            fail(wanted, error)
+        else:
+            resolve(wanted, saving.result())
+        self._wake()  # another snapshot may be due
+
+    def cancel(self) -> None:
+        """Stops saving."""
+        if self._saving is not None:
+            self._saving.cancel()
+
+    def end(self, error: CastyError) -> None:
+        """Fails all requests with this error."""
+        self._ended = self._ended or error
+        settle(self._wanted, error)
+        self._wanted = None
+        self.cancel()  # a callback may keep its task from ending
+
+
+def _refused(reason: str) -> RuntimeError:
+    return RuntimeError(f"this node saves no snapshot: {reason}")

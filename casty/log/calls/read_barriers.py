@@ -1,0 +1,106 @@
+"""`ReadBarriers`: lets callers wait until this member has applied all that was committed (thesis §6.4).
+
+All calls that come while the leader is asked share the next question. Each needs only a future.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from casty.base.containers import OrderedSet
+from casty.base.deadlines import OverdueError
+from casty.base.futures import settle
+from casty.base.text import shown
+from casty.errors import CastyError, NotExecutedError, ProtocolError
+from casty.log.calls.leader_route import LeaderRoute
+from casty.log.calls.log_service import ACTOR, checked
+from casty.log.host import RaftHost
+from casty.network.node import Node
+from casty.raft.types import Index
+
+type Waiters = OrderedSet[asyncio.Future[None]]
+
+
+class ReadBarriers:
+    """The reads of one member."""
+
+    def __init__(self, node: Node, host: RaftHost, route: LeaderRoute) -> None:
+        self._node = node
+        self._host = host
+        self._route = route
+        self._for_store: Waiters = OrderedSet()
+        self._for_both: Waiters = OrderedSet()
+        """The reads that share the next question to the leader, by the states that they wait for."""
+        self._is_reading = False
+        self.questions = 0
+        """How many have begun. Reads that come at the same count may share one barrier."""
+
+    async def wait(self, seconds: float) -> None:
+        """See `LogReplicationMixin.read_barrier`."""
+        await self._host.require_member("read_barrier()")
+        passed: asyncio.Future[None] = self._node.loop.create_future()
+        with self._host.applier.calls.waiting_for(passed):
+            await self._wait(self._for_both, passed, seconds)
+
+    async def wait_for_store(self, seconds: float) -> None:
+        """Like `wait`, but the apply callback may be behind. Raises NotExecutedError after `seconds`."""
+        await self._node.require_running("a read")
+        if self._host.raft is None:
+            raise NotExecutedError(f"node {self._node.known_as} has no log")
+        await self._wait(self._for_store, self._node.loop.create_future(), seconds)
+
+    async def _wait(self, waiters: Waiters, passed: asyncio.Future[None], seconds: float) -> None:
+        node = self._node
+        waiters.add(passed)
+        if not self._is_reading:
+            self._is_reading = True
+            node.create_task(self._read_for_all())
+        try:
+            await node.deadlines.wait(passed, node.loop.time() + seconds)
+        except OverdueError:
+            raise NotExecutedError(f"no leader has answered a read within {seconds:g} s") from None
+        finally:
+            waiters.discard(passed)
+
+    async def _read_for_all(self) -> None:
+        """Asks the leader for all reads that have come, again and again while there are more."""
+        applier = self._host.applier
+        try:
+            while self._for_store or self._for_both:
+                self.questions += 1
+                for_store, self._for_store = self._for_store, OrderedSet()
+                for_both, self._for_both = self._for_both, OrderedSet()
+                try:
+                    index = await self._route.retry(self._read_index, None)
+                except CastyError as error:
+                    _end(for_store, error)
+                    _end(for_both, error)
+                    continue
+                if for_store:
+                    _end_after(applier.in_store.reached(index), for_store)
+                if for_both:
+                    _end_after(applier.applied(index), for_both)
+        finally:
+            self._is_reading = False
+
+    async def _read_index(self) -> Index:
+        """The leader's commit index, confirmed by a majority after this call."""
+        if self._route.require() == self._node.identity.node_id:
+            return await self._host.read_index()
+        answer = checked(await self._route.ask(ACTOR, {"op": "read"}))
+        if not isinstance(index := answer.get("index"), int):
+            raise ProtocolError("BAD_MESSAGE", "READ-1", f"{ACTOR} has answered {shown(answer)}")
+        return Index(index)
+
+
+def _end_after(applied: asyncio.Future[None], waiters: Waiters) -> None:
+    if applied.done():
+        _end(waiters, applied.exception())
+    else:
+        applied.add_done_callback(partial(_end_after, waiters=waiters))
+
+
+def _end(waiters: Waiters, error: BaseException | None) -> None:
+    for waiter in waiters:
+        settle(waiter, error)

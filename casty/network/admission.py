@@ -1,0 +1,412 @@
+"""`Gate`: the admission layer of a node. It decides what strangers and clients may send and use.
+
+A connection passes these checks:
+
+1. `arrive`: it gets one of the places for handshakes (spec HELLO-3).
+2. `open`: after its hello, it gets a place and a `Share` (spec CLIENT-5).
+3. `admit`, for each frame: the role by type and name (HELLO-15), the name (MSG-11), the weight (CLIENT-6) and
+   the share. Only then is the frame decoded.
+
+Requests for replicated actors use the same `Share`. Each is weighed in its own turn.
+
+What must never happen: a client keeps out a member, an administrator or a client of another party; or it makes
+this node use memory or time without a limit. Each refusal goes through `refuse`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import islice
+from typing import Any, Final, cast
+
+from casty.base import _protocol as p
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.base.text import CONTROL, in_units, shown
+from casty.base.timer import Timer
+from casty.errors import OverloadedError, ProtocolError, SerializationError
+from casty.network.connection import Connection
+from casty.network.listener import descriptors_for_connections
+from casty.network.node import Node
+from casty.network.quotas import Places, Pool, Share, party_of_host
+from casty.network.roles import (
+    ADMINISTRATOR,
+    FRAMES,
+    MEMBER,
+    Role,
+    fields_of,
+    role_for,
+    role_for_name,
+)
+from casty.values.packing import LIGHT_BYTES_MAX, too_heavy, weight_limit, weight_of
+from casty.wire.frames import Frame
+from casty.wire.messages import ActorMessage, AskRequest, AskResponse, ErrorFrame, Peers, Undecodable
+
+logger = logger_of(__name__)
+
+LOGGED: Final = ("add", "learn", "remove", "to", "actor", "id", "name", "prefix", "attribute", "token")
+"""The fields of a call that the log shows. Others may hold data of the application."""
+
+CONNECTIONS_MAX = 4096
+"""Of all clients. With few file descriptors it is less, so that members and administrators still get some."""
+
+POOL_BYTES = 64 << 20
+"""For the open requests of all clients, and again for their observers. It is four times what Casty's own client
+sends. Like the next limit, it grows with a `max_frame_size` above the default."""
+
+BUFFER_BYTES = 256 << 20
+"""For the incomplete frames and the unread replies of all clients."""
+
+ASK_BYTES: Final = 1024
+VALUE_BYTES: Final = 64
+"""About what an open ask takes in memory besides its payload, and what each unit of its weight adds."""
+
+REST_WEIGHT: Final = 100_000
+REST_SECONDS: Final = 0.5e-6
+"""After frames of that weight, the large frames of all clients wait so long for each unit. Otherwise many
+connections could block one iteration of the event loop, and with it the heartbeats."""
+
+TURN_SECONDS: Final = 0.02
+"""After the frames of all clients have taken so long, further ones wait for the next iteration of the loop."""
+
+_FOR_ACTORS: Final = frozenset({p.ACTOR_MSG, p.ASK_REQ})
+
+
+class Gate:
+    """Refuses at once, with an answer that says why. `handle` gets the frames that had to wait."""
+
+    def __init__(self, node: Node, handle: Callable[[Connection, Frame], None]) -> None:
+        self.handshakes = Places[Connection]()
+        """The accepted connections without a hello."""
+        self.clients = Places[Connection]()
+        """The open connections of all that are neither members nor administrators."""
+        self._node = node
+        self._handle = handle
+        self._log = LimitedLogger(logger, node.log_limiter)
+        self._scale = max(1.0, node.options.max_frame_size / p.FRAME_BYTES_MAX)
+        self._pools = self._new_pools()
+        self._unchecked_bytes = 0
+        self._weight = 0
+        """That of the frames since the last rest or tick."""
+        self._seconds = 0.0
+        """The time that the frames of clients have taken since the last turn or tick."""
+        self._sent: tuple[Share, int] | None = None
+        """The share and the size of a client's ACTOR_MSG, while it is handled."""
+        self._rest = Timer(self._end_rest)
+        self._waiting: dict[str, dict[Connection, Frame]] = {}
+        """The frames that wait for the next turn or the end of the rest. The parties take turns."""
+        node.on_tick(self._tick)
+
+    def refuse(self, reason: str, who: str, text: str, party: str = "") -> None:
+        """Counts a refusal. The log has some lines for each reason and party."""
+        self._node.refused[reason] += 1
+        self._log.warning(f"refused {who}: {text}", key=(reason, party), burst=20 if reason == "role" else 1)
+
+    def end(self) -> None:
+        self._rest.cancel()
+
+    # ------------------------------------------------------------------------------------------ connections
+
+    def arrive(self, connection: Connection, host: str) -> Connection | None:
+        """Gives a new connection a place for its handshake. Returns the one that must end for it, if any."""
+        self.handshakes.add(connection, party_of_host(host))
+        if len(self.handshakes) <= p.PENDING_HELLOS_MAX:
+            return None
+        candidates = self.handshakes.of_largest()
+        older = candidates[: len(candidates) // 2]  # the first bytes of the others may be on their way
+        oldest = min(older, key=lambda each: each.has_begun_tls)
+        self.handshakes.discard(oldest)
+        text = f"more than {p.PENDING_HELLOS_MAX} are unfinished; the last one is from {host}"
+        self.refuse("handshakes", "the oldest handshake of the host with the most", text)
+        return oldest
+
+    def open(self, connection: Connection, *, is_member: bool) -> None:
+        """Gives a connection its share. `is_member` is what its hello says, which counts only without TLS."""
+        self.handshakes.discard(connection)
+        caller = connection.caller
+        party = party_of_host(connection.peer_host) if caller is None else f"{caller.role}:{caller.name}"
+        refuse = partial(self._refuse_peer, connection, party)
+        if is_member if caller is None else caller.role >= ADMINISTRATOR:
+            connection.share = self._share(party, self._new_pools(), refuse, None)
+            return
+        most = max(1, int(min(CONNECTIONS_MAX, descriptors_for_connections() * 3 / 4 - p.PENDING_HELLOS_MAX)))
+        if len(self.clients) >= most:
+            idlest = min(self.clients.largest(), key=lambda each: each.heard_at)
+            self._close(idlest, "connections", f"clients have {most:,} connections, and its party has the most")
+        self.clients.add(connection, party)
+        connection.share = self._share(
+            party, self._pools, refuse, weight_limit(self._node.options.max_frame_size)
+        )
+        connection.limit(self._note_buffered)
+
+    def own_share(self) -> Share:
+        """The share for the requests of this node itself."""
+        return self._share("", self._new_pools(), lambda why, text: self.refuse(why, "this node", text), None)
+
+    def leave(self, connection: Connection) -> None:
+        """Frees all that a connection has had."""
+        self.handshakes.discard(connection)
+        if connection.is_limited:
+            share = connection.share
+            self.clients.discard(connection)
+            if (frames := self._waiting.get(share.party)) is not None:
+                frames.pop(connection, None)
+                if not frames:
+                    del self._waiting[share.party]
+            share.sweep()
+            share.requests.close()
+            share.observers.close()
+
+    def _new_pools(self) -> tuple[Pool, Pool]:
+        limit = int(POOL_BYTES * self._scale)
+        return Pool("overloaded", limit), Pool("observers", limit)
+
+    def _share(
+        self, party: str, pools: tuple[Pool, Pool], refuse: Callable[[str, str], None], weight_max: int | None
+    ) -> Share:
+        requests, observers = pools
+        return Share(party, requests.open(party), observers.open(party), refuse, weight_max)
+
+    def _refuse_peer(self, connection: Connection, party: str, reason: str, text: str) -> None:
+        self.refuse(reason, _who(connection), text, party)
+
+    def _close(self, connection: Connection, reason: str, text: str) -> None:
+        connection.share.refuse(reason, f"{text}; closing the connection")
+        self.clients.discard(connection)
+        connection.abort()
+
+    def _tick(self) -> None:
+        if not self._waiting and self._weight < REST_WEIGHT:
+            self._weight = 0
+        if self._seconds < TURN_SECONDS:
+            self._seconds = 0.0
+        for pool in self._pools:
+            pool.sweep()
+        for connection in self.clients:
+            if connection.share.asks:
+                connection.share.sweep()
+        self._check_buffers()
+
+    # ---------------------------------------------------------------------------------------------- buffers
+
+    def _note_buffered(self, size: int) -> None:
+        self._unchecked_bytes += size
+        if self._unchecked_bytes > BUFFER_BYTES // 16:
+            self._check_buffers()
+
+    def _check_buffers(self) -> None:
+        """While the buffers are too large, the party with the most bytes loses its largest connection."""
+        self._unchecked_bytes = 0
+        sizes = {connection: self._buffered(connection) for connection in self.clients}
+        excess = sum(sizes.values()) - BUFFER_BYTES * self._scale
+        while excess > 0:
+            largest = max(self.clients.largest(sizes.__getitem__), key=sizes.__getitem__)
+            excess -= sizes[largest]
+            text = f"its unread replies and incomplete frames take {in_units(sizes[largest])}"
+            self._close(largest, "buffers", text)
+
+    def _buffered(self, connection: Connection) -> int:
+        share = connection.share
+        waiting = self._waiting.get(share.party, {}).get(connection) if self._waiting else None
+        return connection.buffered_bytes + share.unsent_bytes + (len(waiting.payload) if waiting else 0)
+
+    # ----------------------------------------------------------------------------------------------- frames
+
+    def pass_on(self, connection: Connection, frame: Frame, handler: Callable[[Connection, Any], None]) -> None:
+        """Gives a client's frame to its handler, unless it must wait or is refused. Raises like `admit`."""
+        if self._seconds >= TURN_SECONDS or (self._weight >= REST_WEIGHT and _is_large(frame)):
+            connection.hold(keeps_reading=False)
+            self._waiting.setdefault(connection.share.party, {})[connection] = frame
+            return
+        began = self._node.loop.time()
+        try:
+            if (message := self.admit(connection, frame)) is not None:
+                handler(connection, message)
+        finally:
+            self._sent = None
+            self._spend(self._node.loop.time() - began)
+
+    def admit(self, connection: Connection, frame: Frame) -> object:
+        """The decoded frame; None if it is refused. Raises ProtocolError if it is malformed."""
+        kind, name, payload = frame
+        size, is_for_actor = len(payload), kind in _FOR_ACTORS
+        if connection.role is not MEMBER and not self._has_role(connection, frame):
+            return None
+        if connection.is_limited:
+            share = connection.share
+            if is_for_actor and not name.isprintable() and CONTROL.search(name):
+                text = f"there is no actor {shown(name)}: a name has no control characters"
+                share.refuse("name", text)
+                self._answer(connection, frame, "ACTOR_NOT_FOUND", text)
+                return None
+            if size > LIGHT_BYTES_MAX and share.weight_max is not None:
+                if (weight := self._weigh(payload, share.weight_max)) > share.weight_max:
+                    return self._unread(connection, frame, too_heavy(share.weight_max))
+                size += VALUE_BYTES * weight
+            if kind == p.ASK_REQ:
+                account = share.observers if name == "$actors" else share.requests
+                size += ASK_BYTES
+                if account.pool.used + size > account.pool.limit and not account.has_room(size):
+                    self._answer(connection, frame, "MAILBOX_FULL", share.refuse_more(account))
+                    return None
+                share.admitted = account, size
+            elif kind == p.ACTOR_MSG:
+                self._sent = share, size + ASK_BYTES
+        message = self._node.wire.decode(frame)
+        if is_for_actor and name[:1] == "$":
+            return self._admit_call(connection, frame, cast("ActorMessage | AskRequest", message))
+        if kind == p.PEER_LIST and isinstance(message, Peers) and connection.role < MEMBER:
+            return Peers(message.node_id, (), leaving=message.leaving, client_of=message.client_of)
+        return message
+
+    def _has_role(self, connection: Connection, frame: Frame) -> bool:
+        """Checks the role by the type, the name and the size of a frame. Refuses it if the role is too low."""
+        needed = FRAMES.get(frame.type, MEMBER)
+        if frame.type in _FOR_ACTORS and frame.name[:1] == "$":
+            needed = role_for_name(frame.name, len(frame.payload))
+        if connection.role < needed:
+            what = f"the frame {p.TYPE_NAMES.get(frame.type)}"
+            if frame.type in _FOR_ACTORS:
+                what = f"a message of {len(frame.payload):,} bytes for {shown(frame.name)}"
+            self._refuse_role(connection, frame, what, needed)
+        return connection.role >= needed
+
+    def _admit_call(self, connection: Connection, frame: Frame, call: ActorMessage | AskRequest) -> object:
+        """Checks the role for an operation of one of Casty's own actors."""
+        if isinstance(call.message, Undecodable):
+            return call
+        needed = role_for(call.actor, call.message, connection.server and connection.node_id)
+        if connection.role < needed:
+            self._refuse_role(connection, frame, _call(call.actor, call.message), needed)
+            return None
+        if needed is ADMINISTRATOR:
+            log_call(call.actor, call.message, _who(connection))
+        return call
+
+    def _refuse_role(self, connection: Connection, frame: Frame, what: str, needed: Role) -> None:
+        assert connection.caller is not None, "without TLS, every peer has the highest role"
+        text = f"{what} {connection.caller.missing_role(needed)}"
+        connection.share.refuse("role", text)
+        if not self._answer(connection, frame, "NOT_PERMITTED", text):
+            connection.send(self._node.wire.encode(ErrorFrame("FRAME_NOT_PERMITTED", "HELLO-15", text)))
+
+    def _answer(self, connection: Connection, frame: Frame, code: str, text: str) -> bool:
+        """Answers a refused ask without decoding it. Returns False for any other frame."""
+        number = self._node.wire.ask_id(frame) if frame.type == p.ASK_REQ else None
+        if number is not None:
+            kind = "OverloadedError" if code == "MAILBOX_FULL" else None
+            connection.send(self._node.wire.encode(AskResponse(number, None, code, kind, text)))
+        return number is not None
+
+    def _unread(self, connection: Connection, frame: Frame, error: SerializationError) -> object:
+        """What the handler gets instead of a frame that is too heavy."""
+        connection.share.refuse("decoding", str(error))
+        connection.share.admitted = None
+        if frame.type == p.ACTOR_MSG:
+            return ActorMessage(frame.name, Undecodable(error))
+        if (number := self._node.wire.ask_id(frame)) is None:
+            raise ProtocolError("BAD_PAYLOAD", "CLIENT-6", str(error))
+        if frame.type == p.ASK_REQ:
+            return AskRequest(frame.name, number, None, Undecodable(error))
+        return AskResponse(number, Undecodable(error))
+
+    def charge_send(self) -> Callable[[], None] | None:
+        """Counts the ACTOR_MSG that is being handled as an open request, until the result is called.
+
+        Returns None if it is not from a client. Raises OverloadedError if the share has no room.
+        """
+        if self._sent is None:
+            return None
+        share, size = self._sent
+        account = share.requests
+        if not account.has_room(size):
+            raise OverloadedError(share.refuse_more(account))
+        account.add(size)
+        return partial(account.add, -size)
+
+    def admit_inner(self, connection: Connection, data: bytes) -> bool:
+        """Whether a value may be decoded that an admitted frame holds in a bin."""
+        most = connection.share.weight_max
+        if most is None or self._weigh(data, most) <= most:
+            return True
+        connection.share.refuse("decoding", str(too_heavy(most)))
+        return False
+
+    def _weigh(self, data: bytes, weight_max: int) -> int:
+        weight = weight_of(data, weight_max)
+        self._weight += weight
+        if self._weight >= REST_WEIGHT:
+            # The rest begins after this frame is handled, however long that takes.
+            self._node.loop.call_soon(self._begin_rest)
+        return weight
+
+    def _begin_rest(self) -> None:
+        if not self._node.is_ending:
+            self._rest.set(self._node.loop, self._node.loop.time() + self._weight * REST_SECONDS)
+
+    def _end_rest(self) -> None:
+        self._weight = 0
+        self._take_waiting()
+
+    def _spend(self, seconds: float) -> None:
+        before = self._seconds
+        self._seconds += seconds
+        if before < TURN_SECONDS <= self._seconds:
+            self._node.loop.call_soon(self._begin_turn)
+
+    def _begin_turn(self) -> None:
+        self._seconds = 0.0
+        self._take_waiting()
+
+    def _take_waiting(self) -> None:
+        while self._seconds < TURN_SECONDS:
+            began = self._node.loop.time()
+            if (connection := self._next_waiting()) is None:
+                return
+            searched = self._node.loop.time() - began
+            party = connection.share.party
+            frames = self._waiting.pop(party)
+            frame = frames.pop(connection)
+            if frames:
+                self._waiting[party] = frames
+            connection.release()  # its next frames come in a later iteration
+            self._handle(connection, frame)
+            self._spend(searched)
+
+    def _next_waiting(self) -> Connection | None:
+        """During a rest, the large frames keep their places."""
+        for frames in self._waiting.values():
+            for connection, frame in frames.items():
+                if self._weight < REST_WEIGHT or not _is_large(frame):
+                    return connection
+        return None
+
+
+def _is_large(frame: Frame) -> bool:
+    return len(frame.payload) > LIGHT_BYTES_MAX
+
+
+def log_call(actor: str, message: object, who: str) -> None:
+    """Logs an administrative call. Of a backup it logs only the first part."""
+    fields = fields_of(message)
+    if (actor, fields.get("op")) != ("$cluster", "snapshot") or fields.get("backup") is None:
+        logger.info("administrative call of %s: %s", who, _call(actor, message))
+
+
+def _call(actor: str, message: object) -> str:
+    fields = fields_of(message)
+    details = "".join(f" {name}={_listed(fields[name])}" for name in LOGGED if fields.get(name))
+    return f"{shown(actor)} op={shown(fields.get('op'))}{details}"
+
+
+def _listed(value: object) -> str:
+    items = cast("Iterable[object]", value) if isinstance(value, list | tuple | deque) else [value]
+    return ",".join(map(shown, islice(items, p.MEMBERS_MAX)))
+
+
+def _who(connection: Connection) -> str:
+    caller = connection.caller
+    certificate = "no certificate" if caller is None else f"certificate {caller.name!r}, {caller.role}"
+    return f"node {connection.node_id} at {connection.peer_host} ({certificate})"

@@ -1,0 +1,1 @@
+"""Operator actions on the store: inspection, repairs and erasure."""

@@ -1,0 +1,183 @@
+"""Read-only listings of the store, shared by `casty actors` and the web page (spec REPLICA-12). Pure.
+
+Values stay encoded, so no application code runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Final
+
+from casty.base.sorted_map import SortedMap, end_of
+from casty.raft.types import Millis
+from casty.replicated.api.table import split_row
+from casty.replicated.jobs.queue_view import OpenJob, StoredQueue
+from casty.replicated.protocol import job_messages
+from casty.replicated.store import ids
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.keys import ACTORS, DEAD, JOBS, TIMERS, Channel, DeadLetter, OutboxMessage, Timer
+from casty.replicated.store.state_machine import STAMP_BYTES
+
+VALUE_BYTES_MAX: Final = 16_384
+"""Listings report only the size of a larger value."""
+
+DEAD_MARK: Final = "d"
+"""The prefix of a dead letter's id, which distinguishes it from the repeating timer that produced it."""
+
+type Item = dict[str, Any]
+"""A timer, message, dead letter or job, with the fields of spec REPLICA-12."""
+
+
+@dataclass(frozen=True)
+class Listing[T]:
+    """Key ranges of the store that can be counted and paginated without decoding the skipped entries."""
+
+    data: SortedMap
+    ranges: Sequence[tuple[bytes, bytes]]
+    decode: Callable[[bytes, bytes], T]
+
+    def count(self) -> int:
+        return sum(self.data.count_range(start, stop) for start, stop in self.ranges)
+
+    def page(self, limit: int, offset: int = 0) -> Iterator[T]:
+        """Lazily decode up to `limit` entries, after skipping `offset` entries."""
+        for key, value in islice(self._entries_from(offset), limit):
+            yield self.decode(key, value)
+
+    def _entries_from(self, offset: int) -> Iterator[tuple[bytes, bytes]]:
+        for start, stop in self.ranges:
+            size = self.data.count_range(start, stop)
+            if offset < size:
+                yield from self.data.items(self.data.key_at(start, offset), stop)
+            offset = max(0, offset - size)
+
+
+def _ranges(*prefixes: bytes) -> list[tuple[bytes, bytes]]:
+    return [(prefix, end_of(prefix)) for prefix in prefixes]
+
+
+def actor_types(data: SortedMap) -> list[str]:
+    """Return the application's actor types that have stored actors, visiting at most two keys per type."""
+    names: set[str] = set()
+    key = data.first(ACTORS)
+    while key is not None:
+        head, slash, _ = key.partition(b"/")
+        names.add(head.removeprefix(ACTORS).decode())
+        # "cart-item/1" sorts between "cart" and "cart/1", so only a key with a slash allows a jump.
+        key = data.first(ACTORS, end_of(head + slash) if slash else key + b"\0")
+    return sorted(names.difference(store_keys.BUILT_IN))
+
+
+def actors(data: SortedMap, name: str, prefix: str = "") -> Listing[tuple[str, bytes]]:
+    """List the address and record of each actor of a type whose key starts with `prefix`."""
+    ranges = store_keys.ranges_with(ACTORS, name, prefix)
+    return Listing(data, ranges, lambda key, record: (key.removeprefix(ACTORS).decode(), record))
+
+
+def table_rows(data: SortedMap, address: str, table: int) -> Listing[list[bytes | int]]:
+    """List the `[key, value]` pairs of one of an actor's tables."""
+    ranges = _ranges(store_keys.table_prefix(address, table))
+    return Listing(data, ranges, lambda _, row: [value_or_size(part) for part in split_row(row)])
+
+
+def timers(data: SortedMap, address: str) -> Listing[Item]:
+    """List an actor's timers, earliest first."""
+
+    def decode(key: bytes, value: bytes) -> Item:
+        timer = Timer.decode(key, value)
+        return timer_item(timer) | {"interval": timer.interval}
+
+    return Listing(data, _ranges(store_keys.prefix_of(TIMERS, address)), decode)
+
+
+def dead_letters(data: SortedMap, address: str) -> Listing[Item]:
+    """List the dead letters addressed to an actor or job queue, then those of the actor's failed jobs."""
+    queues = [queue.address for queue in StoredQueue.all_in(data) if queue.address != address]
+    failed_jobs = [Channel(queue, address).prefix(DEAD) for queue in queues]
+    return Listing(data, _ranges(store_keys.prefix_of(DEAD, address), *failed_jobs), _letter_item)
+
+
+def all_dead_letters(data: SortedMap) -> Listing[Item]:
+    """List every dead letter. Failed jobs come last, because they are also listed under their class."""
+    jobs = DEAD + job_messages.PREFIX.encode()
+    return Listing(data, [(DEAD, jobs), (end_of(jobs), end_of(DEAD)), *_ranges(jobs)], _letter_item)
+
+
+def failed_job(data: SortedMap, queue: str, address: str, stamp: bytes) -> Item | None:
+    """Return the dead letter of a job that the actor at `address` enqueued, if there is one."""
+    key = Channel(queue, address).prefix(DEAD) + stamp
+    value = data.get(key)
+    return None if value is None else _letter_item(key, value)
+
+
+def actor_jobs(data: SortedMap, address: str, now: Millis) -> Listing[Item]:
+    """List the jobs whose outcome an actor has not received yet, oldest first."""
+
+    def decode(key: bytes, value: bytes) -> Item:
+        stamp = key[-STAMP_BYTES:]
+        queue = value.decode()
+        item = {
+            "id": store_keys.id_of(stamp),
+            "class": queue.removeprefix(job_messages.PREFIX),
+            "sender": address,
+        }
+        record = data.get(store_keys.actor_key(queue))
+        job = StoredQueue(data, queue, record).find(stamp) if record else None
+        if job is not None:
+            return item | job_item(job, now)
+        if failed_job(data, queue, address, stamp) is not None:
+            return item | {"phase": "dead"}
+        return item | {"phase": "outbox"}
+
+    return Listing(data, _ranges(store_keys.prefix_of(JOBS, address)), decode)
+
+
+def queued_jobs(data: SortedMap, queue: StoredQueue, now: Millis) -> Listing[Item]:
+    """List the jobs of a class, oldest first, including failed ones that still await a worker's late report."""
+
+    def decode(_: bytes, row: bytes) -> Item:
+        job = queue.find(queue.stamp_in(row), include_failed=True)
+        assert job is not None, "every entry has a progress row"
+        return job_item(job, now) | {"class": queue.name}
+
+    return Listing(data, _ranges(queue.entries_prefix), decode)
+
+
+def _letter_item(key: bytes, value: bytes) -> Item:
+    letter = DeadLetter.decode(value)
+    return message_item(key, letter) | {"id": DEAD_MARK + store_keys.id_of(key), "error": letter.error}
+
+
+def message_item(key: bytes, stored: OutboxMessage | DeadLetter) -> Item:
+    fields: Item = {"id": store_keys.id_of(key), "time": stored.time, "message": value_or_size(stored.message)}
+    channel = Channel.of(key)
+    if (enqueued := job_messages.enqueue_in(channel.receiver, stored.message)) is not None:
+        _, entry = enqueued
+        fields |= {"message": value_or_size(entry.job), "job_id": ids.text_of(entry.id)}
+    return fields | channel._asdict()
+
+
+def job_item(job: OpenJob, now: Millis) -> Item:
+    stamp, entry, progress = job
+    return {
+        "id": store_keys.id_of(stamp),
+        "time": progress.enqueued,
+        "message": value_or_size(entry.job),
+        "job_id": ids.text_of(entry.id),
+        "sender": entry.actor,
+        "phase": progress.phase,
+        "attempts": progress.attempts,
+        "age": max(0, now - progress.enqueued) / 1000,
+        "error": progress.problem,
+    }
+
+
+def timer_item(timer: Timer) -> Item:
+    fields = {"id": store_keys.id_of(timer.stamp), "time": timer.time, "message": value_or_size(timer.message)}
+    return fields | Channel(timer.address, timer.address)._asdict()
+
+
+def value_or_size(value: bytes, limit: int = VALUE_BYTES_MAX) -> bytes | int:
+    return value if len(value) <= limit else len(value)

@@ -1,0 +1,281 @@
+"""`Repairs`: the changes that an operator makes on the leader (spec REPLICA-12, REPAIR-1 to REPAIR-5).
+
+Each is a `Leader.change`, so it also works with full disks. None runs code of the user, so it also works for a
+state that cannot be read. A repair of many keys is a series of short steps. Each waits for its commit, and
+other work runs in between.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple, cast
+
+from casty.base import _protocol as p
+from casty.base.logs import logger_of
+from casty.base.text import shown
+from casty.errors import NotExecutedError, SerializationError
+from casty.log.host import RaftHost
+from casty.network.node import Node
+from casty.replicated.execution.executor import Executor
+from casty.replicated.jobs.queue_view import StoredQueue
+from casty.replicated.leader.client_writes import WHOLE_MARGIN
+from casty.replicated.leader.delivery import StoredMessages
+from casty.replicated.leader.mixed_versions import can_run
+from casty.replicated.leader.pipeline import Leader, LeaderObserver
+from casty.replicated.protocol import job_messages
+from casty.replicated.protocol.lease_messages import PREFIX as LEASES
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.keys import (
+    ACTORS,
+    DEAD,
+    KEPT,
+    LINE_STARTS,
+    TIMERS,
+    Channel,
+    DeadLetter,
+    OutboxMessage,
+    Timer,
+)
+from casty.replicated.store.pauses import ALL, BY_OPERATOR, BY_RESTORE, pause_key
+from casty.replicated.store.pending import PendingState
+from casty.replicated.store.state_machine import STAMP_BYTES, Writes
+from casty.values.packing import check_msgpack, pack, unpack
+
+logger = logger_of(__name__)
+
+STEP_KEYS = 128
+STEP_BYTES: Final = 64 << 10
+"""A step ends after so many actors or dead letters, or bytes of writes. It then takes a few milliseconds."""
+
+REQUEST_STEPS = 64
+"""A request ends after so many steps, so that the command can show its progress."""
+
+type Ranges = Sequence[tuple[bytes, bytes]]
+type Change = Callable[[bytes, PendingState], bool]
+"""Changes what has this key. Returns whether it has done so."""
+
+
+class Progress(NamedTuple):
+    """What some steps have done."""
+
+    done: int
+    next: bytes | None
+    """The key at which the next step begins; None at the end."""
+
+
+class Repairs(LeaderObserver):
+    """A method that takes the pending state is a job for `Leader.change`. The others raise like that."""
+
+    def __init__(
+        self, node: Node, host: RaftHost, leader: Leader, executor: Executor, stored: Sequence[StoredMessages]
+    ) -> None:
+        self._node = node
+        self._host = host
+        self._leader = leader
+        self._executor = executor
+        self._stored = stored
+        self._written = 0
+        """The bytes of the present step."""
+        leader.subscribe(self)
+
+    def _write(self, writes: Writes, *sent: Channel) -> None:
+        size = self._leader.pending.complete(writes)
+        self._leader.make_room(size)
+        self._leader.write(writes, size, sent)
+        self._written += size
+
+    # ------------------------------------------------------------------------------------------- many keys
+
+    async def change_all(self, change: Change, ranges: Ranges, start: bytes, until: bytes | None) -> Progress:
+        """Changes the keys of these ranges from `start` on, but none that ends with a stamp above `until`."""
+        total, at = 0, cast("bytes | None", start)
+        for _ in range(REQUEST_STEPS):
+            if at is None:
+                break
+            try:
+                step = await self._leader.change(partial(self._step, change, ranges, at, until))
+            except NotExecutedError:
+                if at == start:
+                    raise
+                break  # the next request reports the error, because this one has had an effect
+            assert isinstance(step, Progress), "the future raises an error that the step returns"
+            total, at = total + step.done, step.next
+        return Progress(total, at)
+
+    def _step(
+        self, change: Change, ranges: Ranges, start: bytes, until: bytes | None, pending: PendingState
+    ) -> Progress | NotExecutedError:
+        if (error := self._leader.way_out_refusal(STEP_BYTES, WHOLE_MARGIN)) is not None:
+            return error  # the log itself would not fit
+        items = (pending.data.items(max(first, start), stop) for first, stop in ranges if start < stop)
+        keys = [key for key, _ in islice(chain.from_iterable(items), STEP_KEYS + 1)]
+        done = self._written = 0
+        for number, key in enumerate(keys):
+            if number == STEP_KEYS or self._written >= STEP_BYTES:
+                return Progress(done, key)
+            if until is None or key[-STAMP_BYTES:] <= until:
+                done += change(key, pending)
+        return Progress(done, None)
+
+    # ---------------------------------------------------------------------------------------------- actors
+
+    def delete(self, key: bytes, pending: PendingState) -> bool:
+        """Does what `ctx.stop()` does."""
+        store_keys.delete_actor(writes := Writes(), key[len(ACTORS) :].decode(), pending.data)
+        self._write(writes)
+        return True
+
+    async def set(self, address: str, name: str, value: bytes, *, force: bool) -> dict[str, Any]:
+        """Replaces one attribute. Returns the answer of spec REPAIR-4."""
+        try:
+            check_msgpack(value)
+            kind = _kind_of(value)
+        except Exception as error:  # a caller may send any bytes
+            raise SerializationError(f"the value is {shown(value)}; expected an encoded value") from error
+        return await self._leader.change(partial(self._set, address, name, value, None if force else kind))
+
+    def _set(
+        self, address: str, name: str, value: bytes, kind: object, pending: PendingState
+    ) -> dict[str, Any]:
+        """`kind` is the type that the old value must have; None for any."""
+        if (record := pending.data.get(key := store_keys.actor_key(address))) is None:
+            return {"refusal": "actor"}
+        head, (attributes, notes) = address.partition("/")[0], store_keys.split_record(record)
+        known = self._executor.classes[head].types if head in self._executor.classes else {}
+        stored_name = name + KEPT if name + KEPT in attributes else name
+        old = attributes.get(stored_name)
+        if old is None and name not in known:
+            names = {*known, *(each.removesuffix(KEPT) for each in attributes)}
+            return {"refusal": "attribute", "attributes": sorted(names)}
+        if isinstance(old, int):
+            return {"refusal": "table"}
+        if kind is not None and old is not None and _kind_of(old) != kind:
+            return {"refusal": "type", "old": old}
+        attributes[stored_name] = value
+        notes.pop(store_keys.SHAPE, None)  # the next message must check the edited record in full
+        if name in known:
+            notes[name] = known[name].kind, ()  # the operator has chosen the type
+        writes = Writes()
+        writes.keys[key] = pending.new_stamp() + pack(
+            attributes | {store_keys.NOTES: notes} if notes else attributes
+        )
+        if self._leader.too_large(pending.complete(writes)) is not None:
+            return {"refusal": "size"}
+        self._write(writes)
+        return {
+            "old": old,
+            "readable": can_run(self._host.compatibility.here, pending.data, address, None, None),
+        }
+
+    # -------------------------------------------------------------------------------------- stored messages
+
+    def drop(self, key: bytes, pending: PendingState) -> bool:
+        """Deletes a dead letter, a waiting message or a timer."""
+        if (value := pending.data.get(key)) is None:
+            return False
+        writes = Writes()
+        if key.startswith(TIMERS):
+            timer = Timer.decode(key, value)
+            timer.delete_in(writes)
+            record = pending.data.get(store_keys.actor_key(timer.address))
+            store_keys.note_change(writes, timer.address, record, pending.new_stamp())
+        else:
+            writes.keys[key] = None
+            if (job_key := _job_key_of(key, value)) is not None:
+                writes.keys[job_key] = None
+                address = store_keys.address_in(job_key)
+                record = pending.data.get(store_keys.actor_key(address))
+                store_keys.note_change(writes, address, record, pending.new_stamp())
+        self._write(writes)
+        return True
+
+    def send_again(self, key: bytes, pending: PendingState) -> bool:
+        """Puts a dead letter at the end of its channel."""
+        if (value := pending.data.get(key)) is None:
+            return False
+        letter, channel = DeadLetter.decode(value), Channel.of(key)
+        sent = OutboxMessage(pending.now, letter.message, letter.context, letter.cause)
+        writes = Writes()
+        writes.keys[key] = None
+        writes.keys[channel.prefix() + pending.new_stamp()] = sent.encode()
+        self._write(writes, channel)
+        return True
+
+    def cancel(self, name: str, pending: PendingState) -> bool:
+        """Sends the queue what `JobHandle.cancel` would."""
+        stamp = store_keys.stamp_of(name) or b""
+        for queue in StoredQueue.all_in(pending.data):
+            if (job := queue.find(stamp)) is not None:
+                channel, writes = Channel(queue.address, job.entry.actor), Writes()
+                sent = OutboxMessage(pending.now, job_messages.cancel(stamp), None, job.entry.id)
+                writes.keys[channel.prefix() + pending.new_stamp()] = sent.encode()
+                self._write(writes, channel)
+                return True
+        return False
+
+    # ---------------------------------------------------------------------------------------------- pauses
+
+    def pending_state_begins(self) -> None:
+        if not (pauses := self._leader.pending.pauses):
+            return
+        what = "all replicated actors" if ALL in pauses else f"the actors {', '.join(map(shown, pauses))}"
+        why = ", because the cluster was restored from a backup" if pauses.get(ALL) == BY_RESTORE else ""
+        command = "casty actors resume" if ALL in pauses else "casty actors resume NAME"
+        if self._node.log_limiter.allow(("paused", what), "", self._node.loop.time()) is not None:
+            text = "the timers, sent messages and jobs of %s are paused%s; `%s` lets them run"
+            logger.warning(text, what, why, command, extra={"node": self._node.known_as})
+
+    def pause(self, name: str, pending: PendingState, *, is_paused: bool) -> dict[str, Any]:
+        """Begins or ends a pause. Returns the answer of spec REPAIR-2."""
+        is_known = name == ALL or name in self._executor.classes or _has_actors(name, pending)
+        is_changed = is_paused != (name in pending.pauses) and (is_known or not is_paused)
+        if is_changed:
+            writes = Writes()
+            writes.keys[pause_key(name)] = BY_OPERATOR.encode() if is_paused else None
+            if not is_paused:
+                writes.delete_prefix(LINE_STARTS)
+            for key, record in pending.data.with_prefix(store_keys.actor_key(job_messages.PREFIX)):
+                store_keys.note_change(writes, key[len(ACTORS) :].decode(), record, pending.new_stamp())
+            self._write(writes)  # the new versions of the queues wake their workers
+            pending.read_pauses()
+            for stored in self._stored:
+                stored.pending_state_begins()
+        return {"found": is_changed, "paused": dict(pending.pauses)}
+
+    # ---------------------------------------------------------------------------------------------- leases
+
+    def break_lease(self, name: str, token: int, pending: PendingState) -> bool:
+        """Frees the lease if it has this token. The last token of all leases stays, so the next is higher."""
+        record = pending.data.get(key := store_keys.actor_key(LEASES + name))
+        if record is None or unpack(cast("bytes", store_keys.attributes_of(record)["token"])) != token:
+            return False
+        return self.delete(key, pending)
+
+
+def _has_actors(name: str, pending: PendingState) -> bool:
+    key = store_keys.actor_key(name)
+    return pending.data.get(key) is not None or pending.data.first(key + b"/") is not None
+
+
+def _kind_of(value: bytes) -> object:
+    """The type of an encoded value, as far as it shows without its class."""
+    plain = unpack(value)
+    if not isinstance(plain, tuple):
+        return type(plain)
+    code, _ = cast("tuple[int, bytes]", plain)
+    return int if code == p.EXT_BIGINT else code
+
+
+def _job_key_of(key: bytes, value: bytes) -> bytes | None:
+    """The key by which an actor waits for this message or dead letter; None if it is not about a job."""
+    receiver, sender = Channel.of(key)
+    if key.startswith(DEAD):
+        return (
+            store_keys.job_key(sender, key[-STAMP_BYTES:])
+            if receiver != sender and receiver.startswith("$")
+            else None
+        )
+    end = OutboxMessage.decode(value).job
+    return None if end is None else store_keys.job_key(receiver, end.stamp)

@@ -1,0 +1,63 @@
+"""`read_changes`: the side of a node or a light client. It asks for one page after the other."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from functools import partial
+from typing import Any, cast
+
+from casty.base.arguments import checked_text
+from casty.base.text import shown
+from casty.errors import ApplicationError, CastyError
+from casty.replicated.api.actor import is_query
+from casty.replicated.api.changes import Change, Changed, Deleted, QueryFailed, UpToDate
+from casty.replicated.client.refs import ReplicaClient
+from casty.replicated.client.transport import Request
+from casty.replicated.protocol.requests import FEED, GONE, OK, UNCHANGED, Response
+from casty.replicated.store.keys import address_of
+from casty.values.packing import unpack
+
+
+def read_changes(
+    client: ReplicaClient, name: str, query: object, after: str | None
+) -> AsyncGenerator[Change[Any]]:
+    """See `Client.changes`. It checks the arguments at once."""
+    if not is_query(query):
+        raise TypeError(f"changes() takes a Query, not a {type(query).__qualname__}, because it repeats it")
+    try:
+        cursor = None if after is None else bytes.fromhex(checked_text("after", after))
+    except ValueError:
+        raise ValueError(f"after must be the cursor of an item, or None, not {shown(after)}") from None
+    return _items(client, name, query, cursor)
+
+
+async def _items(
+    client: ReplicaClient, name: str, query: object, cursor: bytes | None
+) -> AsyncGenerator[Change[Any]]:
+    data, context = await client.begin_reading("changes()", query)
+    is_up_to_date = False
+    while True:
+        size = 4 * len(name) + len(data) + len(context or b"") + len(cursor or b"")
+        request = Request(FEED, (name, data, context, cursor, is_up_to_date), size)
+        response = await client.route.leader.retry(partial(client.route.attempt, request), None)
+        if response.status == UNCHANGED:  # the index is not complete yet
+            continue
+        if response.status != OK:
+            client.reply_in(response, name, query)
+        items, end, is_up_to_date = cast("list[Any]", unpack(response.data))
+        for place, key, status, answer in items:
+            yield await _item(client, name, query, key, Response(status, answer), place.hex())
+        cursor = end
+        if is_up_to_date:
+            yield UpToDate(end.hex())
+
+
+async def _item(
+    client: ReplicaClient, name: str, query: object, key: str, response: Response, cursor: str
+) -> Change[Any]:
+    if response.status == GONE:
+        return Deleted(key, cursor)
+    try:
+        return Changed(key, await client.users_reply_in(response, address_of(name, key), query), cursor)
+    except (CastyError, ApplicationError) as error:
+        return QueryFailed(key, error, cursor)

@@ -1,0 +1,339 @@
+"""`ReplicaClient`: takes the messages, asks and queries of this node to replicated actors.
+
+A ref to a replicated actor holds only its name. A message goes through the session of this node, so it takes
+effect exactly once. A read waits for the earlier messages, so all calls of one client have one order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from functools import partial
+from typing import Any, NoReturn, cast
+
+from casty.actor import ActorRef, Asker, Envelope, Terminated
+from casty.base.arguments import SECONDS_MAX
+from casty.errors import (
+    ActorStoppedError,
+    ApplicationError,
+    AskTimeoutError,
+    CastyError,
+    CommitUncertainError,
+    DiskFullError,
+    NotExecutedError,
+    NotSentError,
+    OverloadedError,
+    StorageError,
+)
+from casty.log.calls.log_service import checked
+from casty.log.proposals import check_size
+from casty.network.admission import Gate
+from casty.network.endpoint import Endpoint
+from casty.network.node import Node
+from casty.replicated.api.actor import ReplicatedRef, is_query
+from casty.replicated.client.name_collisions import AskedNamesakes
+from casty.replicated.client.pending_sends import SEND_SECONDS, Sends
+from casty.replicated.client.route import Route
+from casty.replicated.client.session import SessionClient
+from casty.replicated.client.transport import Request
+from casty.replicated.protocol.context import encode_context
+from casty.replicated.protocol.replies import reply_in, with_actor
+from casty.replicated.protocol.requests import (
+    ACTOR,
+    LOST,
+    OBSERVE,
+    QUERY,
+    UNCHANGED,
+    Response,
+)
+from casty.replicated.store.keys import address_of
+from casty.runtime.tracing import Tracing
+from casty.values.packing import unpack
+from casty.values.registry import TypeRegistry
+from casty.values.relocation import Moves
+from casty.values.value_codec import ValueCodec
+
+
+class ClusterRef[M](ReplicatedRef[M]):
+    """A ref that reaches its actor through one node or light client."""
+
+    __slots__ = ("_client",)
+
+    def __init__(self, client: ReplicaClient, address: str) -> None:
+        self._client = client
+        self.address = address
+
+    async def _send(self, msg: M, key: str | None) -> None:
+        await self._client.send(self.address, msg, key)
+
+    def _ask(self, msg: M, timeout: float | None, key: str | None = None) -> Coroutine[Any, Any, Any]:
+        return self._client.ask(self.address, msg, timeout, key)
+
+    def observe(self, query: Any) -> AsyncGenerator[Any]:
+        if not is_query(query):
+            raise TypeError(f"observe() takes a Query, not a {type(query).__qualname__}, because it repeats it")
+        return self._client.observe(self.address, query)
+
+    async def terminated(self) -> Terminated:
+        """Does not return, because a replicated actor does not end with any node."""
+        never: asyncio.Future[Terminated] = asyncio.get_running_loop().create_future()
+        return await never
+
+
+class TracedClusterRef[M](ClusterRef[M]):
+    """One that sends and asks inside the interceptor."""
+
+    __slots__ = ("_tracing",)
+
+    def __init__(self, client: ReplicaClient, address: str, tracing: Tracing) -> None:
+        super().__init__(client, address)
+        self._tracing = tracing
+
+    async def _send(self, msg: M, key: str | None) -> None:
+        with self._tracing.around("send", self, msg):
+            await super()._send(msg, key)
+
+    async def _ask(self, msg: M, timeout: float | None, key: str | None = None) -> Any:
+        with self._tracing.around("ask", self, msg):
+            return await super()._ask(msg, timeout, key)
+
+
+class ForeignRef[M](ActorRef[M]):
+    """A ref to an ordinary actor, in a light client or in `receive`. They can only pass it on."""
+
+    __slots__ = ("_node_id", "_why")
+
+    def __init__(self, node_id: str, address: str, why: str) -> None:
+        self.address = address
+        self._node_id = node_id
+        self._why = why
+
+    @property
+    def node_id(self) -> str:
+        return self._node_id
+
+    async def send(self, msg: M) -> NoReturn:
+        self._refuse()
+
+    def _ask(self, msg: M, timeout: float | None) -> NoReturn:
+        self._refuse()
+
+    async def terminated(self) -> NoReturn:
+        self._refuse()
+
+    def _refuse(self) -> NoReturn:
+        raise TypeError(f"{self} is not among the replicated actors: {self._why}")
+
+
+class ReplicaClient:
+    """The replicated actors, as one node or light client reaches them."""
+
+    def __init__(
+        self, endpoint: Endpoint, route: Route, types: TypeRegistry, codec: Callable[..., ValueCodec]
+    ) -> None:
+        """`codec` is `ValueCodec` with the refs of this endpoint."""
+        self.sends = Sends(endpoint)
+        self.session = SessionClient(endpoint, route)
+        self.route = route
+        self._endpoint = endpoint
+        self.namesakes = AskedNamesakes(route.leader)
+        moves = Moves(types, self.namesakes.groups_for)
+        self.messages = codec(types, stored=True, moves=moves)
+        self.replies = codec(types, by_name=True, moves=moves)
+
+    def ref(self, address: str) -> ReplicatedRef[Any]:
+        """The ref of a replicated actor, whether it is known here or not."""
+        name, _, key = address.partition("/")
+        address, tracing = address_of(name, key), self._endpoint.tracing
+        return ClusterRef(self, address) if tracing is None else TracedClusterRef(self, address, tracing)
+
+    def _encode(self, message: object) -> tuple[bytes, bytes | None]:
+        """The message and the caller's context variables.
+
+        Raises SerializationError, MessageTooLargeError, and RuntimeError outside the event loop.
+        """
+        endpoint = self._endpoint
+        endpoint.check_loop()
+        data = self.messages.encode(message)
+        context = None if endpoint.tracing is None else encode_context(endpoint.tracing, self.replies)
+        check_size(len(data) + len(context or b""), endpoint.wire.frame_bytes_max)
+        return data, context
+
+    def reply_in(self, response: Response, address: str, message: object) -> Any:
+        """The reply in a response. Raises the error of every other one."""
+        return reply_in(self.replies, response, address, message)
+
+    async def users_reply_in(self, response: Response, address: str, message: object) -> Any:
+        """Like `reply_in`, for a response that may have classes that have moved."""
+        return await self.namesakes.decoded(partial(reply_in, self.replies, response, address, message))
+
+    # --------------------------------------------------------------------------------------------- messages
+
+    async def ask(self, address: str, message: object, timeout: float | None, key: str | None = None) -> Any:
+        """Raises the errors of `ActorRef.ask`."""
+        data, context = self._encode(message)
+        seconds = SECONDS_MAX if timeout is None else timeout
+        try:
+            if not self._endpoint.is_started:
+                raise NotExecutedError("this node has not started")
+            if self.session.ended is not None or self._endpoint.is_ending:
+                await self._endpoint.require_running("ask()")
+            if is_query(message):
+                response = await self._query(address, data, context, seconds)
+            else:
+                response = await self.session.call(address, data, context, seconds, key)
+        except CastyError as error:
+            raise _ask_error(error, address, message) from error.__cause__
+        try:
+            return reply_in(self.replies, response, address, message)
+        except (CastyError, ApplicationError):
+            if not await self.namesakes.learn():
+                raise
+        return await self.users_reply_in(response, address, message)
+
+    async def send(self, address: str, message: object, key: str | None = None) -> None:
+        """Sends a message in the order of the calls. Waits only while many others are on their way."""
+        data, context = self._encode(message)
+        if (end := await self.sends.begin(address, message)) is not None:
+            self.session.begin(address, data, context, SEND_SECONDS, end, key)
+
+    async def send_and_wait(self, address: str, message: object) -> None:
+        """Like `send`, but returns when the message has an outcome."""
+        data, context = self._encode(message)
+        if (end := await self.sends.begin(address, message)) is not None:
+            is_over = asyncio.Event()
+
+            def done(outcome: Response | CastyError) -> None:
+                is_over.set()
+                end(outcome)
+
+            self.session.begin(address, data, context, SEND_SECONDS, done)
+            await is_over.wait()
+
+    async def drain(self) -> None:
+        """Waits until the open messages have ended; for an ask with a long timeout, as long as for a send."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SEND_SECONDS):
+                await self.sends.wait_for_senders()
+                await self.session.drain()
+
+    # ------------------------------------------------------------------------------------------------ reads
+
+    async def _query(self, address: str, message: bytes, context: bytes | None, seconds: float) -> Response:
+        deadline = self._endpoint.loop.time() + seconds
+        if not self.session.is_settled:
+            await self.session.settle(seconds)
+        request = Request(QUERY, (address, message, context), _size_of(address, message, context))
+        return await self.route.repeat(request, seconds, deadline)
+
+    async def begin_reading(self, call: str, query: object) -> tuple[bytes, bytes | None]:
+        """The encoded query and context, as soon as the earlier messages of this client have ended."""
+        encoded = self._encode(query)
+        await self._endpoint.require_running(call)
+        await self.route.leader.retry(partial(self.session.settle, SEND_SECONDS), None)
+        return encoded
+
+    async def observe(self, address: str, query: object) -> AsyncGenerator[Any]:
+        """See `ReplicatedRef.observe`."""
+        data, context = await self.begin_reading("observe()", query)
+        version: bytes | None = None
+        while True:
+            version, response = await self.next_response(address, data, context, version)
+            yield await self.users_reply_in(response, address, query)
+
+    async def next_response(
+        self, address: str, query: bytes, context: bytes | None, known: bytes | None
+    ) -> tuple[bytes | None, Response]:
+        """The version of the actor and its response to a query, as soon as the version is not `known`.
+
+        This is no generator, because Python 3.12 cannot close one whose waiting task is destroyed.
+        """
+        while True:
+            await self._endpoint.require_running("observe()")
+            request = Request(OBSERVE, (address, query, context, known), _size_of(address, query, context))
+            response = await self.route.leader.retry(partial(self.route.attempt, request), None)
+            if response.data.startswith(LOST.encode()):  # it has no version, because it fits no frame
+                return known, response
+            if response.status != UNCHANGED:
+                version, data = cast("list[bytes]", unpack(response.data))
+                return version, Response(response.status, data)
+
+    async def keys(self, name: str, prefix: str, seconds: float) -> AsyncGenerator[str]:
+        """See `LogReplicationMixin.keys`."""
+        request: dict[str, Any] = {"op": "keys", "name": name, "prefix": prefix, "after": None}
+
+        async def next_page() -> list[str]:
+            keys: list[str] = checked(await self.route.leader.ask(ACTOR, request))["keys"]
+            return keys
+
+        await self._endpoint.require_running("keys()")
+        await self.session.settle(seconds)
+        while keys := await self.route.leader.retry(next_page, seconds):
+            for key in keys:
+                yield key
+            request["after"] = keys[-1]
+
+
+def _size_of(address: str, message: bytes, context: bytes | None) -> int:
+    return 4 * len(address) + len(message) + len(context or b"")
+
+
+class Proxy:
+    """Executes the messages of nodes that do not know replicated actors (spec REPLICA-13)."""
+
+    def __init__(
+        self, node: Node, gate: Gate, client: ReplicaClient, class_at: Callable[[str], str | None]
+    ) -> None:
+        self._node = node
+        self._gate = gate
+        self._client = client
+        self._class_at = class_at
+
+    def take(self, address: str, envelope: Envelope) -> bool:
+        """Takes a message from another node, if this node has a replicated actor with that address.
+
+        Raises OverloadedError if too many messages of a client wait (spec CLIENT-5).
+        """
+        if self._class_at(address) is None:
+            return False
+        message, asker = envelope
+        release = self._gate.charge_send() if asker is None else None
+        self._node.create_task(self._pass_on(address, message, asker, release), eager=True)
+        return True
+
+    async def _pass_on(
+        self, address: str, message: object, asker: Asker | None, release: Callable[[], None] | None
+    ) -> None:
+        try:
+            if asker is None:
+                send = self._client.send if release is None else self._client.send_and_wait
+                await send(address, message)
+                return
+            value = await self._client.ask(address, message, SEND_SECONDS)
+        except (CastyError, ApplicationError) as error:
+            self._node.registry.refuse(address, (message, asker), error)
+        else:
+            if not asker.done():
+                asker.reply(value)
+        finally:
+            if release is not None:
+                release()
+
+
+def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
+    """The error of `ActorRef.ask` for an error of the log."""
+    text = with_actor(error, address, message)
+    match error:
+        case DiskFullError():
+            return DiskFullError(text)
+        case OverloadedError():
+            return OverloadedError(text)
+        case NotExecutedError():
+            return NotSentError(f"the message was not handled: {text}")
+        case CommitUncertainError():
+            return AskTimeoutError(text)
+        case StorageError():
+            return ActorStoppedError(text).with_effect("no")  # an open call ends as uncertain
+        case _:
+            return error

@@ -1,0 +1,72 @@
+"""`Route`: takes the requests of one node or light client to the member that runs them."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from casty.base.deadlines import OverdueError
+from casty.base.futures import settle
+from casty.errors import CommitUncertainError, NotExecutedError
+from casty.log.calls.leader_route import LeaderRoute
+from casty.network.endpoint import Endpoint
+from casty.raft.types import ClusterId, NodeId
+from casty.replicated.client.transport import Request, RequestSender
+from casty.replicated.protocol.requests import QUERY, Done, Response
+from casty.replicated.protocol.shedding import query_budget_millis
+
+
+class Route:
+    """Sends all requests to the leader."""
+
+    def __init__(self, endpoint: Endpoint, leader: LeaderRoute, sender: RequestSender) -> None:
+        self.leader = leader
+        self._endpoint = endpoint
+        self._sender = sender
+        leader.on_leader(self._follow_leader)
+
+    @property
+    def home(self) -> ClusterId | None:
+        """The cluster that gets the requests now."""
+        return self.leader.home
+
+    def send(self, request: Request, done: Done) -> None:
+        """Sends a request once. Either raises a CastyError, or calls `done` once, perhaps at once."""
+        self._sender.send(self.leader.connection(), request, done)
+
+    def _follow_leader(self, leader: NodeId) -> None:
+        """Gives up the requests to a former leader, because it may never answer."""
+        self._sender.abandon(lambda connection: connection.node_id != leader, "no longer leads")
+
+    def attempt(self, request: Request) -> asyncio.Future[Response]:
+        """Like `send`, with a future."""
+        outcome: asyncio.Future[Response] = self._endpoint.loop.create_future()
+        self.send(request, partial(settle, outcome))
+        return outcome
+
+    async def repeat(self, request: Request, seconds: float, deadline: float) -> Response:
+        """Sends a request until it has a response. It must be safe to repeat.
+
+        Raises NotExecutedError at the deadline of a call with a timeout of `seconds`, and the errors that
+        another attempt would get, too.
+        """
+        reason = "there is no answer yet"
+        while True:  # `retry` would need a timer for each call
+            try:
+                outcome = self.attempt(self._with_budget(request, seconds, deadline))
+                return await self._endpoint.deadlines.wait(outcome, deadline)
+            except (NotExecutedError, CommitUncertainError) as error:
+                reason = str(error)
+            except OverdueError:
+                break
+            await self.leader.pause()
+            if self._endpoint.loop.time() >= deadline:
+                break
+        raise NotExecutedError(f"no leader has answered within {seconds:g} s: {reason}")
+
+    def _with_budget(self, request: Request, seconds: float, deadline: float) -> Request:
+        """Add the budget for one attempt to a query. Other requests, such as lease renewals, are never shed."""
+        if request.kind != QUERY:
+            return request
+        budget = query_budget_millis(self._endpoint.loop.time(), seconds, deadline)
+        return Request(QUERY, (*request.fields, budget), request.size)

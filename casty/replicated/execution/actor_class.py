@@ -1,0 +1,392 @@
+"""`ActorClass`: one class of replicated actors under one name. It creates objects from attributes, and fits the
+attributes of other versions to the class (ACTOR-61)."""
+
+from __future__ import annotations
+
+import inspect
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Mapping
+from datetime import date
+from enum import Enum
+from functools import cache, partial
+from types import MemberDescriptorType
+from typing import Any, Final, NamedTuple, cast, get_origin
+
+from casty.base.arguments import checked_seconds
+from casty.base.exceptions import text_of
+from casty.errors import ActorStartError, SerializationError
+from casty.replicated.api.actor import ReplicatedActor
+from casty.replicated.api.jobs import Done, Failed
+from casty.replicated.api.lazy import LazyAttributes, can_load_lazily, loaded_attributes
+from casty.replicated.api.table import Table
+from casty.replicated.api.table_keys import Sample, sort_key
+from casty.replicated.execution.attribute_types import AttributeType, shared_object
+from casty.replicated.protocol.job_messages import DONE_TYPE, FAILED_TYPE
+from casty.replicated.store.ids import derive
+from casty.replicated.store.keys import KEPT, NO_NOTE, Note, looks_renamed
+from casty.replicated.store.state_machine import Writes
+from casty.runtime.hooks import HOOKS
+from casty.runtime.message_types import Types, class_name, message_types, type_arguments
+from casty.values.dataclass_codec import listed
+from casty.values.migration import StoredValues
+from casty.values.round_trip import PLAIN
+from casty.values.value_codec import ValueCodec
+from casty.wire.member_schema import ClassSchema
+
+type Values = dict[str, Any]
+"""The attributes of an object."""
+
+_MIGRATE: Final = "the static method `migrate(stored: dict) -> dict`"
+
+
+class ShapeError(Exception):
+    """The stored attributes do not fit the class. The text names both shapes and the remedy."""
+
+
+class Fitted(NamedTuple):
+    """The stored attributes of another version, as this one uses them."""
+
+    values: Values
+    """Those of the class."""
+    others: Values
+    """Other ones that `migrate` has returned."""
+    unread: list[str]
+    """The stored names of those that stay as they are."""
+    is_converted: bool
+
+
+class ActorClass:
+    """The class, its arguments, and the names of its attributes."""
+
+    def __init__(
+        self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object], codec: ValueCodec
+    ) -> None:
+        """`codec` encodes states. Raises TypeError if the class cannot work or its attributes cannot be saved,
+        and ActorStartError if its constructor raises."""
+        self.name = name
+        self.kind: type[ReplicatedActor[Any]] = get_origin(kind) or kind
+        self.accepted = message_types(kind)
+        """The types of its messages; None for any."""
+        self.idempotency_seconds = checked_seconds("idempotency_seconds", self.kind.idempotency_seconds)
+        self._jobs: dict[type, Types | None] = {each: type_arguments(kind, each) for each in (Done, Failed)}
+        self._migrate: Callable[[Values], object] | None = getattr(self.kind, "migrate", None)
+        self._arguments = arguments
+        self._codec = codec
+        self._slots = tuple(
+            slot
+            for cls in self.kind.__mro__
+            for slot, value in vars(cls).items()
+            if type(value) is MemberDescriptorType and cls is not LazyAttributes
+        )
+        _check_class(self.kind)
+        self._decode_sample = cache(self._decode_sample_anew)
+        self._encode_sample = cache(self._encode_sample_anew)
+        first = self._constructed()
+        self.attributes = frozenset(first)
+        self.types = {name: AttributeType(value) for name, value in first.items()}
+        self.usual = {name: kind.cls for name, kind in self.types.items() if kind.cls is not Table}
+        """A value of the constructor's class fits, and needs no note. Only a table has more to compare."""
+        self.eager = [name for name in first if not can_load_lazily(self.kind, name)]
+        """The attributes that must be decoded before `receive` runs."""
+        self.is_built_in = name.startswith("$")
+        self.shape = self._compute_shape()
+        """A hash of the attributes' names and types, or "". A record that carries it is loaded lazily."""
+        self._first = self._plain(first)
+        self._dates = {name for name, value in first.items() if _may_be_today(value)}
+        """The attributes that may be today's date. Two constructions would agree until midnight."""
+        self.check_sharing(first)
+
+    def _compute_shape(self) -> str:
+        # Built-in actors have fixed types, and scalars decode too quickly to be worth the extra bytes.
+        if self.is_built_in or all(kind.cls in PLAIN for kind in self.types.values()):
+            return ""
+        declared = [(name, kind.cls.__name__, kind.kind, kind.declared) for name, kind in self.types.items()]
+        return derive(sorted(declared)).hex()[:12]
+
+    def needs_check_on_load(self, values: Values, notes: Mapping[str, Note]) -> bool:
+        """Whether a record with these values and notes must be checked even by a class of the same shape."""
+        for name, (declared, samples) in notes.items():
+            # The order of table keys depends on their enums and named tuples, which the shape does not cover.
+            if samples:
+                return True
+            # For example, a dict that was assigned to a Table attribute is converted by the next message.
+            kind = self.types[name]
+            if type(values[name]) is not kind.cls and kind.misfit(values[name], declared):
+                return True
+        return False
+
+    def describe(self, types: Mapping[str, type]) -> ClassSchema:
+        """The class as other members learn it. `types` are this node's types by their names on the wire."""
+        messages = None
+        if (accepted := self.accepted) is not None:
+            named = {name for name, cls in types.items() if issubclass(cls, accepted)}
+            named |= {
+                name for name, cls in ((DONE_TYPE, Done), (FAILED_TYPE, Failed)) if issubclass(cls, accepted)
+            }
+            messages = frozenset(named | set(map(class_name, accepted)))
+        return ClassSchema(class_name(self.kind), messages, self.attributes, self._migrate is not None)
+
+    def accepted_types(self) -> list[Types | None]:
+        """Return the accepted message types, then the job types of `Done` and of `Failed`. None accepts any."""
+        return [self.accepted, *self._jobs.values()]
+
+    def sample_attributes(self) -> Values:
+        """Return newly constructed attributes. Unlike in `initial`, tables keep their declared types."""
+        return self._constructed()
+
+    def takes(self, outcome: type, job: object) -> bool:
+        """Whether the class takes `Done` or `Failed` for this job."""
+        jobs = self._jobs[outcome]
+        return jobs is None or isinstance(job, jobs)
+
+    def refusal(self, message: Any) -> str:
+        """Why the class does not take the message; empty if it does."""
+        kind: type = message.__class__
+        if kind in self._jobs and not self.takes(kind, message.job):
+            return f"{self.kind.__qualname__} takes no {kind.__name__}[{type(message.job).__qualname__}]"
+        if self.accepted is None or isinstance(message, self.accepted):
+            return ""
+        kinds = " or ".join(kind.__qualname__ for kind in self.accepted)
+        return f"{self.kind.__qualname__} takes {kinds}, not {type(message).__qualname__}"
+
+    def initial(self) -> Values:
+        """What the constructor sets, as if it had been saved. Raises like the constructor of this class."""
+        values = self._constructed()
+        for name, value in values.items():
+            if isinstance(value, Table):
+                rows = cast("Table[object, object]", value).items()
+                values[name] = Table((key, self._copy(name, row)) for key, row in rows)
+            else:
+                values[name] = self._copy(name, value)
+        return values
+
+    def _constructed(self) -> Values:
+        try:
+            actor = self.kind(**self._arguments)
+        except Exception as error:
+            has_used_context = isinstance(error, AttributeError) and error.name == "context"
+            hint = ": only `receive` has a context" if has_used_context else ""
+            raise ActorStartError(f"{self.kind.__qualname__} raised {text_of(error, repr)}{hint}") from error
+        if hasattr(actor, "context"):
+            raise TypeError(
+                f"{self.kind.__qualname__} sets `context`, which belongs to Casty: choose another name"
+            )
+        return self.values_of(actor)
+
+    def _copy(self, name: str, value: object) -> object:
+        return self._codec.decode(self.encode(name, value))
+
+    def encode(self, name: str, value: object) -> bytes:
+        """The bytes of an attribute or a row. Raises SerializationError with the name of the attribute."""
+        try:
+            return self._codec.encode(value)
+        except SerializationError as error:
+            hint = "; a Table must be an attribute itself" if Table.__module__ in str(error) else ""
+            text = f"attribute {name!r} of {self.kind.__qualname__} cannot be saved: {error}{hint}"
+            raise SerializationError(text) from None
+
+    def samples_in(self, note: Note) -> tuple[Counter[Sample], str]:
+        """The samples of a stored table, and its `Rows.fault`. Raises SerializationError."""
+        samples, fault = Counter[Sample](), ""
+        for data, place, count in note[1]:
+            sample, present_place = self._decode_sample(data)
+            samples[sample] += count
+            if present_place != place:
+                kind, value = sample
+                what = f"the value of {value!r} has" if isinstance(value, Enum) else "its fields have"
+                fault = f"its keys contain {kind.__qualname__}, and {what} changed"
+        return samples, fault
+
+    def _decode_sample_anew(self, data: bytes) -> tuple[Sample, bytes | None]:
+        value = self._codec.decode(data)
+        try:
+            return (type(value), value), sort_key(value)
+        except TypeError:  # it is no key in this version
+            return (type(value), None), None
+
+    def _encode_sample_anew(self, sample: Sample) -> tuple[bytes, bytes]:
+        return self._codec.encode(sample[1]), sort_key(sample[1])
+
+    def notes_for(self, values: Values, stored: Mapping[str, Note]) -> dict[str, Note]:
+        """The notes of the record. `values` may have other attributes, which keep what `stored` declares."""
+        notes: dict[str, Note] = {}
+        for key, value in values.items():
+            if (kind := self.types.get(key)) is None:
+                declared = stored.get(key.removesuffix(KEPT), NO_NOTE)[0]
+            else:
+                declared = kind.declared if value.__class__ is kind.cls else kind.note_for(value)
+            samples = Table.samples_of(value) if value.__class__ is Table else None
+            if declared or samples:
+                counted = [(*self._encode_sample(each), samples[each]) for each in samples] if samples else []
+                notes[key.removesuffix(KEPT)] = declared, counted
+        return notes
+
+    def values_of(self, actor: ReplicatedActor[Any]) -> Values:
+        """The actor's instance attributes, except those that have not been loaded yet."""
+        values = loaded_attributes(actor)
+        if self._slots:
+            return values | {name: getattr(actor, name) for name in self._slots if hasattr(actor, name)}
+        return values
+
+    def names_error(self, values: Values) -> TypeError:
+        """The error for a `receive` that has added or deleted an attribute."""
+        added, deleted = sorted(values.keys() - self.attributes), sorted(self.attributes - values.keys())
+        what = f"added the attribute {listed(added)}" if added else f"deleted the attribute {listed(deleted)}"
+        remedy = "the constructor must set all attributes; use None for one that has no value"
+        return TypeError(f"{self.kind.__qualname__} has {what}: {remedy}")
+
+    def check_sharing(self, values: Values) -> None:
+        """Raises TypeError if one mutable object is in two places. It looks at all parts of the values."""
+        if shared := shared_object(values):
+            remedy = "it would be saved as two objects, so store a copy, or a key that leads to it"
+            raise TypeError(f"in {self.kind.__qualname__}, {shared}: {remedy}")
+
+    def misfits(self, values: Values, notes: Mapping[str, Note]) -> dict[str, str]:
+        """Why stored values are not those of the class's attributes, by name."""
+        return {
+            name: why
+            for name, kind in self.types.items()
+            if name in values and (why := kind.misfit(values[name], notes.get(name, NO_NOTE)[0]))
+        }
+
+    def fit(self, stored: Collection[str], notes: Mapping[str, Note], read: Callable[[str], object]) -> Fitted:
+        """Fits attributes with other names or types than those of the class. `read` decodes one, or raises
+        SerializationError.
+
+        Raises ShapeError, and SerializationError for an attribute of the class.
+        """
+        keys, values = {key.removesuffix(KEPT): key for key in stored}, dict[str, Any]()
+        for name, key in keys.items():
+            try:
+                if name in self.attributes or self._migrate is not None:
+                    values[name] = read(key)
+            except SerializationError:
+                if name in self.attributes:
+                    raise
+        unread, names = keys.keys() - values.keys(), set(values)
+        is_converted = bool(misfits := self.misfits(values, notes))
+        if self._migrate is not None and self.attributes != keys.keys():
+            values = self._migrated(values, notes, unread, stored, may_repeat=not misfits)
+        elif (misfits := self._convert(values, misfits)) and self._migrate is not None:
+            values = self._migrated(values, notes, unread, stored, may_repeat=False)
+        elif misfits:
+            raise self._misfit_error(misfits)
+        kept = [key for name, key in keys.items() if name in unread and name not in values]
+        if looks_renamed([*(keys.get(name, name) for name in values), *kept], self.attributes):
+            remedy = "define" if self._migrate is None else "rename or remove the old attributes in"
+            raise self._error(stored, f"that looks like a rename, so {remedy} {_MIGRATE}")
+        is_converted |= not names.issuperset(values)
+        if new := self.attributes - values.keys():
+            values = self._with_initial(values, new, stored)
+        others = {name: values.pop(name) for name in list(values) if name not in self.attributes}
+        return Fitted(values, others, kept, is_converted)
+
+    def _convert(self, values: Values, misfits: dict[str, str]) -> dict[str, str]:
+        """Converts collections in place. Returns the misfits that remain."""
+        for name in list(misfits):
+            if (converted := self.types[name].convert(values[name])) is not None:
+                values[name] = converted
+                del misfits[name]
+        return misfits
+
+    def _with_initial(self, values: Values, new: Collection[str], stored: Collection[str]) -> Values:
+        """A query saves nothing, so each one would show another initial value if these differ."""
+        initial = self._constructed()
+        again = self._plain({name: initial[name] for name in new})
+        if differing := sorted(name for name in new if again[name] != self._first[name] or name in self._dates):
+            why = f"the initial value of {listed(differing)} may differ each time, so set it in {_MIGRATE}"
+            raise self._error(stored, why)
+        return self.initial() | values
+
+    def _migrated(
+        self,
+        stored_values: Values,
+        notes: Mapping[str, Note],
+        unread: set[str],
+        stored: Collection[str],
+        *,
+        may_repeat: bool,
+    ) -> Values:
+        """What `migrate` returns, with the types of the class. Adds to `unread` what stays as it is."""
+        faults = {name: Table.fault_of(each) for name, each in stored_values.items() if each.__class__ is Table}
+        values = stored_values | {name: Table.as_dict(stored_values[name]) for name in faults if faults[name]}
+        before = self._plain(values) if may_repeat else {}
+        migrated = self._call_migrate(given := StoredValues(values), stored)
+        unused = given.unread(migrated)
+        migrated |= {name: values[name] for name in unused}
+        if may_repeat and migrated.keys() == values.keys() and self._plain(migrated) != before:
+            why = "`migrate` changes values but no name, so each message would repeat that: remove the old name"
+            raise self._error(stored, why)
+        sources = {id(value): name for name, value in values.items()}
+        old_names = {name: sources[id(value)] for name, value in migrated.items() if id(value) in sources}
+        old_names |= {name: name for name in values if name in migrated and migrated[name] is values[name]}
+        for name, old in old_names.items():
+            if name == old and name not in self.attributes and (name in unused or faults.get(name)):
+                unread.add(name)
+                del migrated[name]
+            elif name in self.attributes and faults.get(old):
+                migrated[name] = stored_values[old]  # so it still has its fault
+        own_notes = {name: (kind.kind, ()) for name, kind in self.types.items() if kind.cls is not Table}
+        old_notes = {name: notes.get(old, NO_NOTE) for name, old in old_names.items()}
+        self._convert(migrated, self.misfits(migrated, old_notes))
+        if misfits := self.misfits(migrated, own_notes | old_notes):  # `migrate` may choose any type itself
+            raise self._misfit_error(misfits)
+        if not (may_repeat and migrated.keys() <= values.keys()):  # or else saving would blame the message
+            if shared := shared_object(migrated):
+                raise self._error(stored, f"after `migrate`, {shared}")
+            self._plain(migrated)
+        return migrated
+
+    def _call_migrate(self, given: StoredValues, stored: Collection[str]) -> Values:
+        assert self._migrate is not None, "the caller has checked it"
+        try:
+            result = self._migrate(given)
+        except Exception as error:
+            raise self._error(stored, f"`migrate` raised {text_of(error, repr)}") from error
+        kind = type(result)
+        if not issubclass(kind, dict) or not all(type(name) is str for name in cast("Values", result)):
+            raise self._error(stored, f"`migrate` returned {kind.__name__}; expected a dict by name")
+        return dict(cast("Values", result))
+
+    def _misfit_error(self, misfits: Mapping[str, str]) -> ShapeError:
+        name, why = next(iter(misfits.items()))
+        remedy = f"convert it in {_MIGRATE}"
+        if self.types[name].cls is Table:
+            remedy += ", which must make a new Table from the old `items()`"
+        return ShapeError(f"attribute {name!r} does not fit {self.kind.__qualname__}: {why}; {remedy}")
+
+    def _plain(self, values: Values) -> dict[str, object]:
+        """The values in a form that shows each change."""
+        plain: dict[str, object] = {}
+        for name, value in values.items():
+            encode = partial(self.encode, name)
+            if value.__class__ is Table:
+                Table.save(value, b"", encode, writes := Writes())
+                plain[name] = Table.prefix_of(value), writes.ranges, writes.keys
+            else:
+                plain[name] = encode(value)
+        return plain
+
+    def _error(self, stored: Collection[str], why: str) -> ShapeError:
+        theirs, mine = listed(sorted(key.removesuffix(KEPT) for key in stored)), listed(sorted(self.attributes))
+        return ShapeError(f"it has the attributes {theirs}, and {self.kind.__qualname__} has {mine}: {why}")
+
+
+def _may_be_today(value: object) -> bool:
+    """Whether the value is a date other than a placeholder such as the epoch, `date.min` or `date.max`."""
+    return isinstance(value, date) and 1970 < value.year < date.max.year
+
+
+def _check_class(kind: type[ReplicatedActor[Any]]) -> None:
+    """Raises TypeError for the mistakes that would otherwise go unnoticed."""
+    name = kind.__qualname__
+    if inspect.isabstract(kind) or not inspect.iscoroutinefunction(kind.receive):
+        raise TypeError(f"{name} needs `async def receive(self, msg, ctx)`, and no abstract method")
+    for hook in HOOKS:
+        if hook != "receive" and hasattr(kind, hook):
+            raise TypeError(f"{name} defines {hook}; the only hook of a replicated actor is receive")
+    if not isinstance(inspect.getattr_static(kind, "migrate", staticmethod(id)), staticmethod | classmethod):
+        raise TypeError(f"{name}.migrate must be a static method: it gets the stored attributes, and no object")
+    for attribute, value in [item for cls in kind.__mro__ for item in vars(cls).items() if item[0][:2] != "__"]:
+        if isinstance(value, Table) or (isinstance(value, list | dict | set | deque) and not value):
+            raise TypeError(f"{name}.{attribute} belongs to the class, so it is not saved: set it in __init__")

@@ -1,0 +1,105 @@
+"""The busiest and the largest replicated actors of one member, for operators (spec REPLICA-12)."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterator
+from itertools import islice
+from operator import itemgetter
+from typing import Final
+
+from casty.base.sorted_map import SortedMap
+from casty.network.node import Node
+from casty.replicated.scheduling.scheduler import Kind, Scheduler
+from casty.replicated.store.keys import ACTORS, ROWS, TIMERS
+from casty.replicated.store.state_machine import Store
+
+LISTED: Final = 10
+
+WINDOW_SECONDS: Final = 60.0
+KEPT_PER_TICK: Final = 100
+"""Only the busiest actors of each second are kept, so the memory does not grow with the number of keys."""
+
+STEP_KEYS = 1000
+"""So many keys of the store are one step of the scheduler, which takes about a millisecond."""
+
+REUSE_FACTOR: Final = 20
+"""A result is reused so many times as long as its pass took. So passes take at most 5 % of the time."""
+
+type Ranking = list[tuple[str, int]]
+"""Addresses with a figure, the highest first."""
+
+
+class Busiest:
+    """Counts the messages and queries of the last minute."""
+
+    def __init__(self, node: Node) -> None:
+        self.counts: defaultdict[str, int] = defaultdict(int)
+        """By address, since the last tick. The executor adds to it directly, because a call costs more."""
+        self._node = node
+        self._ticks: deque[tuple[float, Ranking]] = deque()
+        node.on_tick(self._tick)
+
+    def _tick(self) -> None:
+        now = self._node.loop.time()
+        if self.counts:
+            self._ticks.append((now, heapq.nlargest(KEPT_PER_TICK, self.counts.items(), key=itemgetter(1))))
+            self.counts.clear()
+        while self._ticks and self._ticks[0][0] <= now - WINDOW_SECONDS:
+            self._ticks.popleft()
+
+    def ranking(self) -> Ranking:
+        total = Counter(self.counts)
+        for _, kept in self._ticks:
+            for address, count in kept:
+                total[address] += count
+        return total.most_common(LISTED)
+
+
+class Largest:
+    """Measures a copy of the store in short steps, and only on request. All who ask share one pass."""
+
+    def __init__(self, node: Node, store: Store, scheduler: Scheduler) -> None:
+        self._node = node
+        self._store = store
+        self._scheduler = scheduler
+        self._pass: asyncio.Task[Ranking] | None = None
+        self._valid_until = 0.0
+
+    async def ranking(self) -> Ranking:
+        if self._pass is None or (self._pass.done() and self._node.loop.time() >= self._valid_until):
+            self._pass = self._node.create_task(self._measure())
+        return await asyncio.shield(self._pass)
+
+    async def _measure(self) -> Ranking:
+        time = self._node.loop.time
+        began, entries = time(), _entries(self._store.data.copy())
+        sizes = Counter[bytes]()
+
+        def step() -> bool:
+            nonlocal sizes
+            some = list(islice(entries, STEP_KEYS))
+            for address, size in some:
+                if not address.startswith(b"$"):
+                    sizes[address] += size
+            if some:  # the last actor may have more keys
+                last = some[-1][0]
+                kept = dict(sizes.most_common(LISTED))
+                sizes = Counter(kept | {last: sizes[last]} if last in sizes else kept)
+            return bool(some)
+
+        while await self._scheduler.run(Kind.QUERIES, step):
+            pass
+        self._valid_until = time() + REUSE_FACTOR * (time() - began)
+        return [(address.decode(), size) for address, size in sizes.most_common(LISTED)]
+
+
+def _entries(data: SortedMap) -> Iterator[tuple[bytes, int]]:
+    """The address and the bytes of each record, row and timer, in the order of the addresses."""
+
+    def of(space: bytes) -> Iterator[tuple[bytes, int]]:
+        return ((key[1:].partition(b"\0")[0], len(key) + len(value)) for key, value in data.with_prefix(space))
+
+    return heapq.merge(of(ACTORS), of(ROWS), of(TIMERS))

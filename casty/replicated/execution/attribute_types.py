@@ -1,0 +1,140 @@
+"""`AttributeType`: what the constructor's value says about an attribute, and the conversions to it (ACTOR-95).
+
+`receive` may give an attribute a value of any type. If the value does not fit the constructor's, the record
+notes the constructor's type. So a stored value that neither fits nor has that note is from another version.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Mapping
+from decimal import Decimal
+from enum import Enum
+from itertools import chain, islice
+from types import NoneType
+from typing import Any, Final, cast, get_args
+
+from casty.base.text import shown
+from casty.replicated.api.table import Table
+from casty.replicated.api.table_keys import ANY_KEYS, matches, pattern_of
+from casty.values.extensions import ENCODERS
+from casty.values.field_types import check_of
+from casty.values.records import is_named_tuple, is_record, record_fields
+from casty.values.round_trip import PLAIN
+
+_MAPPINGS: Final[tuple[type, ...]] = (dict, Counter, defaultdict, Table)
+_FAMILIES: Final[tuple[tuple[type, ...], ...]] = (_MAPPINGS, (list, tuple, deque), (set, frozenset))
+"""The types of one family are converted to each other."""
+_COLLECTIONS: Final = frozenset(chain(*_FAMILIES))
+_NUMBERS: Final = frozenset({bool, int, float, complex, Decimal})
+_BUILT_IN: Final = frozenset({*_COLLECTIONS, *_NUMBERS, *ENCODERS, str, bytes})
+
+
+class AttributeType:
+    """The type of one attribute in this version."""
+
+    def __init__(self, first: Any) -> None:
+        self.cls = type(cast("object", first))
+        self.kind = _kind_of(self.cls)
+        """The note for a value that does not fit."""
+        declared = get_args(getattr(first, "__orig_class__", None)) if self.cls is Table else ()
+        self._key_type, self._value_type = declared or (Any, Any)
+        self._keys = pattern_of(self._key_type)
+        self._values = check_of(self._value_type)
+        self.declared = "" if self._keys == ANY_KEYS else self._keys
+        """The note for a table: the types of its keys and its values, if the constructor declares them."""
+        if self._value_type is not Any:
+            self.declared += "=" + _name_of(self._value_type)
+        self._first = first
+
+    def note_for(self, value: object) -> str:
+        """What the record must note, so that this version reads a value of another class as it is."""
+        return "" if self._fits(type(value)) else self.kind
+
+    def _fits(self, cls: type) -> bool:
+        if self.cls is NoneType or (cls is NoneType and self.cls not in _COLLECTIONS):
+            return True
+        return _kind_of(cls) == self.kind
+
+    def misfit(self, value: Any, note: str) -> str:
+        """Why a stored value with this note is not one of this attribute; empty if it is."""
+        cls = type(cast("object", value))
+        if cls is Table and (fault := Table.fault_of(value)):
+            return fault
+        if cls is self.cls:
+            return self._row_misfit(value) if self.declared and note != self.declared else ""
+        is_other_mapping = Table in (cls, self.cls) and cls in _MAPPINGS and self.cls in _MAPPINGS
+        if not is_other_mapping and (note == self.kind or self._fits(cls)):
+            return ""
+        return f"it has the type {cls.__qualname__}; expected {self.cls.__qualname__}"
+
+    def _row_misfit(self, table: Table[Any, Any]) -> str:
+        """Compares the first and the last row with the declared types."""
+        for key in (*islice(table, 1), *islice(reversed(table), 1)):
+            if not matches(self._keys, key):
+                return f"it has the key {shown(key)}; expected {self._key_type}"
+            if not self._values.fits(table[key]):
+                return f"it has the value {shown(table[key])}; expected {_name_of(self._value_type)}"
+        return ""
+
+    def convert(self, value: Any) -> object:
+        """A collection as one of this type, with the same content; None if that is not possible."""
+        cls = type(cast("object", value))
+        if cls is self.cls or not any(cls in family and self.cls in family for family in _FAMILIES):
+            return None
+        content = Table.as_dict(value) if cls is Table else value
+        if self.cls is defaultdict:
+            return defaultdict(self._first.default_factory, content)
+        if self.cls is deque:
+            limited = deque(content, self._first.maxlen)
+            return limited if len(limited) == len(content) else None
+        try:
+            converted = cast("Any", self.cls)(content)
+        except TypeError:  # a Table does not take all keys
+            return None
+        return None if self.misfit(converted, "") else cast("object", converted)
+
+
+def _name_of(hint: object) -> str:
+    """Without modules, so that it stays the same if a class moves."""
+    return hint.__qualname__ if isinstance(hint, type) else re.sub(r"(\w+\.)+", "", repr(hint))
+
+
+def _kind_of(cls: type) -> str:
+    """All dataclasses are one kind, because an attribute may begin with any class of a union."""
+    return cls.__name__ if cls in _BUILT_IN or issubclass(cls, Enum) else "object"
+
+
+def shared_object(attributes: Mapping[str, object]) -> str:
+    """The paths of a mutable object that the state has twice; empty if there is none."""
+    paths: dict[int, str] = {}
+    waiting = deque[tuple[str, object]]((f"self.{name}", value) for name, value in attributes.items())
+    while waiting:
+        path, value = waiting.popleft()
+        if (parts := _parts_of(value)) is None:
+            continue
+        if _is_mutable(type(value)) and paths.setdefault(id(value), path) is not path:
+            return f"{paths[id(value)]} and {path} are the same {type(value).__qualname__}"
+        waiting.extend((path + step, part) for step, part in parts)
+    return ""
+
+
+def _parts_of(value: Any) -> Iterable[tuple[str, object]] | None:
+    cls = type(cast("object", value))
+    if cls in _MAPPINGS:
+        items = Table.touched(value) if cls is Table else value.items()
+        return ((f"[{shown(key)}]", item) for key, item in items if type(item) not in PLAIN)
+    if cls in _COLLECTIONS:
+        return ((f"[{at}]", item) for at, item in enumerate(value) if type(item) not in PLAIN)
+    if cls not in _BUILT_IN and is_record(cls) and not issubclass(cls, Enum):
+        return ((f".{field.name}", getattr(value, field.name, None)) for field in record_fields(cls))
+    return None
+
+
+def _is_mutable(cls: Any) -> bool:
+    if cls in _COLLECTIONS or is_named_tuple(cls):
+        return not issubclass(cls, tuple | frozenset)
+    if hasattr(cls, "__dataclass_params__"):
+        return not cls.__dataclass_params__.frozen
+    return not cls.model_config.get("frozen")

@@ -1,0 +1,68 @@
+"""A message with an idempotency key runs once. Each repetition gets the first response (spec SESSION-10)."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple, cast
+
+from casty.replicated.execution.executor import Executor, Result
+from casty.replicated.protocol.requests import KEY_REUSED, LOST, OK, REJECTED, Owner, failure
+from casty.replicated.store import ids
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.pending import View
+from casty.replicated.store.state_machine import Writes
+from casty.values.packing import pack, unpack
+
+
+class First(NamedTuple):
+    """The first message with a key, and its response."""
+
+    expires: int
+    message: bytes
+    status: str
+    data: bytes
+
+    @classmethod
+    def decode(cls, value: bytes) -> First:
+        return cls(*cast("list[Any]", unpack(value)))
+
+    @property
+    def is_erased(self) -> bool:
+        return not self.message
+
+    def erased(self) -> First:
+        """The record without the message and the response. It still tells whether the message had an effect."""
+        if self.status == OK:
+            response = failure(LOST, "a message with this key has taken effect, but its reply was erased")
+        else:
+            response = failure("ApplicationError", "a message with this key was rejected; the error was erased")
+        return First(self.expires, b"", *response)
+
+
+def is_recorded(view: View, address: str, key: str) -> bool:
+    """Whether `run_once` would answer from the record of this idempotency key, without running the actor."""
+    stored = view.data.get(store_keys.idempotency_key(address, key))
+    return stored is not None and First.decode(stored).expires > view.now
+
+
+def run_once(
+    executor: Executor, view: View, address: str, message: bytes, context: bytes | None, sender: Owner, key: str
+) -> Result:
+    """Like `Executor.run`. The writes also store the response, also that of an ApplicationError."""
+    place = store_keys.idempotency_key(address, key)
+    stored = view.data.get(place)
+    first = None if stored is None else First.decode(stored)
+    if first is not None and first.expires > view.now:
+        is_same = first.is_erased or first.message == message
+        if is_same or executor.are_equal(view, address, first.message, message):
+            return Result(first.status, first.data, Writes())
+        return Result(*failure(KEY_REUSED, f"the key {key!r} came with another message before"), Writes())
+    cause = ids.derive("key", address, key, ids.fingerprint(message))
+    result = executor.run(view, address, message, context, sender, cause=cause)
+    if result.status in (OK, REJECTED):
+        expires = view.now + math.ceil(1000 * executor.classes[address.partition("/")[0]].idempotency_seconds)
+        if first is not None:
+            result.writes.keys[store_keys.expiry_key(first.expires, place)] = None
+        result.writes.keys[place] = pack(First(expires, message, result.status, result.data))
+        result.writes.keys[store_keys.expiry_key(expires, place)] = b""
+    return result

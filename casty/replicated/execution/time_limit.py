@@ -1,0 +1,320 @@
+"""`TimeLimit` interrupts the user's code of a transaction that takes too long (ACTOR-85).
+
+How it works. A transaction begins in the first milliseconds of a time slice, so the limit is set once for each
+slice. Two means interrupt. SIGALRM also ends a `sleep`, a socket call and a regular expression; it needs the
+main thread. `sys.monitoring` ends Python code in any thread, also a loop that catches every exception.
+
+What must never happen: the exception leaves a lock held, or Casty's own state half changed. So it begins in
+Python's library only in a loop or in a call that blocks, and in Casty only where values are converted. And a
+pause of the whole process must not count: it looks like one long step, so the limit is counted in several.
+
+Imports and the work of other threads do not count either. Only the loop's own thread can read its CPU clock on
+every platform (macOS has no `pthread_getcpuclockid`). So the watchdog thread only sends a probe: it turns on
+`sys.monitoring`, and at its next call or jump the loop's thread decides whether the transaction is late.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import logging
+import os
+import signal
+import sys
+import sysconfig
+import threading
+import time
+import traceback
+from itertools import takewhile
+from types import CodeType, FrameType
+from typing import Final
+
+from casty.replicated.scheduling.scheduler import SliceObserver
+
+STEPS: Final = 10
+
+STUCK_LIMITS: Final = 6
+STUCK_SECONDS_MIN: Final = 3.0
+"""A transaction that goes on for so many limits, and so long, cannot be interrupted."""
+
+IMPORT_SECONDS_MAX = 60.0
+"""How long a transaction may spend in imports before they are treated like any other code."""
+
+BUSY_SHARE: Final = 0.1
+"""Other threads are busy if they use this share of a core. It is low because the machine may be overloaded."""
+
+CHARGED_SHARE_MIN: Final = 0.05
+"""The share of elapsed time that always counts, so that a polling loop ends even beside busy threads."""
+
+_CASTY: Final = sys.modules["casty"].__path__[0] + os.sep
+_PROGRAMS: Final = _CASTY + "docs", _CASTY + "cli"
+_VALUES: Final = _CASTY + "values"
+_EXECUTOR: Final = os.path.join(os.path.dirname(__file__), "executor.py")
+_LOGGING: Final = os.path.dirname(logging.__file__)
+_PYTHON: Final = sysconfig.get_path("stdlib")
+
+_EVENTS: Final = sys.monitoring.events
+_TOOL_IDS: Final = 4, 3
+"""Python reserves the others for debuggers, coverage and profilers."""
+
+
+class TimeLimitExceeded(BaseException):
+    """Raised in the user's code. `except Exception` does not catch it, and catching it does not help."""
+
+
+def cpu_seconds() -> tuple[float, float]:
+    """Returns the CPU time of the calling thread, and that of all other threads together."""
+    own = time.thread_time()
+    return own, time.process_time() - own
+
+
+class _Meter:
+    """The time that one observer, the alarm or the watchdog, has seen a slice take. All values are seconds."""
+
+    def __init__(self, cpu: tuple[float, float]) -> None:
+        self.elapsed = 0.0
+        """Time outside of imports."""
+        self.importing = 0.0
+        self._settled = 0.0
+        self._charged = 0.0
+        self._cpu = cpu
+
+    def charge(self) -> float:
+        """Returns how much of `elapsed` counts against the limit. Must be called in the loop's thread."""
+        own, others = cpu_seconds()
+        own_before, others_before = self._cpu
+        interval = self.elapsed - self._settled
+        if others - others_before > BUSY_SHARE * interval:
+            self._charged += min(interval, max(own - own_before, CHARGED_SHARE_MIN * interval))
+        else:
+            self._charged += interval
+        self._settled += interval
+        self._cpu = (own, others)
+        return round(self._charged, 9)  # ten steps must add up to the whole limit
+
+
+class TimeLimit(SliceObserver):
+    """`seconds` is 0 for no limit."""
+
+    def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
+        self.place = ""
+        """The line at which the present transaction was interrupted."""
+        self.is_stuck = False
+        self._stuck_seconds = max(STUCK_SECONDS_MIN, STUCK_LIMITS * seconds)
+        self._is_running = False
+        self._thread_id = 0
+        self._slice = self._monitored_slice = self._seen_slice = 0
+        self._alarm_meter = _Meter((0.0, 0.0))
+        self._watchdog_meter = _Meter((0.0, 0.0))
+        self._is_late = False
+        self._silent_seconds = 0.0
+        """How long ago the loop's thread last found itself within the limit."""
+        self._stalled_alarms = 0
+        """Alarms handled while a probe is unanswered: the thread gets the GIL, but stays in one call."""
+        self._alarmed_at = (0, 0)
+        """The frame and the instruction at the last alarm."""
+        self._handler = self._on_alarm
+        self._has_alarm = self._is_armed = self._ends_process = False
+        self._tool_id: int | None = None
+        self._lock = threading.RLock()
+
+    def start(self) -> None:
+        """Takes SIGALRM, unless the program uses it. Called in the event loop."""
+        self._thread_id = threading.get_ident()
+        is_main = threading.current_thread() is threading.main_thread()
+        if self.seconds and is_main and signal.getsignal(signal.SIGALRM) == signal.SIG_DFL:
+            signal.signal(signal.SIGALRM, self._handler)
+            self._has_alarm = True
+
+    def end(self) -> None:
+        if self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        self._has_alarm = False
+
+    def end_process_if_stuck(self) -> None:
+        """Lets the kernel end the process if C code computes for ever. That may keep all threads waiting."""
+        self._ends_process = self._has_alarm
+        if self._ends_process and sys.__stderr__ is not None:
+            faulthandler.register(signal.SIGVTALRM, sys.__stderr__, chain=True)
+
+    # ------------------------------------------------------------------------------- slices and transactions
+
+    def slice_begins(self) -> None:
+        self._slice += 1
+        self._is_late = False
+        self._stalled_alarms = 0
+        if self._thread_id:
+            cpu = cpu_seconds()
+            self._alarm_meter = _Meter(cpu)
+            self._watchdog_meter = _Meter(cpu)
+        self._is_armed = self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler
+        self._set_timers()
+
+    def _set_timers(self, *, is_importing: bool = False) -> None:
+        if self._is_armed:
+            step = self.seconds / STEPS
+            signal.setitimer(
+                signal.ITIMER_REAL, step, step
+            )  # it repeats, because a full stack fails the handler
+        self._postpone_kill(is_importing=is_importing)
+
+    def _postpone_kill(self, *, is_importing: bool) -> None:
+        """Restarts the SIGVTALRM timer. It counts all threads, so it must expire only if the GIL is stuck."""
+        if self._ends_process:
+            allowance = IMPORT_SECONDS_MAX if is_importing else 0.0
+            signal.setitimer(signal.ITIMER_VIRTUAL, self._stuck_seconds + allowance)
+
+    def slice_ends(self) -> None:
+        self._slice += 1
+        if self._is_armed:
+            self._is_armed = False
+            signal.setitimer(signal.ITIMER_REAL, 0)
+        if self._ends_process:
+            with self._lock:  # the watchdog must not restart the timer afterwards
+                signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        if self._tool_id is not None:
+            self._stop_monitoring()
+
+    def enter(self) -> None:
+        """Lets the code from here to `leave` be interrupted."""
+        self._is_running = True
+
+    def leave(self) -> str:
+        """Returns `place`."""
+        self._is_running = False
+        place, self.place = self.place, ""
+        return place
+
+    # ------------------------------------------------------------------------------------------ interrupting
+
+    def look(self, seconds: float) -> bool:
+        """Checks on the loop's thread. The watchdog calls this after waiting `seconds`.
+
+        Returns:
+            Whether a transaction under this limit has been running since the previous call.
+        """
+        meter = self._watchdog_meter
+        present = self._slice
+        is_same = self._is_running and present == self._seen_slice
+        self._seen_slice = present
+        if not (self.seconds and is_same):
+            self._silent_seconds = 0.0
+            return False
+        frame = sys._current_frames().get(self._thread_id)  # pyright: ignore[reportPrivateUsage] (documented)
+        is_importing = self._is_protected_import(frame)
+        with self._lock:
+            if self._is_armed:
+                self._postpone_kill(is_importing=is_importing)
+        if is_importing:
+            meter.importing += seconds
+            return True
+        meter.elapsed += seconds
+        self._silent_seconds += seconds
+        if self._silent_seconds >= self._stuck_seconds:
+            self.is_stuck = True
+        is_unwinding = self._is_armed and self._is_late and self._silent_seconds < self.seconds
+        if meter.elapsed >= self.seconds and not is_unwinding:
+            self._monitor(present)
+        return True
+
+    def _on_alarm(self, number: int, frame: FrameType | None) -> None:
+        if not self._is_armed or frame is None:
+            return
+        is_importing = self._is_protected_import(frame)
+        self._set_timers(is_importing=is_importing)
+        if is_importing:
+            self._alarm_meter.importing += self.seconds / STEPS
+            return
+        self._alarm_meter.elapsed += self.seconds / STEPS
+        if self._tool_id is not None:
+            self._stalled_alarms += 1
+        self._check(self._alarm_meter)
+        before, self._alarmed_at = self._alarmed_at, (id(frame), frame.f_lasti)
+        if self._is_late and self._is_running:
+            self._monitor(self._slice)
+            self.interrupt(frame, is_busy=before == self._alarmed_at)
+
+    def _check(self, meter: _Meter) -> None:
+        """Decides whether the transaction is late. Must be called in the loop's thread."""
+        if self._is_late or self._stalled_alarms >= STEPS or meter.charge() >= self.seconds:
+            self._is_late = True
+        else:
+            self._silent_seconds = 0.0
+
+    def _is_protected_import(self, frame: FrameType | None) -> bool:
+        """Whether the transaction is in an import. Many modules cannot be imported again once interrupted."""
+        spent = max(self._alarm_meter.importing, self._watchdog_meter.importing)
+        return self._is_running and spent < IMPORT_SECONDS_MAX and _is_in_import(frame)
+
+    def interrupt(self, frame: FrameType, *, is_busy: bool = False) -> None:
+        """Raises TimeLimitExceeded, unless this frame must not get it. A busy one loops or waits."""
+        file = frame.f_code.co_filename
+        is_safe = file.startswith(_VALUES) if _is_casty(file) else is_busy or not _is_python(file)
+        if not (self._is_running and is_safe) or self._is_protected_import(frame):
+            return
+        if not self.place and self._tool_id is not None:
+            sys.monitoring.set_events(self._tool_id, _EVENTS.JUMP)  # so `finally` blocks can call functions
+        self.place = self.place or place_of(frame)
+        raise TimeLimitExceeded
+
+    def _monitor(self, monitored_slice: int) -> None:
+        """Calls `_on_event` for each call and each turn of a loop."""
+        with self._lock:
+            self._monitored_slice = monitored_slice
+            free = (each for each in _TOOL_IDS if sys.monitoring.get_tool(each) is None)
+            if self._tool_id is None and (tool_id := next(free, None)) is not None:
+                sys.monitoring.use_tool_id(tool_id, "casty")
+                sys.monitoring.register_callback(tool_id, _EVENTS.JUMP, self._on_event)
+                sys.monitoring.register_callback(tool_id, _EVENTS.PY_START, self._on_event)
+                self._tool_id = tool_id
+            if self._tool_id is not None:
+                sys.monitoring.set_events(self._tool_id, _EVENTS.JUMP | _EVENTS.PY_START)
+
+    def _on_event(self, code: CodeType, source: int, target: int = -1) -> None:
+        if threading.get_ident() != self._thread_id or target > source or code.co_filename == __file__:
+            return
+        if self._monitored_slice != self._slice:  # the other thread has come too late
+            self._stop_monitoring()
+            return
+        self._stalled_alarms = 0
+        self._check(self._watchdog_meter)
+        frame = sys._getframe(1)  # pyright: ignore[reportPrivateUsage] (documented)
+        if self._is_late:
+            self.interrupt(frame, is_busy=target >= 0 and not code.co_filename.startswith(_LOGGING))
+        else:
+            self._stop_monitoring()
+
+    def _stop_monitoring(self) -> None:
+        with self._lock:
+            tool_id, self._tool_id = self._tool_id, None
+            if tool_id is not None:
+                sys.monitoring.set_events(tool_id, _EVENTS.NO_EVENTS)
+                sys.monitoring.free_tool_id(tool_id)
+
+
+def _is_in_import(frame: FrameType | None) -> bool:
+    """Whether the transaction has begun an import. An import around the whole program is ignored."""
+    while frame is not None and frame.f_code.co_filename != _EXECUTOR:
+        if frame.f_code.co_filename.startswith("<frozen importlib._bootstrap"):
+            return True
+        frame = frame.f_back
+    return False
+
+
+def _is_casty(file: str) -> bool:
+    return file.startswith(_CASTY) and not file.startswith(_PROGRAMS)
+
+
+def _is_python(file: str) -> bool:
+    return file.startswith((_PYTHON, "<frozen")) and "site-packages" not in file
+
+
+def place_of(frame: FrameType) -> str:
+    """The innermost line of the user's code in this transaction; not that of a package, if there is another."""
+    stack = takewhile(lambda each: each[0].f_code.co_name != "_run_turn", traceback.walk_stack(frame))
+    frames = [each for each, _ in stack]
+    files = {each: each.f_code.co_filename for each in frames}
+    foreign = [each for each in frames if not _is_casty(files[each]) and not _is_python(files[each])]
+    own = [each for each in foreign if "site-packages" not in files[each] and files[each][0] != "<"]
+    found = (own or foreign[-1:] or [frame])[0]
+    return f"{found.f_code.co_filename}:{found.f_lineno}, {found.f_code.co_qualname}"

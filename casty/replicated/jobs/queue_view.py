@@ -1,0 +1,144 @@
+"""`StoredQueue` reads a `JobQueue` from the store, for operators and backups. No actor runs. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import astuple
+from itertools import islice
+from typing import Any, Final, NamedTuple, cast
+
+from casty.base.sorted_map import SortedMap, end_of
+from casty.replicated.api.table import split_row
+from casty.replicated.api.table_keys import sort_key
+from casty.replicated.jobs.queue import Progress, line_start_key
+from casty.replicated.protocol.job_messages import PREFIX, Entry
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.keys import ACTORS, DEAD
+from casty.replicated.store.pauses import Pauses
+from casty.replicated.store.state_machine import TIME_BYTES, Writes
+from casty.values.packing import pack, unpack
+
+OLDEST_MAX: Final = 100
+"""Operators see so many jobs of a class. Workers take the oldest first, so those with attempts are among
+them."""
+
+SEARCH_MAX: Final = 1000
+"""So many rows are searched for them. Failed jobs that wait for a late report lie in between."""
+
+
+class OpenJob(NamedTuple):
+    stamp: bytes
+    entry: Entry
+    progress: Progress
+
+
+class StoredQueue:
+    """The jobs of one class. Only `jobs` costs more with a longer backlog."""
+
+    def __init__(self, data: SortedMap, address: str, record: bytes) -> None:
+        self.address = address
+        self.name = address.removeprefix(PREFIX)
+        """That of the class on the wire."""
+        self._data = data
+        self._attributes = store_keys.attributes_of(record)
+
+    @classmethod
+    def all_in(cls, data: SortedMap) -> list[StoredQueue]:
+        records = data.with_prefix(store_keys.actor_key(PREFIX))
+        return [cls(data, key[len(ACTORS) :].decode(), record) for key, record in records]
+
+    @classmethod
+    def at(cls, data: SortedMap, address: str) -> StoredQueue:
+        """The queue with this address, which is stored."""
+        return cls(data, address, data.get(store_keys.actor_key(address)) or b"")
+
+    def key_of(self, stamp: bytes) -> bytes:
+        """That of the entry of a job."""
+        return self.entries_prefix + sort_key(stamp)
+
+    def write(self, job: OpenJob, writes: Writes) -> None:
+        """Adds the writes that replace the rows of a job."""
+        for name, row in zip(_TABLES, (job.entry, astuple(job.progress)), strict=True):
+            writes.keys[self._prefix(name) + sort_key(job.stamp)] = pack([pack(job.stamp), pack(row)])
+
+    @property
+    def entries_prefix(self) -> bytes:
+        """That of the rows of all jobs, also of those that have ended."""
+        return self._prefix("entries")
+
+    @staticmethod
+    def stamp_in(row: bytes) -> bytes:
+        return cast("bytes", unpack(split_row(row)[0]))
+
+    def figures(self, now: int) -> dict[str, Any]:
+        """See spec REPLICA-12. `now` is the time of the log in milliseconds."""
+        counts, oldest = self._value("counts"), dict(self._oldest())
+        pauses = Pauses.of(self._data)
+        since = [store_keys.time_of(place) for place in islice(self._free_places(pauses), 1)]
+        unattended = [] if counts["running"] else [max(time, self._value("served")) for time in since]
+        failing = [(stamp, each) for stamp, each in oldest.items() if each.problem]
+
+        def age(times: Sequence[int]) -> float:
+            return max(0, now - min(times, default=now)) / 1000
+
+        return {
+            **{phase: counts[phase] for phase in ("waiting", "running", "paused")},
+            "dead": self._data.count(store_keys.prefix_of(DEAD, self.address)),
+            "attempts": self._value("attempts"),
+            "failures": self._value("failures"),
+            "age": age([*since, *(each.enqueued for each in oldest.values())]),
+            "unattended": age(unattended),
+            "failing": age([each.enqueued for stamp, each in failing if not self._is_held(stamp, pauses)]),
+        }
+
+    def _free_places(self, pauses: Pauses) -> Iterator[bytes]:
+        """The first places in the line whose jobs are not held."""
+        line, start = self._prefix("line"), self._data.get(line_start_key(self.address))
+        rows = self._data.items(line + sort_key(start) if start else line, end_of(line))
+        places = (_decoded(row)[0] for _, row in islice(rows, OLDEST_MAX))
+        return (place for place in places if not self._is_held(place[TIME_BYTES:], pauses))
+
+    def _is_held(self, stamp: bytes, pauses: Pauses) -> bool:
+        return bool(pauses) and (job := self.find(stamp)) is not None and pauses.holds(job.entry.actor)
+
+    def oldest(self) -> list[OpenJob]:
+        """The first jobs that have not ended, in the order in which they were enqueued."""
+        return [job for stamp, _ in self._oldest() if (job := self.find(stamp))]
+
+    def jobs(self) -> Iterator[OpenJob]:
+        """All jobs that have not ended."""
+        return (job for stamp, _ in self._rows("progress") if (job := self.find(stamp)))
+
+    def find(self, stamp: bytes, *, include_failed: bool = False) -> OpenJob | None:
+        """Return an open job, or None. `include_failed` also finds failed jobs that await a late report."""
+        entry, progress = (self._data.get(self._prefix(name) + sort_key(stamp)) for name in _TABLES)
+        if entry is None or progress is None:
+            return None
+        job = OpenJob(stamp, Entry(*_decoded(entry)[1]), Progress(*_decoded(progress)[1]))
+        return None if job.progress.phase == "failed" and not include_failed else job
+
+    def _oldest(self) -> Iterator[tuple[bytes, Progress]]:
+        rows = ((stamp, Progress(*row)) for stamp, row in islice(self._rows("progress"), SEARCH_MAX))
+        return islice(((stamp, each) for stamp, each in rows if each.phase != "failed"), OLDEST_MAX)
+
+    def _value(self, name: str) -> Any:
+        return unpack(cast("bytes", self._attributes[name]))
+
+    def _prefix(self, table: str) -> bytes:
+        return store_keys.table_prefix(self.address, cast("int", self._attributes[table]))
+
+    def _rows(self, table: str) -> Iterator[list[Any]]:
+        return (_decoded(row) for _, row in self._data.with_prefix(self._prefix(table)))
+
+
+_TABLES: Final = ("entries", "progress")
+
+
+def _decoded(row: bytes) -> list[Any]:
+    """The key and the value."""
+    return [unpack(part) for part in split_row(row)]
+
+
+def figures_of_jobs(data: SortedMap, now: int) -> dict[str, dict[str, Any]]:
+    """The figures of each class of jobs, by its name on the wire."""
+    return {queue.name: queue.figures(now) for queue in StoredQueue.all_in(data)}

@@ -1,0 +1,249 @@
+"""`Messages`: on the leader, it runs the requests of clients that write, one after the other (spec
+SESSION-2)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.base.text import shown
+from casty.errors import CastyError, DiskFullError, NotExecutedError, SerializationError, StoreFullError
+from casty.network.node import Node
+from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.idempotency import is_recorded, run_once
+from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.leader.mixed_versions import Deploys
+from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, QUEUE_STORE_SHARE, Leader
+from casty.replicated.leader.sessions import RECORD_BYTES, Session
+from casty.replicated.leader.timers import Timers
+from casty.replicated.protocol.lease_messages import PREFIX, is_take, renewal
+from casty.replicated.protocol.requests import (
+    DISK_FULL,
+    EARLY,
+    EXPIRED,
+    FAILED,
+    MESSAGE,
+    NIL,
+    OK,
+    OPEN,
+    OUTDATED,
+    OVERLOADED,
+    STORE_FULL,
+    Response,
+    failure,
+    refusal,
+)
+from casty.replicated.protocol.shedding import SHED
+from casty.replicated.scheduling.request_queues import Caller, OpenFrame
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.keys import KEY_BYTES_MAX, OUTBOX, Channel
+from casty.replicated.store.state_machine import Writes
+
+logger = logger_of(__name__)
+
+OUTBOX_MAX = 10_000
+"""If so many messages wait for one receiver, a client's message that would add one fails (ACTOR-57)."""
+
+WHOLE_MARGIN: Final = 1.0
+"""New sessions and leases may use it, so that a new client can delete, and a singleton can move."""
+
+
+class Messages:
+    """Decides for each request whether it is new, a copy, early or expired, and runs a new one."""
+
+    def __init__(
+        self, node: Node, leader: Leader, executor: Executor, timers: Timers, deploys: Deploys
+    ) -> None:
+        self._node = node
+        self._log = LimitedLogger(logger, node.log_limiter)
+        self._leader = leader
+        self._executor = executor
+        self._timers = timers
+        self._deploys = deploys
+
+    def note_arrival(self, frame: OpenFrame) -> None:
+        """Takes the acknowledgement of a frame at once. So messages that were given up in the queue do not
+        run."""
+        requests = frame.requests
+        if self._leader.is_ready and (session := self._session_of(frame)) is not None:
+            self._leader.sessions.acknowledge(session, requests.first_open)
+            if session.party != frame.caller.share.party:
+                session.count_for(frame.caller.share.party)
+
+    def run(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+        """See `callers.Run`."""
+        try:
+            if frame.requests.kind == MESSAGE:
+                return self._run_message(frame, item)
+            self._leader.make_room(RECORD_BYTES)
+            data = self._open(frame.caller) if frame.requests.kind == OPEN else self._close(frame)
+            self._leader.answer(frame.caller, (item[0], OK, data))
+        except CastyError as error:
+            self._refuse(frame.caller, item[0], error)
+        return True
+
+    def renew(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+        """Renews a lease (spec LEASE-4). See `callers.Run`."""
+        number, address, token = item
+        leader, caller = self._leader, frame.caller
+        if not address.startswith(PREFIX) or not store_keys.is_address(address):
+            frame.refuse_name(number, SerializationError(f"{shown(address)} is not the address of a lease"))
+            return True
+        status, data, writes, *_ = self._executor.run(
+            leader.pending, address, renewal(token), None, caller.owner
+        )
+        self._executor.failures.check(address, Response(status, data), None)
+        size = writes.size()
+        leader.make_room(size, is_limited=False)
+        leader.write(writes, size)
+        leader.answer(caller, (number, status, data))
+        return True
+
+    def _refuse(self, caller: Caller, number: int, error: CastyError) -> None:
+        self._node.refused["disk_full"] += isinstance(error, DiskFullError)
+        if isinstance(error, SerializationError):
+            caller.share.refuse("name", str(error))
+        caller.respond_soon(refusal(number, error))
+
+    # ---------------------------------------------------------------------------------------------- sessions
+
+    def _session_of(self, frame: OpenFrame) -> Session | None:
+        return self._leader.sessions.find(frame.requests.session, frame.caller.owner.name)
+
+    def _open(self, caller: Caller) -> bytes:
+        if (error := self._leader.way_out_refusal(RECORD_BYTES, WHOLE_MARGIN)) is not None:
+            raise error
+        sessions = self._leader.sessions
+        if sessions.is_full:
+            self._node.refused["sessions"] += 1
+            text = "all sessions are in use, so the client that has the most loses its least recently used"
+            self._log.warning(text, key=("sessions",))
+        return sessions.open(caller.owner.name, caller.share.party).id
+
+    def _close(self, frame: OpenFrame) -> bytes:
+        if (session := self._session_of(frame)) is not None:
+            self._leader.sessions.close(session)
+        return b""
+
+    # ---------------------------------------------------------------------------------------------- messages
+
+    def _run_message(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+        """Raises the error of a refusal that uses no serial."""
+        number, serial, after, address, message, context, key = item[:7]
+        leader = self._leader
+        caller = frame.caller
+        session = self._session_of(frame)
+        if session is None or serial <= session.last:
+            response = (
+                Response(EXPIRED) if session is None else leader.sessions.stored_response(session, serial)
+            )
+            leader.make_room(0)
+            leader.answer(caller, (number, response.status, response.data))
+            return True
+        if frame.requests.first_open > session.first_open:
+            leader.sessions.acknowledge(session, frame.requests.first_open)
+        if address and not store_keys.is_address(address):
+            raise SerializationError(f"the message is for {shown(address)}; expected the name of an actor")
+        if key is not None and not 1 <= len(key.encode()) <= KEY_BYTES_MAX:
+            raise SerializationError(
+                f"the idempotency key is {shown(key)}; expected 1 to {KEY_BYTES_MAX} bytes"
+            )
+        if serial < session.first_open:
+            caller.respond_soon((number, OUTDATED, b""))
+            return True
+        if after > session.last and after >= session.first_open:
+            caller.respond_soon((number, EARLY, b""))
+            return True
+        arrived = min(frame.arrived, leader.pending.now)  # the clocks may have gone back since then
+        if arrived >= self._timers.next_time and self._timers.run_due(address, arrived):
+            return False
+        if frame.is_late(item, self._node.loop.time()) and self._may_shed(address, key):
+            status, data = self._shed()
+        else:
+            status, data = self._transact(caller, address, message, context, key)
+            if status == FAILED:
+                self._executor.failures.check(address, Response(status, data), context)
+        leader.sessions.record(session, serial, status, data)
+        leader.answer(caller, (number, status, data))
+        return True
+
+    def _may_shed(self, address: str, key: str | None) -> bool:
+        """Whether a late message may be shed. A retry of one that has run must get the original response."""
+        if not address or self._executor.is_built_in(address):
+            return False
+        return key is None or not is_recorded(self._leader.pending, address, key)
+
+    def _shed(self) -> Response:
+        """Fail a late message. Unlike a refusal, a failure uses the serial, so no duplicate can run later."""
+        response = self._fail(SHED)
+        self._node.refused["shed"] += 1
+        self._log.warning(
+            "the leader is overloaded, and rejects messages that it cannot start in time", key=("shed",)
+        )
+        return response
+
+    def _transact(
+        self, caller: Caller, address: str, message: bytes, context: bytes | None, key: str | None
+    ) -> Response:
+        """Runs a message, and makes room for its response. Raises NotExecutedError if it is refused."""
+        leader = self._leader
+        if not address:  # the empty request only uses its serial
+            leader.make_room(len(NIL))
+            return Response(OK, NIL)
+        try:
+            if key is None or self._executor.is_built_in(address):
+                result = self._executor.run(leader.pending, address, message, context, caller.owner)
+            else:
+                result = run_once(self._executor, leader.pending, address, message, context, caller.owner, key)
+        except UnreadableError as error:
+            if self._deploys.hand_over_for(address, message, error):
+                raise NotExecutedError(f"the leader hands over to another version: {error}") from None
+            return self._fail(failure(error.kind, str(error)))
+        status, data, writes, sent, _, _ = result
+        if status == FAILED:
+            return self._fail(Response(status, data))
+        size = leader.pending.complete(writes)
+        if failed := leader.too_large(size + len(data)) or (self._outbox_failure(sent) if sent else None):
+            return self._fail(failed)
+        if (refused := self._admission(address, message, writes, size + len(data), data)) is not None:
+            if isinstance(refused, StoreFullError):
+                self._node.refused["store_full"] += 1
+                return self._fail(failure(STORE_FULL, str(refused)))
+            if not isinstance(refused, DiskFullError):
+                raise refused
+            failed = self._fail(failure(DISK_FULL, str(refused)))
+            self._node.refused["disk_full"] += 1
+            return failed
+        leader.make_room(size + len(data))
+        leader.write(writes, size, sent)
+        if self._deploys.compatibility.may_differ:
+            self._deploys.count_run(address, message)
+        return Response(status, data)
+
+    def _admission(
+        self, address: str, message: bytes, writes: Writes, size: int, reply: bytes
+    ) -> NotExecutedError | None:
+        if not address.startswith(PREFIX):
+            return self._leader.admission(address, writes, size, reply)
+        if not is_take(message):
+            return None
+        leader, is_own = self._leader, address.startswith(f"{PREFIX}$")  # such as that of a singleton
+        full = None if is_own else leader.limit.refusal(leader.pending.data.size, QUEUE_STORE_SHARE)
+        return full or leader.way_out_refusal(size, WHOLE_MARGIN)
+
+    def _fail(self, response: Response) -> Response:
+        """Makes room for a failure. It is a write, too, so this raises the refusal of full disks."""
+        if (error := self._leader.disk_refusal(len(response.data), NO_GROWTH_SHARE)) is not None:
+            raise error
+        self._leader.make_room(len(response.data))
+        return response
+
+    def _outbox_failure(self, sent: Sequence[Channel]) -> Response | None:
+        """The result of a job is never refused."""
+        for receiver in {channel.receiver: None for channel in sent if not channel.sender.startswith("$")}:
+            size = self._leader.pending.data.count(store_keys.prefix_of(OUTBOX, receiver))
+            if size >= OUTBOX_MAX:
+                return failure(OVERLOADED, f"{size:,} messages wait for {receiver}; see `casty actors outbox`")
+        return None

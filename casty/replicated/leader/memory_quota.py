@@ -1,0 +1,83 @@
+"""`StoreLimit` keeps the store within the memory of every member (spec REQUEST-10).
+
+Each member tells its limit to the others. The lowest one counts, and not that of a majority as with disks: a
+member with a full disk can wait, but one without memory is killed. `Leader.admission` applies the limit.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, Final
+
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.base.text import in_units
+from casty.errors import StoreFullError
+from casty.log.host import RaftHost
+from casty.network.connection import Connection
+from casty.network.mesh import MeshObserver
+from casty.network.node import Node
+from casty.raft.types import ServerId
+from casty.replicated.store.state_machine import Store
+from casty.wire.messages import Peers
+
+logger = logger_of(__name__)
+
+WARNING_SHARE: Final = 0.8
+"""Memory is low if the store takes this share of the limit."""
+
+REMEDY: Final = "delete data, or raise max_store_size"
+
+
+class StoreLimit(MeshObserver):
+    """The limits of all members. That of a member stays in force while it is away, because it may return."""
+
+    def __init__(self, node: Node, host: RaftHost, store: Store) -> None:
+        self.least = self._own = node.options.max_store_size
+        """The lowest limit, in bytes."""
+        self._node = node
+        self._host = host
+        self._store = store
+        self._told: dict[ServerId, int] = {}
+        self._log = LimitedLogger(logger, node.log_limiter)
+        host.mesh.subscribe(self)
+        node.on_tick(self._tick)
+
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
+        if message.max_store_size is not None and connection.server is not None:
+            self._told[connection.server] = message.max_store_size
+            self._keep_members()
+
+    def _keep_members(self) -> None:
+        configuration = self._host.peers.configuration
+        members = () if configuration is None else configuration.servers
+        self._told = {server: limit for server, limit in self._told.items() if server in members}
+        self.least = min([self._own, *self._told.values()])
+
+    def _tick(self) -> None:
+        self._keep_members()
+        status = self.status()
+        if status["is_low"]:
+            level, state = (logging.ERROR, "full") if status["is_full"] else (logging.WARNING, "nearly full")
+            sizes = f"it takes {in_units(status['size'])} of memory, and its limit is {in_units(self._own)}"
+            text = f"the store of {self._node.known_as} is {state}: {sizes}; {REMEDY}"
+            self._log.log(level, text, key=("store", state))
+
+    def status(self) -> dict[str, Any]:
+        """The key "memory" of a node's status."""
+        size, limit = self._store.data.size, self._own
+        return {"size": size, "limit": limit, "is_low": size >= WARNING_SHARE * limit, "is_full": size >= limit}
+
+    def refusal(self, size: int, share: float = 1.0) -> StoreFullError | None:
+        """Why a store of `size` bytes must not grow beyond that share of the limits; None if it may grow."""
+        if size < share * self.least:
+            return None
+        limits = {server.node_id: limit for server, limit in self._told.items()}
+        limits[self._node.identity.node_id] = self._own
+        names = ", ".join(sorted(name for name, limit in limits.items() if limit == self.least))
+        return StoreFullError(f"the store has reached its limit of {in_units(self.least)} on {names}; {REMEDY}")
+
+    @property
+    def refusing(self) -> str:
+        """Why a leader must refuse all that adds data; empty if it need not."""
+        return str(self.refusal(self._store.data.size) or "")

@@ -1,0 +1,193 @@
+"""`Deploys`: which member can run a message while the members have different code, and the hand-over to it
+(spec REPLICA-10). It also deletes the actors that a new version has retired."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.base.sorted_map import SortedMap, end_of
+from casty.errors import NotExecutedError
+from casty.log.host import RaftHost
+from casty.network.node import Node
+from casty.raft.types import ServerId
+from casty.replicated.execution.builtin_types import OWN_TYPES
+from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.leader.name_collisions import stored_groups
+from casty.replicated.leader.pipeline import Leader
+from casty.replicated.store import change_index
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.keys import (
+    ACTORS,
+    CHANGES,
+    IDEMPOTENCY,
+    JOBS,
+    KEPT,
+    REPEATING,
+    ROWS,
+    TIMERS,
+    TOMBSTONES,
+)
+from casty.replicated.store.pending import PendingState
+from casty.values.application_errors import ERROR_TYPE
+from casty.values.registry import qualname_in
+from casty.values.relocation import meanings
+from casty.wire.member_schema import AnyFields, Fields, Schema, Shape, first_unreadable, type_name_of
+
+logger = logger_of(__name__)
+
+START_TICKS = 2
+"""So long after its start, a program may be about to give its node the first class."""
+
+
+class Deploys:
+    """Compares a message with what the other members have told of their classes."""
+
+    def __init__(self, node: Node, host: RaftHost, leader: Leader, executor: Executor) -> None:
+        self.retired: set[str] = set()
+        """The names whose actors this version deletes."""
+        self.compatibility = host.compatibility
+        self._node = node
+        self._host = host
+        self._leader = leader
+        self._executor = executor
+        self._runs = Counter[tuple[str, str | None]]()
+        """The messages since the last tick, by the name of their actor and their type."""
+        self._log = LimitedLogger(logger, node.log_limiter)
+        node.on_tick(self._delete_retired)
+        node.on_tick(self._runs.clear)
+
+    def _others_have(self, name: str) -> bool:
+        return any(told is not None and name in told.classes for told in self.compatibility.members.values())
+
+    def able(
+        self, data: SortedMap, address: str, message: bytes, error: UnreadableError
+    ) -> Callable[[ServerId], bool]:
+        """A test whether another member can run what this one cannot."""
+        codes = self._codes_for(data, address, message, error)
+        return lambda server: self.compatibility.checksum_of(server) in codes
+
+    def _codes_for(self, data: SortedMap, address: str, message: bytes, error: UnreadableError) -> set[int]:
+        """The checksums of the other members' code that can run it."""
+        needs: dict[str, tuple[bytes | None, bytes | None]] = {error.address: (None, error.row)}
+        needs[address] = message, error.row if error.address == address else None
+        return {
+            code
+            for code, schema in self.compatibility.other_codes().items()
+            if all(can_run(schema, data, each, sent, row) for each, (sent, row) in needs.items())
+        }
+
+    def count_run(self, address: str, message: bytes) -> None:
+        """Counts a message that has just run here against the code that could not run it.
+
+        That takes as long as the message. So only the 1st, 2nd, 4th, ... of a kind and a tick is compared, and
+        stands for those since the last one.
+        """
+        kind = address.partition("/")[0], type_name_of(message)
+        runs = self._runs[kind] = self._runs[kind] + 1
+        if runs.bit_count() == 1 and not self._executor.is_built_in(address):
+            for code, schema in self.compatibility.other_codes().items():
+                if not can_run(schema, self._leader.pending.data, address, message, None):
+                    self._host.policy.count(code, runs // 2 - runs)
+
+    def hand_over_for(
+        self, address: str, message: bytes, error: UnreadableError, *, is_repeated: bool = False
+    ) -> bool:
+        """Lets a voter lead that can run the message, if the policy finds one. There is no pending state
+        afterwards. A message counts for the policy only once, so a later attempt `is_repeated`.
+
+        Raises NotExecutedError while this program may be about to declare its first class.
+        """
+        policy = self._host.policy
+        codes = self._codes_for(self._leader.pending.data, address, message, error)
+        successor = policy.successor_for_message(codes)
+        if not is_repeated:
+            for code in codes:
+                policy.count(code, 1)
+        if successor is not None:
+            self._leader.hand_over(successor, f"its version can run this: {error}")
+        elif self._host.health.ticks < START_TICKS and not self._host.applier.is_active:
+            raise NotExecutedError(f"the leader, {self._node.known_as}, has just started: {error}")
+        return successor is not None
+
+    def report(self, address: str, message: bytes, error: UnreadableError, *, is_repeated: bool) -> None:
+        """Hands over for a stored message that cannot run here, or else logs it."""
+        try:
+            if self.hand_over_for(address, message, error, is_repeated=is_repeated):
+                return
+        except NotExecutedError:
+            return
+        text = f"messages or timers for {address} wait, see `casty actors outbox`: {error}"
+        self._log.error(text, key=("unreadable", address.partition("/")[0], error.kind), actor=address)
+
+    def common_code(self) -> int | None:
+        """A checksum of this member's classes and types; None while another member tells other ones."""
+        compatibility = self.compatibility
+        return None if compatibility.may_differ and compatibility.other_codes() else compatibility.checksum()
+
+    def retire(self, name: str) -> None:
+        """Deletes the actors with this name, when no member may have their class."""
+        self.retired.add(name)
+
+    def _delete_retired(self) -> None:
+        if self._leader.is_ready and self.compatibility.knows_all:
+            data = self._leader.pending.data
+            for name in sorted(self.retired):
+                key = store_keys.actor_key(name)
+                is_stored = data.get(key) or data.first(key + b"/") or data.get(change_index.switch_key(name))
+                if is_stored and not self._others_have(name):
+                    self._leader.change(partial(_delete_actors, name))
+
+
+def _delete_actors(name: str, pending: PendingState) -> None:
+    pending.set(store_keys.actor_key(name), None)
+    pending.set(store_keys.MIGRATIONS + name.encode(), None)
+    pending.set(change_index.switch_key(name), None)
+    pending.set(change_index.last_change_key(name), None)
+    pending.indexed.discard(name.encode())
+    for space in (ACTORS, ROWS, TIMERS, REPEATING, JOBS, IDEMPOTENCY, CHANGES, TOMBSTONES):
+        for end in (b"/", b"\0"):
+            prefix = space + name.encode() + end
+            pending.delete_range(prefix, end_of(prefix))
+
+
+def can_run(schema: Schema, data: SortedMap, address: str, message: bytes | None, row: bytes | None) -> bool:
+    """Whether a member can run this message for the actor as it is stored, and read this row.
+
+    It says yes where the schema leaves that open: a missing field may have a default.
+    """
+    record = data.get(store_keys.actor_key(address))
+    attributes = None if record is None else store_keys.attributes_of(record)
+    actor = schema.classes.get(address.partition("/")[0])
+    if actor is None or (
+        attributes and not actor.migrates and store_keys.looks_renamed(attributes, actor.attributes)
+    ):
+        return False
+    types: dict[str, Shape | AnyFields] = dict.fromkeys((*OWN_TYPES, ERROR_TYPE), AnyFields())
+    for kind, shape in (schema.types or {}).items():
+        lenient = Fields(frozenset(), shape.needed | shape.others) if isinstance(shape, Fields) else shape
+        types[kind] = AnyFields() if kind in schema.migrating else lenient
+    known = [value for key, value in (attributes or {}).items() if key.removesuffix(KEPT) in actor.attributes]
+    values = [value for value in (message, row, *known) if isinstance(value, bytes)]
+
+    def meaning(name: str) -> str:
+        if name in types:
+            return name
+        alike = [each for each in types if qualname_in(each) == qualname_in(name)]
+        return next(iter(meanings(name, alike, stored_groups(data, qualname_in(name)))), name)
+
+    try:
+        sent = None if message is None else type_name_of(message)
+        is_taken = (
+            actor.messages is None or sent is None or sent in actor.messages or meaning(sent) in actor.messages
+        )
+        return is_taken and (
+            schema.types is None
+            or not any(first_unreadable(each, types, schema.members, meaning) for each in values)
+        )
+    except Exception:  # a client may send any bytes
+        return False

@@ -1,0 +1,65 @@
+"""The store's list of namesakes: classes with one name that a version has had side by side (spec VALUE-11).
+
+`Namesakes` writes it on the leader, and `AskedNamesakes` reads it for a client.
+"""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+from casty.base.sorted_map import SortedMap
+from casty.log.members.schemas import Compatibility
+from casty.network.node import Node
+from casty.replicated.leader.pipeline import Leader, LeaderObserver
+from casty.replicated.store.keys import NAMESAKES
+from casty.values.packing import pack, unpack
+from casty.values.registry import qualname_in
+from casty.values.relocation import Moves, groups_in
+
+
+def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
+    stored = data.get(NAMESAKES + qualname.encode())
+    return [] if stored is None else cast("list[list[str]]", unpack(stored))
+
+
+class Namesakes(LeaderObserver):
+    """A leader lists its namesakes before its first transaction, and later imports at the next tick."""
+
+    def __init__(self, node: Node, leader: Leader, compatibility: Compatibility, moves: Moves) -> None:
+        self._leader = leader
+        self._compatibility = compatibility
+        self._moves = moves
+        self._listed: dict[str, list[str]] = {}
+        leader.subscribe(self)
+        node.on_tick(self.store)  # a program may import modules later
+
+    def pending_state_begins(self) -> None:
+        self._listed = {}
+        self.store()
+
+    def store(self) -> None:
+        """Appends the groups that the store lacks, if this node leads."""
+        leader = self._leader
+        if not leader.is_ready or not self._compatibility.here.classes:
+            return
+        if (own := self._moves.own_groups()) == self._listed:
+            return
+        self._listed, has_news = own, False
+        for qualname, group in own.items():
+            groups = stored_groups(leader.pending.data, qualname)
+            if not any(set(group) <= set(each) for each in groups):
+                key, value = NAMESAKES + qualname.encode(), pack([*groups, group])
+                leader.make_room(len(key) + len(value))
+                leader.pending.set(key, value)
+                has_news = True
+        if has_news:
+            leader.change(lambda pending: None).add_done_callback(lambda it: it.cancelled() or it.exception())
+
+    def answer(self, data: SortedMap, name: str) -> dict[str, Any]:
+        """For the op `namesakes`. A member that has not led yet may answer queries, so its types count, too."""
+        qualname, here = qualname_in(name), self._compatibility.here.types or {}
+        told = [schema.types or {} for schema in self._compatibility.members.values() if schema is not None]
+        versions = [self._moves.own_groups(), *(groups_in(each) for each in told if each.keys() != here.keys())]
+        return {
+            "groups": stored_groups(data, qualname) + [own[qualname] for own in versions if qualname in own]
+        }

@@ -1,0 +1,116 @@
+"""`Outbox`: on the leader, it runs the messages that replicated actors have sent to each other (spec
+REPLICA-14).
+
+The channels take turns. A message that cannot run holds up only its own channel. The outcomes of jobs have no
+order, so one of them holds up nothing.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+from casty.base.sorted_map import end_of
+from casty.network.node import Node
+from casty.replicated.execution.executor import Executor
+from casty.replicated.leader.delivery import Problem, StoredMessages
+from casty.replicated.leader.mixed_versions import Deploys
+from casty.replicated.leader.pipeline import Leader
+from casty.replicated.protocol.job_messages import PREFIX as QUEUES
+from casty.replicated.scheduling.scheduler import Kind, Scheduler
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.keys import DEAD, OUTBOX, Channel, OutboxMessage
+from casty.replicated.store.state_machine import STAMP_BYTES, Writes
+
+
+class Outbox(StoredMessages):
+    """The channels that have messages."""
+
+    def __init__(
+        self, node: Node, leader: Leader, scheduler: Scheduler, executor: Executor, deploys: Deploys
+    ) -> None:
+        super().__init__(node, leader, scheduler, executor, deploys)
+        self._ready: OrderedDict[Channel, None] = OrderedDict()
+        """The channels that may have a message."""
+        self._unseen = OUTBOX
+        """The channels from this key on may be those of earlier leaders."""
+        self._starts: dict[Channel, bytes] = {}
+        """The outcomes with lower keys wait. They are in `problems` with their own keys."""
+
+    def pending_state_begins(self) -> None:
+        super().pending_state_begins()
+        self._ready.clear()
+        self._starts.clear()
+        self._unseen = OUTBOX
+        self._scheduler.add(Kind.BACKGROUND, self._find_next)
+
+    def _find_next(self) -> bool:
+        if (key := self._leader.pending.data.first(OUTBOX, self._unseen)) is None:
+            return False
+        self._unseen = end_of(key[:-STAMP_BYTES])
+        channel = Channel.of(key)
+        if self._leader.pending.pauses.holds(channel.receiver):  # its name may have a million channels
+            name, slash, _ = channel.receiver.partition("/")
+            self._unseen = end_of(OUTBOX + f"{name}/".encode() if slash else store_keys.prefix_of(OUTBOX, name))
+        self.message_sent(channel)
+        return True
+
+    def message_sent(self, channel: Channel) -> None:
+        if (pauses := self._leader.pending.pauses) and pauses.holds(channel.receiver):
+            return
+        if not self.problems or channel.prefix() not in self.problems:
+            self._ready[channel] = None
+            self._scheduler.add(Kind.OUTBOX, self._run_next)
+
+    def _run_next(self) -> bool:
+        if self._ready:
+            self._run_first(self._ready.popitem(last=False)[0])
+        return bool(self._ready)
+
+    def _tick(self) -> None:
+        super()._tick()
+        if not self.problems:
+            self._starts.clear()
+
+    def _retry(self, waiting: bytes) -> None:
+        channel = Channel.of(waiting)
+        if waiting == channel.prefix():
+            self._run_first(channel)
+        elif (value := self._leader.pending.data.get(waiting)) and (
+            problem := self._deliver(channel, waiting, OutboxMessage.decode(value))
+        ):
+            self._wait(waiting, problem)
+
+    def _run_first(self, channel: Channel) -> None:
+        data, prefix = self._leader.pending.data, channel.prefix()
+        if (key := data.first(prefix, self._starts.get(channel, b""))) is None:
+            return
+        if (problem := self._deliver(channel, key, OutboxMessage.decode(data.get(key) or b""))) is not None:
+            if not channel.sender.startswith(QUEUES):
+                self._wait(prefix, problem)
+                return
+            self._wait(key, problem)
+            self._starts[channel] = key + b"\0"
+        if data.first(prefix, key + b"\0") is not None:
+            self._ready[channel] = None
+            self._scheduler.add(Kind.OUTBOX, self._run_next)
+
+    def _deliver(self, channel: Channel, key: bytes, sent: OutboxMessage) -> Problem | None:
+        """Returns why the message must wait, or None."""
+        consume, dead_key = Writes(), DEAD + key[len(OUTBOX) :]
+        consume.keys[key] = None
+        if sent.job is None:
+            return self._run(channel.receiver, sent, consume, dead_key, None)
+        pending, job_key = self._leader.pending, store_keys.job_key(channel.receiver, sent.job.stamp)
+        is_awaited = pending.data.get(job_key) is not None
+        is_taken = is_awaited and bool(sent.message)
+        if not is_taken and sent.job.enqueue is not None:  # the key stays, for the result of a second try
+            dead_key = Channel(channel.sender, channel.receiver).prefix(DEAD) + sent.job.stamp
+            return self._set_aside(sent._replace(message=sent.job.enqueue), consume, dead_key, sent.job.error)
+        if is_awaited:
+            consume.keys[job_key] = None
+            record = pending.data.get(store_keys.actor_key(channel.receiver))
+            store_keys.note_change(consume, channel.receiver, record, pending.new_stamp())
+        if is_taken:
+            return self._run(channel.receiver, sent, consume, dead_key, consume)
+        size = pending.complete(consume)
+        return self._write(consume, size, self._leader.admission(channel.receiver, consume, size))

@@ -1,0 +1,79 @@
+"""`LeaseActor`, the built-in replicated actor of each lease that is held (spec LEASE-1).
+
+It knows no time. The leader frees a lease that was not renewed for long (`casty.replicated.leases.expiry`), and
+`leases.timing` says why two holders never overlap. Its messages are plain arrays, so a client in
+any language can send them.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, cast
+
+from casty.base.node_ids import is_node_id
+from casty.base.text import shown
+from casty.replicated.api.actor import ReplicatedActor, ReplicatedContext
+from casty.replicated.execution.invocation import Invocation
+from casty.replicated.protocol.lease_messages import (
+    MILLIS_MAX,
+    MILLIS_MIN,
+)
+
+_ID_BYTES: Final = 16
+
+
+class LeaseActor(ReplicatedActor[list[Any]]):
+    """It exists only while the lease is held."""
+
+    def __init__(self) -> None:
+        self.token = 0
+        self.owner = ""
+        self.holder = ""
+        self.store = b""
+        self.boot = b""
+        self.millis = 0
+        self.renewals = 0
+
+    async def receive(self, msg: list[Any], ctx: ReplicatedContext[list[Any]]) -> None:
+        invocation = cast("Invocation", ctx)
+        sender = invocation.sender
+        is_owner = not ctx.is_new and sender is not None and sender.name == self.owner
+        match msg:
+            case ["look"]:
+                ctx.reply(None if ctx.is_new else [self.token, self.holder, self.store, self.boot])
+            case ["take", int(seen), str(holder), bytes(store), bytes(boot), int(millis)] if sender is not None:
+                _check_take(ctx.key, holder, store, boot, millis, is_member=sender.is_member)
+                # No two processes use one data directory, so the earlier boot has ended.
+                is_earlier_boot = is_owner and seen == self.token and store == self.store and boot != self.boot
+                if ctx.is_new or is_earlier_boot:
+                    self._grant(invocation.new_token(), sender.name, holder, store, boot, millis)
+                ctx.reply(self.token if ctx.is_new or is_earlier_boot else 0)
+            case ["renew", int(token)]:
+                ctx.reply(is_held := is_owner and token == self.token)
+                self.renewals += is_held
+            case ["release", int(token)]:
+                ctx.reply(is_held := is_owner and token == self.token)
+                self.token = 0 if is_held else self.token
+            case ["expire", int(token), int(renewals)] if sender is None:
+                self.token = 0 if (token, renewals) == (self.token, self.renewals) else self.token
+            case _:
+                raise ValueError(f"a lease takes take, renew, release and look, not {shown(msg)}")
+        if not self.token:
+            ctx.stop()
+
+    def _grant(self, token: int, owner: str, holder: str, store: bytes, boot: bytes, millis: int) -> None:
+        self.token = token
+        self.owner = owner
+        self.holder = holder
+        self.store = store
+        self.boot = boot
+        self.millis = millis
+        self.renewals = 0
+
+
+def _check_take(name: str, holder: str, store: bytes, boot: bytes, millis: int, *, is_member: bool) -> None:
+    if name.startswith("$") and not is_member:
+        raise PermissionError(f"the lease {name!r} belongs to Casty, and needs the role member")
+    if not MILLIS_MIN <= millis <= MILLIS_MAX:
+        raise ValueError(f"a lease lasts {MILLIS_MIN} to {MILLIS_MAX:,} milliseconds, not {millis:,}")
+    if not is_node_id(holder) or len(store) != _ID_BYTES or len(boot) != _ID_BYTES:
+        raise ValueError(f"the holder is {shown([holder, store, boot])}; expected the three ids of a hello")

@@ -1,0 +1,49 @@
+"""Compares the result of a job with the R of its `Job[R]`, which a deploy may have changed (VALUE-12)."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass, replace
+from types import get_original_bases
+from typing import Any, Final, get_args, get_origin
+
+from casty.errors import SerializationError
+from casty.replicated.api.jobs import Done, Job
+from casty.values.field_types import Check, check_of
+
+LOOSE_TYPE: Final = "casty:Loose"
+
+
+@dataclass(frozen=True, slots=True)
+class Loose:
+    """A result that did not fit the R of the version that has made it. Python does not enforce hints."""
+
+    value: object
+
+
+def marked(job: object, result: object) -> object:
+    """The result as it is sent."""
+    return result if _fits(job, result) else Loose(result)
+
+
+def checked(done: Done[object]) -> Done[object]:
+    """The message as its actor gets it. Raises SerializationError if the result has the type of another R."""
+    if isinstance(done.result, Loose):
+        return replace(done, result=done.result.value)
+    if not _fits(done.job, done.result):
+        raise SerializationError(
+            f"the result of a {type(done.job).__qualname__} is a {type(done.result).__qualname__}, which "
+            "does not fit the R of its Job[R] now: declare Job[Old | New] while such results exist"
+        )
+    return done
+
+
+def _fits(job: object, result: object) -> bool:
+    kind: Any = type(job)
+    return _check_of(kind).fits(result)
+
+
+@functools.lru_cache(1024)
+def _check_of(kind: type) -> Check:
+    bases = (base for cls in kind.__mro__ for base in get_original_bases(cls))
+    return check_of(next((get_args(base)[0] for base in bases if get_origin(base) is Job), Any))

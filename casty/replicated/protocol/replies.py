@@ -1,0 +1,77 @@
+"""`reply_in`: the reply or the error that an asker gets for a response. A client and an actor get the same."""
+
+from __future__ import annotations
+
+from typing import Any, Final, cast
+
+from casty.errors import (
+    ActorFailedError,
+    ActorNotFoundError,
+    CastyError,
+    CursorExpiredError,
+    DiskFullError,
+    IdempotencyKeyReusedError,
+    NotPermittedError,
+    OverloadedError,
+    ResultLostError,
+    SerializationError,
+    StoreFullError,
+)
+from casty.remote.ask_errors import application_error
+from casty.replicated.protocol.requests import (
+    CURSOR_EXPIRED,
+    DISK_FULL,
+    KEY_REUSED,
+    LOST,
+    NOT_FOUND,
+    NOT_PERMITTED,
+    OK,
+    OVERLOADED,
+    REJECTED,
+    STORE_FULL,
+    Response,
+)
+from casty.values.packing import unpack
+from casty.values.value_codec import ValueCodec
+
+_ERRORS: Final[dict[str, type[CastyError]]] = {
+    NOT_FOUND: ActorNotFoundError,
+    OVERLOADED: OverloadedError,
+    DISK_FULL: DiskFullError,
+    STORE_FULL: StoreFullError,
+    NOT_PERMITTED: NotPermittedError,
+    KEY_REUSED: IdempotencyKeyReusedError,
+}
+
+
+def reply_in(codec: ValueCodec, response: Response, address: str, message: object) -> Any:
+    """The reply in a response. Raises the error of every other one."""
+    if response.status == OK:
+        try:
+            return codec.decode(response.data)
+        except SerializationError as error:
+            text = f"the message has taken effect, but its reply cannot be decoded: {error}"
+            raise ResultLostError(with_actor(text, address, message)) from error
+    if response.status == REJECTED:
+        _, text, data = cast("list[Any]", unpack(response.data))
+        raise application_error(codec, text, data)
+    kind, _, text = response.data.decode(errors="replace").partition(": ")
+    if kind == LOST:
+        raise ResultLostError(with_actor(text, address, message))
+    if kind == CURSOR_EXPIRED:
+        raise CursorExpiredError(f"{text}; empty your copy of {address!r}, and begin again without a cursor")
+    if kind in _ERRORS:
+        raise _ERRORS[kind](with_actor(f"the message has no effect: {text}", address, message))
+    raise ActorFailedError(kind, text, None, address, type(message).__qualname__).with_effect("no")
+
+
+def error_text(response: Response) -> str:
+    """The type and the text of the error in a response, for a dead letter."""
+    if response.status == REJECTED:
+        kind, text, _ = cast("list[Any]", unpack(response.data))
+        return f"{kind}: {text}" if text else str(kind)
+    return response.data.decode(errors="replace").removeprefix("$")
+
+
+def with_actor(text: object, address: str, message: object) -> str:
+    return f"{text} (replicated actor {address}, message {type(message).__qualname__})"

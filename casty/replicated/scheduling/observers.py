@@ -1,0 +1,92 @@
+"""`Observers`: the queries that wait until one of the keys changes that they have read (spec REPLICA-11).
+
+A change only moves the waiting requests back to the queues of their callers. The scheduler runs them later.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Any
+
+from casty.base.containers import OrderedSet
+from casty.network.node import Node
+from casty.replicated.protocol.requests import RequestFrame
+from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, OpenFrame
+from casty.replicated.scheduling.scheduler import Kind, Scheduler
+from casty.replicated.store.keys import ACTORS
+from casty.replicated.store.state_machine import Store, Writes
+
+WAIT_SECONDS = 10.0
+"""How long a query waits for a change. Its caller then asks again. So a member that is cut off is noticed, and
+the request of an observer that has gone does not stay."""
+
+type Keys = tuple[bytes, ...]
+
+
+class Observers:
+    """`wake` gets the requests of one caller for the same keys, when one has changed or their time is over."""
+
+    def __init__(
+        self, node: Node, store: Store, scheduler: Scheduler, wake: Callable[[OpenFrame], None]
+    ) -> None:
+        self._node = node
+        self._scheduler = scheduler
+        self._wake = wake
+        self._frames: dict[tuple[Keys, Caller], OpenFrame] = {}
+        self._by_key = defaultdict[bytes, OrderedSet[OpenFrame]](OrderedSet)
+        self._by_age: OrderedDict[OpenFrame, tuple[Keys, float]] = OrderedDict()
+        """Their keys, and when the wait began."""
+        self._all_changed_at = -inf
+        """When any key may have changed last."""
+        store.subscribe(self._note_change)
+        node.on_tick(self._tick)
+
+    def add(self, keys: Keys, origin: OpenFrame, item: Sequence[Any]) -> None:
+        """Lets one request of that frame wait for these keys."""
+        caller, size = origin.caller, REQUEST_BYTES + sum([len(each) for each in item if type(each) is bytes])
+        if (frame := self._frames.get((keys, caller))) is None:
+            requests = RequestFrame(origin.requests.kind, b"", 0, [])
+            frame = OpenFrame(caller, requests, origin.account, 0, origin.arrived, may_wait=False)
+            self._frames[keys, caller] = frame
+            self._by_age[frame] = keys, self._node.loop.time()
+            for key in keys:
+                self._by_key[key].add(frame)
+            size += REQUEST_BYTES * (len(keys) - 1)
+        frame.requests.items.append(item)
+        frame.size += size
+        frame.account.add(size)
+
+    def _note_change(self, writes: Writes | None) -> None:
+        if not self._by_key:
+            return
+        if writes is None or any(start.startswith(ACTORS) for start, _ in writes.ranges):
+            self._all_changed_at = self._node.loop.time()
+            self._scheduler.add(Kind.OBSERVERS, self._wake_oldest)
+            return
+        for key in [key for key in writes.keys if key in self._by_key]:
+            for frame in list(self._by_key.get(key, ())):
+                self._end_wait(frame)
+
+    def _end_wait(self, frame: OpenFrame) -> None:
+        keys, _ = self._by_age.pop(frame)
+        del self._frames[keys, frame.caller]
+        for key in keys:
+            self._by_key[key].discard(frame)
+            if not self._by_key[key]:
+                del self._by_key[key]
+        self._wake(frame)
+
+    def _tick(self) -> None:
+        if self._by_age:
+            self._scheduler.add(Kind.OBSERVERS, self._wake_oldest)
+
+    def _wake_oldest(self) -> bool:
+        if not self._by_age:
+            return False
+        frame, (_, since) = next(iter(self._by_age.items()))
+        if since > max(self._all_changed_at, self._node.loop.time() - WAIT_SECONDS):
+            return False
+        self._end_wait(frame)
+        return True

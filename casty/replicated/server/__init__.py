@@ -1,0 +1,1 @@
+"""Wires the other packages together on a member, dispatches incoming requests, and serves reads."""

@@ -1,0 +1,126 @@
+"""`RequestHandler`: takes the frames of requests on a member, and gives each to the part that runs it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from casty.base.containers import OrderedSet
+from casty.errors import CastyError, OverloadedError, SerializationError
+from casty.network.connection import Connection
+from casty.network.mesh import Mesh, MeshObserver
+from casty.network.node import Node
+from casty.network.roles import MEMBER
+from casty.network.x509 import Caller as Certified
+from casty.replicated.leader.client_writes import Messages
+from casty.replicated.leader.pipeline import Leader, LeaderObserver
+from casty.replicated.protocol.requests import FEED, FORWARD, OBSERVE, READS, RENEW, Answer, Owner, RequestFrame
+from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, OpenFrame
+from casty.replicated.scheduling.scheduler import Kind, Scheduler
+from casty.replicated.server.reads import Reads
+from casty.replicated.store.clock import LogClock
+from casty.values.packing import LIGHT_BYTES_MAX, pack
+from casty.wire.messages import Requests, Responses
+
+
+class RequestHandler(MeshObserver, LeaderObserver):
+    """Has a `Caller` for each connection that has sent requests."""
+
+    def __init__(
+        self,
+        node: Node,
+        mesh: Mesh,
+        clock: LogClock,
+        scheduler: Scheduler,
+        leader: Leader,
+        messages: Messages,
+        reads: Reads,
+    ) -> None:
+        self._node = node
+        self._mesh = mesh
+        self._clock = clock
+        self._scheduler = scheduler
+        self._leader = leader
+        self._messages = messages
+        self._reads = reads
+        self._callers: dict[Connection, Caller] = {}
+        self._writers: OrderedSet[Caller] = OrderedSet()
+        """The callers whose requests may wait for the pending state, also after the end of their connection."""
+        self._own: Caller | None = None
+        leader.subscribe(self)
+        node.on_tick(self._tick)
+
+    def take(self, connection: Connection, message: Requests) -> None:
+        """Takes the frame of another process. Raises ProtocolError if it has another form."""
+        requests = RequestFrame.decode(message.requests)
+        if (caller := self._callers.get(connection)) is None:
+            send = partial(self._send, connection)
+            owner = _owner_of(connection.caller)
+            caller = Caller(self._node, self._scheduler, owner, connection.share, send, connection.out)
+            self._callers[connection] = caller
+        self._take(caller, requests, len(message.requests))
+
+    def take_own(self, requests: RequestFrame, size: int, respond: Callable[[list[Answer]], None]) -> None:
+        """Takes a frame of this node itself, of `size` bytes. `respond` is always the same."""
+        if self._own is None:
+            certificates = self._mesh.certificates
+            owner = _owner_of(None if certificates is None else certificates.own)
+            self._own = Caller(self._node, self._scheduler, owner, self._mesh.gate.own_share(), respond, None)
+        self._take(self._own, requests, size)
+
+    def _send(self, connection: Connection, answers: list[Answer]) -> None:
+        connection.send(self._node.wire.encode(Responses(pack(answers))), flush=True)
+
+    def _take(self, caller: Caller, requests: RequestFrame, size: int) -> None:
+        share = caller.share
+        account = share.observers if requests.kind in (OBSERVE, FEED) else share.requests
+        held = size + REQUEST_BYTES * (1 + len(requests.items))
+        weight_max = None
+        if size > LIGHT_BYTES_MAX and share.weight_max is not None:
+            sizes = [len(part) for item in requests.items for part in item if type(part) is bytes]
+            weight_max = share.weight_max if max(sizes, default=0) > LIGHT_BYTES_MAX else None
+        frame = OpenFrame(caller, requests, account, held, self._clock.now(), weight_max=weight_max)
+        error = self._refusal(frame)
+        account.add(held)
+        if error is not None:
+            frame.refuse(error)
+        elif requests.kind in READS:
+            self._reads.take(frame)
+        elif requests.kind == RENEW:
+            self._writers.add(caller)
+            caller.queue(Kind.RENEWALS, self._messages.renew).add(frame)
+        else:
+            self._writers.add(caller)
+            self._messages.note_arrival(frame)
+            caller.queue(Kind.CLIENTS, self._messages.run).add(frame)
+
+    def _refusal(self, frame: OpenFrame) -> CastyError | None:
+        kind, share = frame.requests.kind, frame.caller.share
+        if kind == FORWARD and not frame.caller.owner.is_member:
+            share.refuse("role", text := f"a request of the kind {FORWARD} needs the role {MEMBER}")
+            return SerializationError(text)
+        if not frame.account.has_room(frame.size):
+            return OverloadedError(share.refuse_more(frame.account))
+        return None if kind in READS else self._leader.refusal()
+
+    def writes_refused(self, error: CastyError) -> None:
+        writers, self._writers = self._writers, OrderedSet()
+        for caller in writers:
+            caller.refuse((Kind.CLIENTS, Kind.RENEWALS), error)
+
+    def _tick(self) -> None:
+        for caller in [caller for caller in self._writers if not caller.has_requests]:
+            self._writers.discard(caller)
+
+    def connection_ended(self, connection: Connection) -> None:
+        """The messages of the connection still run, and so does the end of its session."""
+        if (caller := self._callers.pop(connection, None)) is not None:
+            caller.drop_reads()
+
+
+def _owner_of(certified: Certified | None) -> Owner:
+    """A renewed certificate has the same name and role, so it keeps its sessions and leases."""
+    if certified is None:
+        return Owner("", is_member=True, may_work=True)
+    role = certified.role
+    return Owner(f"{role}:{certified.name}", is_member=role is MEMBER, may_work=role.may_work)

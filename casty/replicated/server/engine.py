@@ -1,0 +1,156 @@
+"""`Replicas`: creates the parts of one node that belong to replicated actors."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from casty.base import _protocol as p
+from casty.base.text import CONTROL
+from casty.errors import CastyError
+from casty.log.calls.leader_route import LeaderRoute
+from casty.log.calls.read_barriers import ReadBarriers
+from casty.log.host import RaftHost
+from casty.network.node import Node
+from casty.remote.messaging import RemoteMessaging
+from casty.replicated.admin.erasure import Erasure
+from casty.replicated.admin.file_erasure import FileErasure
+from casty.replicated.admin.repairs import Repairs
+from casty.replicated.api.actor import ReplicatedActor
+from casty.replicated.changes.backfill import IndexBuilder
+from casty.replicated.client.transport import RequestSender
+from casty.replicated.execution.actor_stats import Largest
+from casty.replicated.execution.executor import Executor
+from casty.replicated.jobs.queue import JobQueue
+from casty.replicated.leader.client_writes import Messages
+from casty.replicated.leader.expiry import Expiry
+from casty.replicated.leader.mixed_versions import Deploys
+from casty.replicated.leader.name_collisions import Namesakes
+from casty.replicated.leader.outbox import Outbox
+from casty.replicated.leader.pipeline import Leader
+from casty.replicated.leader.timers import Timers
+from casty.replicated.leases.actor import LeaseActor
+from casty.replicated.leases.expiry import HeldLeases
+from casty.replicated.protocol import job_messages, lease_messages
+from casty.replicated.scheduling.scheduler import Scheduler
+from casty.replicated.server.dispatcher import RequestHandler
+from casty.replicated.server.local_route import NodeRoute
+from casty.replicated.server.reads import Reads
+from casty.replicated.store.clock import LogClock
+from casty.replicated.store.state_machine import Store
+from casty.replicated.upgrades.compatibility_check import StoreCheck
+from casty.replicated.upgrades.migrations import Migrations
+from casty.replicated.upgrades.scanner import StoreReader
+from casty.runtime.message_types import class_name
+
+
+class Replicas:
+    """Each part knows only those that are created before it."""
+
+    def __init__(
+        self,
+        node: Node,
+        host: RaftHost,
+        remote: RemoteMessaging,
+        to_leader: LeaderRoute,
+        barriers: ReadBarriers,
+        store: Store,
+        executor: Executor,
+    ) -> None:
+        self._node = node
+        self._host = host
+        self.store = store
+        self.executor = executor
+        executor.add_built_in(lease_messages.NAME, LeaseActor)
+        executor.add_built_in(job_messages.NAME, JobQueue)
+        self.clock = clock = LogClock(store, host.health.agreed_time)
+        self.scheduler = scheduler = Scheduler(node)
+        scheduler.subscribe(executor.time_limit)
+        self.leader = leader = Leader(node, host, store, clock, scheduler)
+        self.deploys = deploys = Deploys(node, host, leader, executor)
+        self.namesakes = Namesakes(node, leader, host.compatibility, executor.environment.moves)
+        self.timers = Timers(node, leader, scheduler, executor, deploys)
+        self.outbox = Outbox(node, leader, scheduler, executor, deploys)
+        self.repairs = Repairs(node, host, leader, executor, (self.timers, self.outbox))
+        self._expiry = Expiry(node, leader, scheduler)
+        self._indexes = IndexBuilder(node, leader, scheduler)
+        self.erasure = Erasure(node, leader, store, executor, clock.now)
+        self.file_erasure = FileErasure(node, host, store)
+        self.leases = HeldLeases(node, store, leader, executor)
+        self.reader = reader = StoreReader(executor, deploys.retired)
+        self.check = StoreCheck(node, host, remote, store, scheduler, executor, reader)
+        self.migrations = Migrations(node, leader, scheduler, executor, reader, self.check)
+        self._largest = Largest(node, store, scheduler)
+        sender = RequestSender(node.wire)
+        self.reads = Reads(
+            node,
+            host,
+            barriers,
+            store,
+            clock,
+            scheduler,
+            executor,
+            deploys,
+            remote,
+            sender,
+            self._indexes.declared,
+        )
+        messages = Messages(node, leader, executor, self.timers, deploys)
+        self.handler = RequestHandler(node, host.mesh, clock, scheduler, leader, messages, self.reads)
+        self.route = NodeRoute(node, to_leader, sender, host, self.handler, lambda: self.reads.is_able)
+        host.mesh.handle({p.REQUESTS: self.handler.take})
+        host.mesh.handle({p.RESPONSES: sender.take})
+        host.mesh.subscribe(sender)
+        host.mesh.subscribe(self.handler)
+        remote.lookups.find_replicated_with(self.class_at)
+
+    def add(
+        self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object], *, changes: bool
+    ) -> None:
+        """Declares the actors with that name on this node. Raises what `ActorClass` raises, and ValueError."""
+        self._require_free(name)
+        if name in self.deploys.retired:
+            raise ValueError(f"{name!r} is retired; call either replicate() or retire() with a name")
+        self.executor.add(name, kind, arguments)
+        if changes:
+            self._indexes.declared.add(name)
+        self._host.applier.activate()
+        self._host.peers.note_commands()
+        if self._node.is_started:
+            self._node.loop.call_soon(self.check.tick)  # several classes together
+            self._node.loop.call_soon(self.namesakes.store)  # after the names that the program registers next
+
+    def retire(self, name: str) -> None:
+        """See `LogReplicationMixin.retire`."""
+        self._require_free(name)
+        self.deploys.retire(name)
+
+    def _require_free(self, name: str) -> None:
+        if "/" in name:
+            msg = f"the name of replicated actors contains no slash, because their keys follow one: {name!r}"
+            raise ValueError(msg)
+        if name in self.executor.classes:
+            raise ValueError(
+                f"there are already replicated actors {name!r}; each class needs a name of its own"
+            )
+
+    def class_at(self, address: str) -> str | None:
+        """The class of the replicated actor with that address; None if this node has none."""
+        actor_class = self.executor.classes.get(address.partition("/")[0])
+        return None if actor_class is None or CONTROL.search(address) else class_name(actor_class.kind)
+
+    async def top(self) -> dict[str, Any]:
+        """The busiest and the largest actors on this node, as the op `top` answers (spec REPLICA-12)."""
+        largest = await self._largest.ranking()
+        return {
+            "node": self._node.known_as,
+            "busiest": list(map(list, self.executor.busiest.ranking())),
+            "largest": list(map(list, largest)),
+        }
+
+    def end(self, error: CastyError) -> None:
+        """Ends the leader's work, and the requests that this node has given itself."""
+        self.leader.end(error)
+        self.route.end()
+        self.timers.end()
+        self.leases.end()

@@ -1,0 +1,52 @@
+"""Routes a node's own requests, serving them locally when it can and sending them to the leader otherwise."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from casty.log.calls.leader_route import LeaderRoute
+from casty.log.calls.log_service import UnsupportedError
+from casty.log.host import RaftHost
+from casty.network.endpoint import Endpoint
+from casty.replicated.client.route import Route
+from casty.replicated.client.transport import OpenCalls, Request, RequestSender
+from casty.replicated.protocol.requests import READS, Done, RequestFrame
+from casty.replicated.server.dispatcher import RequestHandler
+from casty.wire.member_schema import STORE
+
+
+class NodeRoute(Route):
+    """The requests of a node. It runs them itself if it leads, and its reads if `can_read` says so."""
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        leader: LeaderRoute,
+        sender: RequestSender,
+        host: RaftHost,
+        handler: RequestHandler,
+        can_read: Callable[[], bool],
+    ) -> None:
+        super().__init__(endpoint, leader, sender)
+        self._host = host
+        self._handler = handler
+        self._can_read = can_read
+        self._own = OpenCalls(self._deliver)
+
+    def send(self, request: Request, done: Done) -> None:
+        if self._host.proposals.leads or (request.kind in READS and self._can_read()):
+            self._own.add(request, done)
+            return
+        connection = self.leader.connection()
+        if connection.server is not None and connection.has_listed:
+            schema = self._host.compatibility.schema_of(connection.server)
+            if schema is None or STORE not in schema.machines:  # it would drop the frame
+                raise UnsupportedError(f"there is no store on the leader, {connection.node_id}")
+        self._sender.send(connection, request, done)
+
+    def _deliver(self, frame: RequestFrame, size: int) -> None:
+        self._handler.take_own(frame, size, self._own.take)
+
+    def end(self) -> None:
+        """Ends the requests that wait on this node itself."""
+        self._own.abandon("Raft has ended on this node")

@@ -1,0 +1,257 @@
+"""`Reads`: a member answers queries, observers and readers of changes from its store, after a read barrier
+(spec REPLICA-11).
+
+They need no entry in the log, and never see the pending state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from casty.base.text import shown
+from casty.errors import CastyError, NotExecutedError, SerializationError
+from casty.log.calls.read_barriers import ReadBarriers
+from casty.log.host import RaftHost
+from casty.network.node import Node
+from casty.raft.types import Millis, NodeId
+from casty.remote.messaging import RemoteMessaging
+from casty.replicated.changes.feed import Feeds
+from casty.replicated.client.transport import Request, RequestSender
+from casty.replicated.execution.executor import Executor, Result
+from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.leader.mixed_versions import Deploys
+from casty.replicated.protocol.requests import (
+    FAILED,
+    FEED,
+    FORWARD,
+    OBSERVE,
+    UNCHANGED,
+    Done,
+    Response,
+    failure,
+)
+from casty.replicated.protocol.shedding import SHED
+from casty.replicated.scheduling.observers import Keys, Observers
+from casty.replicated.scheduling.request_queues import REQUEST_BYTES, OpenFrame
+from casty.replicated.scheduling.scheduler import Kind, Scheduler
+from casty.replicated.store import ids
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.clock import LogClock
+from casty.replicated.store.pending import View
+from casty.replicated.store.state_machine import Store
+from casty.values.packing import pack
+
+BARRIER_SECONDS: Final = 5.0
+"""Several elections take less. A client then asks again, perhaps another member."""
+
+SHARED_BYTES_MAX: Final = 16 << 20
+"""So many bytes of answers are kept for other observers, for at most a second. The largest reply fits."""
+
+_DIGEST: Final = b"#"
+
+type Query = tuple[str, bytes, bytes | None]
+"""An address, a message, and its context variables."""
+
+
+class _Shared(NamedTuple):
+    """The response of an observer at one time, and the version of the actors that it has read."""
+
+    keys: Keys
+    version: bytes
+    time: Millis
+    response: Response
+
+
+class Reads:
+    """The reads of one member, for itself and for others."""
+
+    def __init__(
+        self,
+        node: Node,
+        host: RaftHost,
+        barriers: ReadBarriers,
+        store: Store,
+        clock: LogClock,
+        scheduler: Scheduler,
+        executor: Executor,
+        deploys: Deploys,
+        remote: RemoteMessaging,
+        sender: RequestSender,
+        feeds: Collection[str],
+    ) -> None:
+        """`feeds` are the names for which this program has declared changes."""
+        self._node = node
+        self._host = host
+        self._barriers = barriers
+        self._store = store
+        self._clock = clock
+        self._executor = executor
+        self._deploys = deploys
+        self._remote = remote
+        self._sender = sender
+        self._observers = Observers(node, store, scheduler, self._queue)
+        self._feeds = Feeds(
+            store, clock, executor, self._observers, feeds, lambda: host.peers.home, self._forward
+        )
+        self._arrived: dict[int, list[OpenFrame]] = {}
+        self._shared: dict[Query, _Shared] = {}
+        self._shared_bytes = 0
+        node.on_tick(self._forget_shared)
+
+    @property
+    def is_able(self) -> bool:
+        """Whether this node should answer its own reads. Otherwise it asks the leader."""
+        return self._host.proposals.leads or (self._host.peers.gets_log and bool(self._executor.classes))
+
+    async def barrier(self) -> None:
+        """Waits until the store has all that was committed. Raises NotExecutedError."""
+        await self._barriers.wait_for_store(BARRIER_SECONDS)
+
+    def take(self, frame: OpenFrame) -> None:
+        """Queues the reads of a frame after a barrier. All frames before its question share it."""
+        question = self._barriers.questions
+        if question in self._arrived:
+            self._arrived[question].append(frame)
+        else:
+            self._arrived[question] = [frame]
+            self._node.create_task(self._pass_barrier(question), eager=True)
+
+    async def _pass_barrier(self, question: int) -> None:
+        try:
+            await self.barrier()
+        except CastyError as error:
+            for frame in self._arrived.pop(question):
+                frame.refuse(NotExecutedError(str(error)))
+        else:
+            for frame in self._arrived.pop(question):
+                self._queue(frame)
+
+    def _queue(self, frame: OpenFrame) -> None:
+        if frame.requests.kind == OBSERVE:
+            frame.caller.queue(Kind.OBSERVERS, self._observe).add(frame)
+        elif frame.requests.kind == FEED:
+            frame.caller.queue(Kind.FEEDS, self._feeds.read).add(frame)
+        else:
+            frame.caller.queue(Kind.QUERIES, self._query).add(frame)
+
+    def _query(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+        number, address, message, context = item[:4]
+        query = address, message, context
+        if not store_keys.is_address(address):
+            frame.refuse_name(number, _address_error(address))
+        elif frame.is_late(item, self._node.loop.time()):
+            self._node.refused["shed"] += 1
+            frame.respond(number, SHED)
+        elif (result := self._run(frame, query, partial(frame.respond, number))) is not None:
+            frame.caller.respond_soon((number, result.status, result.data))
+        return True
+
+    def _observe(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+        """Observers share an answer if their queries and their context variables are equal."""
+        number, address, message, context, known = item
+        keys: Keys = (store_keys.actor_key(address),)
+        query = (address, message, context)
+        version, shared = self._version_of(keys), self._shared.get(query)
+        if not store_keys.is_address(address):  # before it waits, because such a text may be large
+            frame.refuse_name(number, _address_error(address))
+        elif version == known:
+            self._wait(frame, item, keys)
+        elif (
+            shared is not None
+            and shared.time >= frame.arrived
+            and shared.version == self._version_of(shared.keys)
+        ):
+            self._offer(frame, item, shared)
+        elif (result := self._run(frame, query, partial(self._pass_on, frame, item, version))) is not None:
+            keys = tuple(map(store_keys.actor_key, result.read))
+            shared = self._share(keys, self._version_of(keys), Response(result.status, result.data))
+            if self._shared_bytes > SHARED_BYTES_MAX:
+                self._forget_shared()
+            self._shared[query] = shared
+            self._shared_bytes += REQUEST_BYTES * len(keys) + len(message) + len(result.data)
+            self._offer(frame, item, shared)
+        return True
+
+    def _version_of(self, keys: Keys) -> bytes:
+        """The stamp of one actor. For several it is a digest, which equals no stamp."""
+        if len(keys) == 1:
+            return store_keys.version_of(self._store.data.get(keys[0]))
+        return _DIGEST + ids.derive(keys, [self._version_of((key,)) for key in keys])
+
+    def _share(self, keys: Keys, version: bytes, response: Response) -> _Shared:
+        return _Shared(
+            keys, version, self._clock.now(), Response(response.status, pack((version, response.data)))
+        )
+
+    def _pass_on(
+        self, frame: OpenFrame, item: Sequence[Any], stamp: bytes, outcome: Response | CastyError
+    ) -> None:
+        """Takes an answer for which it is not known what it has read. So the answer is a part of its
+        version."""
+        if isinstance(outcome, Response):
+            version = _DIGEST + ids.derive(stamp, outcome)
+            self._offer(frame, item, self._share((store_keys.actor_key(item[1]),), version, outcome))
+        else:
+            frame.respond(item[0], outcome)
+
+    def _offer(self, frame: OpenFrame, item: Sequence[Any], shared: _Shared) -> None:
+        if shared.version == item[-1]:
+            self._wait(frame, item, shared.keys)
+        else:
+            frame.respond(item[0], shared.response)
+
+    def _wait(self, frame: OpenFrame, item: Sequence[Any], keys: Keys) -> None:
+        if frame.may_wait:
+            self._observers.add(keys, frame, item)
+        else:
+            frame.respond(item[0], Response(UNCHANGED))
+
+    def _forget_shared(self) -> None:
+        self._shared.clear()
+        self._shared_bytes = 0
+
+    def _run(self, frame: OpenFrame, query: Query, otherwise: Done) -> Result | None:
+        """Runs a query. If this version cannot, `otherwise` gets the answer of another member, or the
+        failure."""
+        address, message, context = query
+        view = View(self._store.data, self._clock.now())
+        try:
+            result = self._executor.run(view, address, message, context, frame.caller.owner)
+        except UnreadableError as error:
+            if not self._forward(frame, query, error, otherwise):
+                otherwise(self._executor.failures.check(address, failure(error.kind, str(error)), context))
+            return None
+        if result.status == FAILED:
+            self._executor.failures.check(address, Response(result.status, result.data), context)
+        return result
+
+    def _forward(self, frame: OpenFrame, query: Query, error: UnreadableError, done: Done) -> bool:
+        """See `feed.Forward`."""
+        is_able = self._deploys.able(self._store.data, query[0], query[1], error)
+        others = self._host.health.connected if frame.requests.kind != FORWARD else ()
+        if (other := next(filter(is_able, others), None)) is not None:
+            self._ask_member(other.node_id, frame, query, done)
+        return other is not None
+
+    def _ask_member(self, node_id: NodeId, frame: OpenFrame, query: Query, done: Done) -> None:
+        size = REQUEST_BYTES + len(query[1]) + len(query[2] or b"")
+
+        def end(outcome: Response | CastyError) -> None:
+            frame.account.add(-size)
+            if isinstance(outcome, CastyError):
+                outcome = NotExecutedError(f"another member can run the query, but has not answered: {outcome}")
+            done(outcome)
+
+        frame.account.add(size)
+        try:
+            if (connection := self._remote.connection_to(node_id)) is None:
+                raise NotExecutedError(f"{node_id} is not connected")
+            self._sender.send(connection, Request(FORWARD, query, size), end)
+        except CastyError as error:
+            end(error)
+
+
+def _address_error(address: str) -> SerializationError:
+    return SerializationError(f"the query is for {shown(address)}; expected the name of an actor")

@@ -1,0 +1,130 @@
+"""The index of a feed: the actors of one name in the order of their last change (spec CHANGES-1). Pure.
+
+A name has an index if the store has its `Switch`. So each leader keeps it, whatever its code declares.
+
+A deleted actor leaves a tombstone in the index. The index is ordered by stamp, so a pointer under the actor's
+key locates the tombstone, which is removed if the actor is created again. Tombstones written by 0.3 have no
+pointer and stay until they expire.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, Final, NamedTuple, cast
+
+from casty.base.sorted_map import SortedMap, end_of
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.keys import ACTORS, CHANGES, LAST_CHANGES, SWITCHES, TOMBSTONES
+from casty.replicated.store.state_machine import STAMP_BYTES, TIME_BYTES, Writes
+from casty.values.packing import pack, unpack
+
+DELETION_MILLIS: Final = 7 * 86_400_000
+"""So long a deletion stays in the index."""
+
+BUILD_KEYS: Final = 200
+"""So many existing actors enter a new index in one step."""
+
+EXISTS: Final = b"+"
+DELETED: Final = b"-"
+"""The key of the actor follows."""
+
+
+class Switch(NamedTuple):
+    """The state of one index."""
+
+    stamp: bytes
+    """When it was switched on. A cursor of another index is void."""
+    unindexed: bytes | None
+    """The actors from this key on are not in the index yet; None if all are."""
+    forgotten: bytes
+    """The stamp of the last deletion that has left the index."""
+
+    @classmethod
+    def find(cls, data: SortedMap, name: str) -> Switch | None:
+        value = data.get(switch_key(name))
+        return None if value is None else cls(*cast("list[Any]", unpack(value)))
+
+
+def switch_key(name: str) -> bytes:
+    return SWITCHES + name.encode()
+
+
+def last_change_key(name: str) -> bytes:
+    """Its value is the highest stamp of the index. Readers wait for this key."""
+    return LAST_CHANGES + name.encode()
+
+
+def names_in(data: SortedMap) -> set[bytes]:
+    """The names that have an index."""
+    return {key[len(SWITCHES) :] for key, _ in data.with_prefix(SWITCHES)}
+
+
+def add_changes(data: SortedMap, names: set[bytes], writes: Writes, now: int, stamps: Iterator[bytes]) -> None:
+    """Adds the writes that move the changed actors of a transaction to the end of their index."""
+    for actor, record in [item for item in writes.keys.items() if item[0].startswith(ACTORS)]:
+        name, _, key = actor[len(ACTORS) :].partition(b"/")
+        if name not in names or ((before := data.get(actor)) is None and record is None):
+            continue
+        prefix, last = b"%b%b\0" % (CHANGES, name), LAST_CHANGES + name
+        stamp = next(stamps) if record is None else store_keys.version_of(record)
+        if before is not None:
+            writes.keys[prefix + store_keys.version_of(before)] = None
+        writes.keys[prefix + stamp] = (DELETED if record is None else EXISTS) + key
+        writes.keys[last] = max(stamp, writes.keys.get(last) or b"")
+        if before is None or record is None:
+            _remove_tombstone(data, _pointer_key(name, key), prefix, writes)
+        if record is None:
+            expires = now + DELETION_MILLIS
+            writes.keys[store_keys.expiry_key(expires, prefix + stamp)] = b""
+            writes.keys[_pointer_key(name, key)] = expires.to_bytes(TIME_BYTES) + stamp
+
+
+def _pointer_key(name: bytes, key: bytes) -> bytes:
+    return b"%b%b\0%b" % (TOMBSTONES, name, key)
+
+
+def _remove_tombstone(data: SortedMap, pointer_key: bytes, index_prefix: bytes, writes: Writes) -> None:
+    """Add the writes that remove an actor's previous tombstone, if it has one.
+
+    No cursor expires: a reader that has not seen the tombstone will see the entry that supersedes it.
+    """
+    pointer = data.get(pointer_key)
+    if pointer is None:
+        return
+    tombstone_key = index_prefix + pointer[TIME_BYTES:]
+    writes.keys[tombstone_key] = None
+    writes.keys[store_keys.expiry_key(store_keys.time_of(pointer), tombstone_key)] = None
+    writes.keys[pointer_key] = None
+
+
+def build(data: SortedMap, name: str, stamps: Iterator[bytes]) -> Writes:
+    """The next step of switching an index on; no writes if it is complete."""
+    writes, alone, prefix = Writes(), store_keys.actor_key(name), store_keys.prefix_of(CHANGES, name)
+    switch = Switch.find(data, name) or Switch(next(stamps), alone + b"/", b"")
+    if switch.unindexed is None:
+        return writes
+    actors = list(islice(data.items(switch.unindexed, end_of(alone + b"/")), BUILD_KEYS))
+    unindexed = actors[-1][0] + b"\0" if len(actors) == BUILD_KEYS else None
+    if (record := data.get(alone)) is not None:
+        actors.append((alone, record))
+    for actor, record in actors:
+        writes.keys[prefix + store_keys.version_of(record)] = EXISTS + actor[len(alone) + 1 :]
+    writes.keys[switch_key(name)] = pack(switch._replace(unindexed=unindexed))
+    return writes
+
+
+def note_forgotten(data: SortedMap, key: bytes, writes: Writes) -> None:
+    """Add the writes that expire the cursors before the tombstone at `key`, and remove its pointer."""
+    name = store_keys.address_in(key)
+    switch = Switch.find(data, name)
+    tombstone = data.get(key)
+    if switch is None or tombstone is None:
+        return
+    stamp = key[-STAMP_BYTES:]
+    writes.keys[switch_key(name)] = pack(switch._replace(forgotten=max(switch.forgotten, stamp)))
+    pointer_key = _pointer_key(name.encode(), tombstone.removeprefix(DELETED))
+    pointer = data.get(pointer_key)
+    # If 0.3 wrote this tombstone, the pointer may belong to a newer one.
+    if pointer is not None and pointer.endswith(stamp):
+        writes.keys[pointer_key] = None

@@ -1,0 +1,417 @@
+"""`StoreCheck`: each member reads its store with its own code, and is ready if it can (ACTOR-96, spec CHECK-1).
+
+How it works.
+
+1. The member compares its class fingerprints with those it was last ready with. If none differs, it is ready
+   at once. Otherwise it catches up with a leader, and a *filtered pass* decodes what the changes affect.
+   A *complete pass* over a copy of the store follows in either case, in short steps. It is repeated after a
+   snapshot from the leader, and after the program has declared more. Without saved fingerprints it comes first.
+2. It notes the keys that a leader with other code writes. Once a second it reads these, and again all that it
+   could not read. So a repair clears a finding, and members with the same code read nothing.
+3. After the first pass it is ready, unless another member can read one of its findings. It then stays ready.
+
+What must never happen: a restart makes a member ready whose code has not passed. So the next start knows only
+the code that has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import sys
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import batched, chain, islice
+from pathlib import Path
+from typing import Any, Final
+
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.base.sorted_map import SortedMap
+from casty.base.version import __version__
+from casty.errors import ActorNotFoundError, CastyError, SerializationError
+from casty.log.calls.log_service import checked
+from casty.log.host import RaftHost
+from casty.network.connection import Connection
+from casty.network.mesh import MeshObserver
+from casty.network.node import Node
+from casty.raft.types import Index, NodeId, ServerId
+from casty.remote.messaging import RemoteMessaging
+from casty.replicated.execution.executor import Executor
+from casty.replicated.protocol.requests import ACTOR
+from casty.replicated.scheduling.scheduler import TURN_SECONDS, TURN_STEPS, Kind, Scheduler
+from casty.replicated.store.pending import View
+from casty.replicated.store.state_machine import Store, Writes
+from casty.replicated.upgrades.fingerprints import ChangedClasses, Fingerprints
+from casty.replicated.upgrades.scanner import KINDS, Findings, StoreReader
+from casty.values.registry import wire_name
+from casty.wire.member_schema import Schema
+from casty.wire.messages import Peers
+
+logger = logger_of(__name__)
+
+PAUSE_FACTOR: Final = 10
+PAUSE_SECONDS_MAX: Final = 60.0
+"""Findings are read again after so many times as long as their last pass took."""
+
+ASKED_KEYS: Final = 64
+ASK_SECONDS: Final = 2.0
+"""One question to another member has so many keys, so that it fits the smallest frame."""
+
+LISTED_MAX: Final = 20
+"""A status has so many findings."""
+
+_CHECKING: Final = "it checks whether its code can read the store"
+
+
+class StoreCheck(MeshObserver):
+    """A member without a class of replicated actors only keeps the store, and checks nothing."""
+
+    def __init__(
+        self,
+        node: Node,
+        host: RaftHost,
+        remote: RemoteMessaging,
+        store: Store,
+        scheduler: Scheduler,
+        executor: Executor,
+        reader: StoreReader,
+    ) -> None:
+        self.obstacle = ""
+        """Why the check keeps this member from being ready; empty if it does not."""
+        self.changes: ChangedClasses | None = None
+        """What has changed since this member was last ready; None if that is unknown."""
+        self._fingerprints: Fingerprints | None = None
+        self._checked_schema: Schema | None = None
+        """The schema for which a filtered or complete pass has finished."""
+        self._decision: asyncio.Task[None] | None = None
+        self._awaits_peer = False
+        """Whether readiness depends on a member that has not finished its complete pass."""
+        self._reason_changed = asyncio.Event()
+        self._node = node
+        self._host = host
+        self._remote = remote
+        self._store = store
+        self._scheduler = scheduler
+        self._executor = executor
+        self._reader = reader
+        self._log = LimitedLogger(logger, node.log_limiter)
+        self._schema: Schema | None = None
+        self._code: int | None = None
+        self._codes: dict[ServerId, int | None] = {}
+        """What the other members have told."""
+        self._findings = self._present = Findings(reader)
+        self._needs_all = self._reads_all = self._has_passed = False
+        self._written = SortedMap()
+        """The keys that other code has written since the last pass began."""
+        self._trusted = b""
+        """The start of the stamps of a leader that has this code."""
+        self._task: asyncio.Task[None] | None = None
+        self._next_time = 0.0
+        self._stamp = b""
+        """That of the store which the last pass has read."""
+        host.mesh.subscribe(self)
+        host.peers.on_leader(self.tick)
+        store.subscribe(self._note_writes)
+        node.on_tick(self.tick)
+
+    # ---------------------------------------------------------------------------------------------- the code
+
+    def _note_code(self) -> None:
+        self._schema = self._host.compatibility.here
+        kinds = [each.kind for each in self._executor.classes.values()]
+        types = self._executor.environment.types.common_types()
+        self._code = code_of(self._host.compatibility.readable, [*kinds, *map(types.get, sorted(types))])
+        self._reader.use_code(self.code)
+        self._needs_all = True
+        self._trusted = b""
+        self._has_passed |= self._node.options.accept_unreadable
+        self._fingerprints = self._reader.fingerprints()
+        saved = self._reader.saved
+        if self._fingerprints is not None and saved is not None:
+            self.changes = self._fingerprints.changes_since(saved)
+            if not self.changes:
+                self._has_passed = True
+            elif self._has_passed:
+                # Unchecked classes are about to write, so neither a restart nor a rollback may skip them.
+                self._reader.save(self._fingerprints.unverified_since(saved))
+        self._set_obstacle("" if self._has_passed else _CHECKING)
+
+    @property
+    def code(self) -> int:
+        """A number for the code of this member; only for its schema, if `code_of` gives none."""
+        return self._code or self._host.compatibility.checksum()
+
+    def _set_obstacle(self, obstacle: str) -> None:
+        self.obstacle = obstacle
+        self._host.health.note_check(self._code, is_ready=not obstacle)
+        self._reason_changed.set()
+
+    async def wait_until_passed(self) -> None:
+        """Wait until the compatibility check no longer keeps this member from being ready."""
+        self.tick()
+        while self.obstacle:
+            self._reason_changed.clear()
+            await self._reason_changed.wait()
+
+    def peer_up(self, connection: Connection) -> None:
+        if connection.server is not None:
+            self._codes.pop(connection.server, None)  # it may have restarted
+
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
+        if message.clock is not None and (server := connection.server) is not None and server in self._others:
+            self._codes[server] = message.code
+
+    @property
+    def _others(self) -> frozenset[ServerId]:
+        configuration = self._host.peers.configuration
+        return frozenset() if configuration is None else configuration.servers - {self._node.server}
+
+    def _has_same_code(self, server: ServerId | None) -> bool:
+        return server is not None and self._code is not None and self._codes.get(server) == self._code
+
+    def differing(self) -> tuple[list[NodeId], list[NodeId]]:
+        """The members that are known to have other code, and those that have not told theirs."""
+        told, others = self._host.compatibility, sorted(self._others)
+        silent = [each.node_id for each in others if each not in self._codes]
+        known = [(each, self._codes[each], told.schema_of(each)) for each in others if each in self._codes]
+        return [each.node_id for each, *code in known if code != [self._code, told.here]], silent
+
+    # -------------------------------------------------------------------------------------------- the passes
+
+    def _note_writes(self, writes: Writes | None) -> None:
+        if self._store.stamp[:8] == self._trusted and writes is not None:
+            return
+        if self._schema is None or self._needs_all:
+            return
+        if writes is None:
+            self._needs_all = True
+        elif self._is_in_term() and (self._host.proposals.leads or self._has_same_code(self._leader)):
+            self._trusted = self._store.stamp[:8]
+        else:
+            for key, value in writes.keys.items():
+                if value is not None and key[:1] in KINDS:
+                    self._written.set(key, b"")
+
+    def note_key(self, key: bytes) -> None:
+        """Lets the next pass read this key. A worker with other code may have written its value."""
+        self._written.set(key, b"")
+
+    @property
+    def _leader(self) -> ServerId | None:
+        return None if self._host.raft is None else self._host.raft.leader
+
+    def _is_in_term(self) -> bool:
+        """Whether the store has passed the entries of all earlier leaders."""
+        raft = self._host.raft
+        return raft is not None and raft.log.term_at(self._host.applier.in_store.value) == raft.term
+
+    def tick(self) -> None:
+        """Begins the next pass if one is due. May be called at any time."""
+        if self._host.raft is None or not self._executor.classes:
+            return
+        if self._host.compatibility.here is not self._schema:
+            self._note_code()
+        is_idle = self._task is None or self._task.done()
+        if self._leader is None:
+            return
+        if is_idle and self._is_due():
+            self._task = self._node.create_task(self._run(), eager=True)
+        self._start_decision()
+
+    def _is_due(self) -> bool:
+        """Findings of an unchanged store are read seldom. The program may have admitted a type meanwhile."""
+        late = self._node.loop.time() - self._next_time
+        may_differ = self._store.stamp != self._stamp or late >= PAUSE_SECONDS_MAX
+        return self._needs_all or (late >= 0 and may_differ and bool(self._written or self._findings.keys))
+
+    async def _run(self) -> None:
+        if self._needs_all and not await self._catch_up():
+            return
+        if self.changes and not self._has_passed and not self._has_checked_changes:
+            await self._read_changed(self.changes)
+            self._start_decision()
+        if self._is_due():
+            await self._read()
+            self._start_decision()
+        if self.is_done and not self._findings.keys:
+            self._reader.save(self._fingerprints)
+
+    async def _read_changed(self, changes: ChangedClasses) -> None:
+        """Run the filtered pass."""
+        schema = self._schema
+        view = View(self._store.data.copy(), self._store.time)
+        findings = Findings(self._reader)
+        await self._run_pass(view, findings, findings.read_changed(view, changes))
+        self._checked_schema = schema
+
+    async def _read(self) -> None:
+        """Run the complete pass if one is needed, or else a pass over the findings and the written keys."""
+        time = self._node.loop.time
+        schema = self._schema
+        began, written, self._written = time(), self._written, SortedMap()
+        self._reads_all, self._needs_all = self._needs_all, False
+        view, self._stamp = View(self._store.data.copy(), self._store.time), self._store.stamp
+        findings = Findings(self._reader)
+        again = findings.read_keys(view, self._findings.keys.items(b"", b"\xff"))
+        new = findings.read_keys(view, written.items(b"", b"\xff"), all_rows=False)
+        steps = findings.read_all(view) if self._reads_all else chain(again, new)
+        await self._run_pass(view, findings, steps)
+        self._reads_all = False
+        self._checked_schema = schema
+        pause = min(PAUSE_FACTOR * (time() - began), PAUSE_SECONDS_MAX)
+        self._next_time = time() + pause if findings.keys else 0.0
+
+    async def _run_pass(self, view: View, findings: Findings, steps: Iterator[None]) -> None:
+        """Run the steps that fill `findings`, then publish and log the result."""
+        self._present = findings
+        while view.data and (seconds := await self._scheduler.run(Kind.CHECK, partial(self._step, steps))) >= 0:
+            await asyncio.sleep(seconds)  # a loop that never waits keeps the GIL from the thread of the disk
+        self._findings = findings
+        self._present = Findings(self._reader)
+        for each in self.status()["findings"]:
+            text = f"{self._node.known_as} cannot read {finding_text(each)}"
+            self._log.warning(text, key=("check", each["name"], each["kind"]), on_change=True)
+
+    async def _catch_up(self) -> bool:
+        """Waits until the store has what the leader has committed now. Returns False if Raft ends."""
+        raft, applied = self._host.raft, self._host.applier.in_store
+        commit_index = 0 if raft is None else raft.leader_commit
+        try:
+            while applied.value < commit_index or not self._is_in_term():
+                await applied.reached(Index(max(commit_index, applied.value + 1)))
+        except CastyError:
+            return False
+        return True
+
+    def _step(self, steps: Iterator[None]) -> float:
+        """Works for one turn in each slice, because a message needs several. Returns the seconds, or -1 at the
+        end."""
+        time = self._node.loop.time
+        began = time()
+        for number, _ in enumerate(steps, 1):
+            if number == TURN_STEPS or time() >= began + TURN_SECONDS:
+                return time() - began
+        return -1
+
+    # ------------------------------------------------------------------------------------------- readiness
+
+    @property
+    def _has_checked_changes(self) -> bool:
+        return self._checked_schema is self._host.compatibility.here
+
+    def _start_decision(self) -> None:
+        """Decide on readiness in a separate task, so that a retry need not wait for the complete pass."""
+        is_idle = self._decision is None or self._decision.done()
+        if is_idle and not self._has_passed and self._has_checked_changes:
+            self._decision = self._node.create_task(self._decide(), eager=True)
+
+    async def _decide(self) -> None:
+        schema = self._schema
+        obstacle, self._awaits_peer = await self._judge()
+        if schema is not self._host.compatibility.here:
+            return  # the program has declared more in the meantime
+        self._set_obstacle(obstacle)
+        self._has_passed = not obstacle
+        if self._has_passed:
+            self._reader.save(self._fingerprints)
+
+    async def _judge(self) -> tuple[str, bool]:
+        """Return why the findings keep this member from being ready, and whether that verdict is provisional.
+
+        The reason is empty if no other member can do better.
+        """
+        # Another pass may replace the findings while a question is in flight.
+        keys = self._findings.keys
+        listed = self.status()["findings"]
+        provisional = ""
+        connected = self._others.intersection(self._host.health.connected)
+        for server in sorted(each for each in connected if not self._has_same_code(each)):
+            ref = self._remote.ref(server.node_id, ACTOR)
+            for items in batched(keys.items(b"", b"\xff"), ASKED_KEYS):
+                try:
+                    question = {"op": "reads", "keys": [key for key, _ in items]}
+                    answer = checked(await ref.ask(question, timeout=ASK_SECONDS))
+                except (ActorNotFoundError, SerializationError):
+                    break  # it is of another implementation
+                except CastyError as error:
+                    return (
+                        f"it cannot read all of the store, and {server.node_id} does not answer: {error}",
+                        False,
+                    )
+                reason = f"it cannot read all of the store, and {server.node_id}"
+                if answer.get("reads"):
+                    return f"{reason} can: {finding_text(listed[0])}", False
+                if answer.get("reads") is not False:
+                    provisional = f"{reason} has not ended its check: {finding_text(listed[0])}"
+                    break
+        return provisional, bool(provisional)
+
+    @property
+    def _has_new_code(self) -> bool:
+        return bool(self._executor.classes) and self._host.compatibility.here is not self._schema
+
+    @property
+    def is_done(self) -> bool:
+        """Whether this member has read its whole store with its present code."""
+        return not (self._needs_all or self._reads_all or self._has_new_code)
+
+    def reads(self, keys: Iterable[bytes]) -> bool | None:
+        """Whether this member can read one of these keys; None if it does not know yet."""
+        if not self.is_done:
+            return None
+        unknown = [self._findings.keys, self._written]
+        known = (key for key in keys if key[:1] in KINDS and all(each.get(key) is None for each in unknown))
+        return self._schema is not None and any(map(partial(self._reader.subject, self._store.data), known))
+
+    def status(self) -> dict[str, Any]:
+        """The key "check" of a node's status."""
+        classes, found = self._executor.classes, self._findings
+        findings = [
+            {
+                "name": name,
+                "class": classes[name].kind.__qualname__ if name in classes else None,
+                "kind": kind,
+                "count": count,
+                "example": found.examples[name, kind][0],
+            }
+            for (name, kind), count in islice(sorted(found.failed.items()), LISTED_MAX)
+        ]
+        return {
+            "is_done": self.is_done,
+            "read": 0 if self.is_done else self._present.read.total(),
+            "percent": 100 if self.is_done else self._present.percent,
+            "unreadable": found.failed.total(),
+            "findings": findings,
+            "is_ready": not self.obstacle and (self._has_passed or not self._has_new_code),
+            "awaits_peer": self._awaits_peer,
+        }
+
+
+def finding_text(finding: dict[str, Any]) -> str:
+    """One of the findings in a status, for example "2 of the actors of 'order' (Order): ..."."""
+    of = repr(finding["name"]) + (f" ({finding['class']})" if finding["class"] else "")
+    return f"{finding['count']:,} of the {finding['kind']} of {of}: {finding['example']}"
+
+
+def code_of(schema: bytes, classes: Iterable[Any]) -> int | None:
+    """A number for the version of Casty, the schema, and the files that define these classes and their bases.
+
+    It does not cover other modules, settings, and the arguments of constructors. None if a function has made
+    one of the classes, or if its file is gone: the same file may then give other classes.
+    """
+    digest, files = hashlib.blake2b(__version__.encode() + schema, digest_size=8), dict[str, None]()
+    for cls in classes:
+        module = sys.modules.get(cls.__module__)
+        if getattr(module, cls.__qualname__.partition(".")[0], None) is None or "<" in cls.__qualname__:
+            return None
+        digest.update(wire_name(cls).encode())
+        files[getattr(module, "__file__", None) or ""] = None
+        bases = (getattr(sys.modules.get(base.__module__), "__file__", None) for base in cls.__mro__[1:])
+        files |= dict.fromkeys(filter(None, bases))
+    try:
+        for file in files:
+            digest.update(Path(file).read_bytes())
+    except OSError:
+        return None
+    return int.from_bytes(digest.digest()) >> 2 | 1 << 62

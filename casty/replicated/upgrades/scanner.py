@@ -1,0 +1,427 @@
+"""`StoreReader` reads what the store holds with the code of this node, and can write it again (ACTOR-96).
+
+The check of each member, `check_backup` and `casty actors migrate` all use it. It calls constructors and
+`migrate`, but never `receive`. One call reads one key, or some rows of one actor, so it is short.
+
+What must never happen: code that loops or ends the process does so for each of a million actors. So the reader
+gives up a name after such code has struck twice at one key. A memory-mapped file outlives the process.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple, cast
+from zlib import crc32
+
+from casty.base import platform
+from casty.base.disk import Disk
+from casty.base.exceptions import line_of
+from casty.base.logs import logger_of
+from casty.base.sorted_map import KEY_BYTES, SortedMap, end_of
+from casty.errors import CastyError, SerializationError
+from casty.replicated.api.jobs import Done, Failed, Job
+from casty.replicated.execution.executor import Executor, LateError
+from casty.replicated.execution.idempotency import First
+from casty.replicated.execution.invocation import Invocation
+from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.jobs.queue_view import StoredQueue
+from casty.replicated.protocol import job_messages
+from casty.replicated.protocol.job_messages import PREFIX as QUEUES
+from casty.replicated.protocol.job_messages import Entry
+from casty.replicated.protocol.requests import OK, REJECTED
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.keys import (
+    ACTORS,
+    DEAD,
+    IDEMPOTENCY,
+    OUTBOX,
+    ROWS,
+    TIMERS,
+    DeadLetter,
+    OutboxMessage,
+    Timer,
+)
+from casty.replicated.store.pending import View
+from casty.replicated.store.state_machine import Writes
+from casty.replicated.upgrades.fingerprints import ChangedClasses, Fingerprints
+from casty.values.packing import pack, unpack
+from casty.values.stored_errors import needing_error_classes
+
+logger = logger_of(__name__)
+
+FILE: Final = "checked"
+_SAVED, _RUNNING, _CRASHES, _NOTES = 0, 1, 2, 16
+"""The 64-bit slots of the file's header: the size and CRC of the fingerprints that follow the header, the key
+that is being read, and the keys that crashed the process."""
+_HEADER_BYTES: Final = 8 * _NOTES
+_MAX_FINGERPRINT_BYTES: Final = 16 << 20
+
+SEARCH_BYTES: Final = 64 << 10
+"""The filtered pass yields after searching this much of the store."""
+
+STEP_ROWS: Final = 32
+STEP_BYTES: Final = 16 << 10
+"""One call reads about so many rows, or bytes of rows."""
+
+EXAMPLES_MAX: Final = 3
+EXAMPLE_LENGTH: Final = 1000
+"""So many errors are kept for each name and kind, with so many characters."""
+
+JOBS: Final = "jobs"
+KINDS: Final = {
+    ACTORS: "actors",
+    ROWS: "actors",
+    TIMERS: "timers",
+    OUTBOX: "waiting messages",
+    DEAD: "dead letters",
+    IDEMPOTENCY: "idempotency keys",
+}
+
+NO_CLASS: Final = "setup must call replicate() or retire() with this name"
+
+
+class Subject(NamedTuple):
+    """One thing that is counted. An actor includes its rows."""
+
+    name: str
+    """That of its actors; of a job, that of its class."""
+    kind: str
+    actor: str
+    key: bytes
+
+
+class _Stop(NamedTuple):
+    """Why a name is not read, as long as this key has this value."""
+
+    key: bytes
+    value: bytes | None
+    text: str
+
+
+class StoreReader:
+    """`retired` are the names that it ignores."""
+
+    def __init__(self, executor: Executor, retired: set[str]) -> None:
+        self._executor = executor
+        self._retired = retired
+        self._states = executor.environment.states
+        self._notes = memoryview(bytearray(_HEADER_BYTES)).cast("Q")
+        self._map_file: Callable[[int], memoryview] | None = None
+        self.saved: Fingerprints | None = None
+        """The fingerprints with which this member was last ready, if they are known."""
+        self._fatal: set[int] = set()
+        self._code = 0
+        self._late = b""
+        self._stops: dict[str, _Stop] = {}
+
+    def open(self, directory: Path) -> None:
+        """Reads what the last process has left. The node holds the lock of the directory."""
+        self._map_file = partial((platform.current().disk or Disk()).map, directory / FILE)
+        try:
+            self._map(0)
+            size, checksum = divmod(self._notes[_SAVED], 1 << 32)
+            # Version 0.3 kept a single fingerprint in this slot, which reads as a size beyond the limit.
+            if 0 < size <= _MAX_FINGERPRINT_BYTES:
+                data = bytes(self._map(size))
+                if crc32(data) == checksum:
+                    self.saved = Fingerprints.decode(data)
+        except OSError as error:
+            logger.warning("the check of the store keeps nothing for the next start: %s", error)
+            self._map_file = None
+            return
+        notes = self._notes
+        if notes[_RUNNING]:
+            notes[_CRASHES:] = notes[_RUNNING:-1]
+            notes[_RUNNING] = 0
+        self._fatal = {each for each, crashes in Counter(notes[_CRASHES:]).items() if each and crashes > 1}
+
+    def _map(self, size: int) -> memoryview:
+        """Map the file again, and return the `size` bytes after its header. Raises OSError."""
+        assert self._map_file is not None, "the file is open"
+        memory = self._map_file(_HEADER_BYTES + size)
+        self._notes = memory[:_HEADER_BYTES].cast("Q")
+        return memory[_HEADER_BYTES:]
+
+    def use_code(self, code: int) -> None:
+        """Record that the application has changed, so that values which hung or crashed it are tried again."""
+        self._code = code
+        self._stops.clear()
+
+    def fingerprints(self) -> Fingerprints | None:
+        """Fingerprint the running application. Return None if there is no file to save the result in."""
+        if self._map_file is None:
+            return None
+        return Fingerprints.of(self._executor.classes, self._retired, self._executor.environment.types)
+
+    def save(self, fingerprints: Fingerprints | None) -> None:
+        """Keep the fingerprints for the next start. If that fails, the next start checks the whole store."""
+        if fingerprints is None or fingerprints == self.saved:
+            return
+        self.saved = fingerprints
+        self._notes[_SAVED] = 0
+        data = fingerprints.encode()
+        try:
+            self._map(len(data))[:] = data
+        except OSError as error:
+            logger.warning(
+                "cannot save the class fingerprints, so the next start checks the whole store: %s", error
+            )
+            return
+        self._notes[_SAVED] = len(data) << 32 | crc32(data)
+
+    def subject(self, data: SortedMap, key: bytes) -> Subject | None:
+        """What has this key in one of the KINDS; None if there is nothing to read."""
+        if (value := data.get(key)) is None:
+            return None
+        space = key[:1]
+        address = key[1:].decode() if space == ACTORS else store_keys.address_in(key)
+        name, _, job_class = address.partition("/")
+        if not name.startswith("$") and name not in self._retired:
+            return Subject(name, KINDS[space], address, store_keys.actor_key(address) if space == ROWS else key)
+        if name == job_messages.NAME and space == ROWS:
+            queue = StoredQueue.at(data, address)
+            job = queue.find(queue.stamp_in(value))
+            return job and Subject(job_class, JOBS, job.entry.actor, queue.key_of(job.stamp))
+        if name == job_messages.NAME and space in (OUTBOX, DEAD):
+            enqueued = job_messages.enqueue_in(address, _sent(key, value).message)
+            return enqueued and Subject(job_class, JOBS, enqueued[1].actor, key)
+        return None
+
+    def read(self, view: View, subject: Subject, at: bytes) -> tuple[bytes | None, Writes]:
+        """Reads the subject from `at` on, which is its key or that of one of its rows. Raises UnreadableError.
+
+        Returns where the next call goes on, or None. If the view has stamps, the writes store the same values
+        as this code would.
+        """
+        name, kind, actor, key = subject
+        if kind != JOBS and name not in self._executor.classes:
+            raise UnreadableError("", NO_CLASS, actor)
+        if (stop := self._stops.get(name)) is not None and view.data.get(stop.key) == stop.value:
+            raise UnreadableError("", stop.text, actor)
+        number = crc32(key) << 32 | crc32(key[::-1], self._code & 0xFFFF_FFFF) | 1
+        if number in self._fatal:
+            raise self._stop(view.data, subject, "has ended this process twice")
+        self._notes[_RUNNING] = number
+        try:
+            return self._executor.inspect(view, actor, lambda invocation: self._read(invocation, subject, at))
+        except LateError as error:
+            if self._late != at:  # the machine may have paused
+                self._late = at
+                return at, Writes()
+            raise self._stop(view.data, subject, str(error)) from None
+        except BaseException as error:  # the user's code may raise anything
+            text = str(error) if isinstance(error, UnreadableError | CastyError | TypeError) else line_of(error)
+            text += "; such a key also expires by itself" if key.startswith(IDEMPOTENCY) else ""
+            raise UnreadableError("", text if actor in text else f"{actor}: {text}", actor) from None
+        finally:
+            self._notes[_RUNNING] = 0
+
+    def _stop(self, data: SortedMap, subject: Subject, why: str) -> UnreadableError:
+        text = f"reading {subject.actor} {why}; the rest of {subject.name!r} counts as unreadable"
+        self._stops[subject.name] = _Stop(subject.key, data.get(subject.key), text)
+        return UnreadableError("", text, subject.actor)
+
+    # ------------------------------------------------------------------------------------- the kinds of keys
+
+    @needing_error_classes()
+    def _read(self, invocation: Invocation, subject: Subject, at: bytes) -> tuple[bytes | None, Writes]:
+        data, writes = invocation.data, invocation.writes
+        key = subject.key
+        if key.startswith(ACTORS):
+            rows = store_keys.prefix_of(ROWS, subject.actor)
+            end_of_step = partial(_end_of_step, data, max(at, rows), rows)
+            return invocation.check(self._executor.classes[subject.name], max(at, rows), end_of_step), writes
+        if key.startswith(ROWS):
+            self._read_open_job(invocation, key)
+            return None, writes
+        stored = data.get(key) or b""
+        if (value := self._read_value(invocation, key, stored)) != stored:
+            writes.keys[key] = value
+        return None, writes
+
+    def _again(self, invocation: Invocation, stored: bytes, decode: Callable[[bytes], object]) -> bytes:
+        """Decodes a value. Returns it as this code encodes it, or as it is if nothing may be written."""
+        value = decode(stored)
+        return stored if invocation.stamps is None else self._states.encode(value)
+
+    def _message(self, invocation: Invocation, message: bytes, *, is_stored: bool = True) -> bytes:
+        decode = partial(self._executor.decode, invocation, is_stored=is_stored)
+        return self._again(invocation, message, lambda data: decode(data)[1])
+
+    def _read_value(self, invocation: Invocation, key: bytes, value: bytes) -> bytes:
+        if key.startswith(TIMERS):
+            timer = Timer.decode(key, value)
+            return timer._replace(message=self._message(invocation, timer.message)).encode()
+        if key.startswith(IDEMPOTENCY):
+            first = First.decode(value)
+            if first.is_erased:
+                return value
+            message = self._message(invocation, first.message, is_stored=False)  # a client has encoded it
+            return pack(first._replace(message=message, data=self._reply(invocation, first)))
+        sent, receiver = _sent(key, value), store_keys.address_in(key)
+        end = sent.job if isinstance(sent, OutboxMessage) else None
+        if receiver.startswith(QUEUES):
+            sent = sent._replace(message=self._enqueue(invocation, sent.message))
+        elif end is None or (sent.message and _is_awaited(invocation, end.stamp)):
+            sent = sent._replace(message=self._message(invocation, sent.message))
+        if isinstance(sent, OutboxMessage) and end is not None and end.enqueue is not None:
+            sent = sent._replace(job=end._replace(enqueue=self._enqueue(invocation, end.enqueue)))
+        return sent.encode()
+
+    def _reply(self, invocation: Invocation, first: First) -> bytes:
+        """An error that cannot be read is no fault, because its asker then gets its text."""
+
+        def again(stored: bytes) -> bytes:
+            replies = invocation.environment.replies
+            reply = replies.decode(stored)  # as its asker does
+            return stored if invocation.stamps is None else replies.encode(reply)
+
+        if first.status == OK:
+            return again(first.data)
+        if first.status == REJECTED:
+            kind, text, error = cast("list[Any]", unpack(first.data))
+            with suppress(SerializationError):
+                return pack((kind, text, again(error)))
+        return first.data
+
+    def _enqueue(self, invocation: Invocation, message: bytes) -> bytes:
+        stamp, entry = cast("tuple[bytes, Entry]", job_messages.enqueue_in(QUEUES, message))
+        return job_messages.enqueue((stamp, self._entry(invocation, stamp, entry)))
+
+    def _read_open_job(self, invocation: Invocation, key: bytes) -> None:
+        queue = StoredQueue.at(invocation.data, store_keys.address_in(key))
+        job = queue.find(queue.stamp_in(invocation.data.get(key) or b""))
+        assert job is not None, "it is a subject"
+        entry, progress = self._entry(invocation, job.stamp, job.entry), job.progress
+        if invocation.name in self._executor.classes and _is_awaited(invocation, job.stamp):
+            result, error = (
+                outcome and self._again(invocation, outcome, self._states.decode)
+                for outcome in (progress.result, progress.error)
+            )
+            progress = replace(progress, result=result, error=error)
+        if (changed := job._replace(entry=entry, progress=progress)) != job:
+            queue.write(changed, invocation.writes)
+
+    def _entry(self, invocation: Invocation, stamp: bytes, entry: Entry) -> Entry:
+        """Jobs outlive their actor, also a retired one."""
+
+        def decode(stored: bytes) -> object:
+            job = self._states.decode(stored)
+            if Job not in type(job).__mro__:
+                raise TypeError(f"{type(job).__qualname__} is no Job in this version")
+            actor_class = self._executor.classes.get(invocation.name)
+            if actor_class is not None and _is_awaited(invocation, stamp):
+                for kind, is_sent in ((Done, entry.takes_done), (Failed, entry.takes_failed)):
+                    if is_sent and not actor_class.takes(kind, job):
+                        message = f"{kind.__name__}[{type(job).__qualname__}]"
+                        raise TypeError(f"{actor_class.kind.__qualname__} takes no {message} in this version")
+            return job
+
+        return entry._replace(job=self._again(invocation, entry.job, decode))
+
+
+def _sent(key: bytes, value: bytes) -> OutboxMessage | DeadLetter:
+    return OutboxMessage.decode(value) if key.startswith(OUTBOX) else DeadLetter.decode(value)
+
+
+def _is_awaited(invocation: Invocation, stamp: bytes) -> bool:
+    """Whether the actor will get the result of this job."""
+    return invocation.data.get(store_keys.job_key(invocation.address, stamp)) is not None
+
+
+def _end_of_step(data: SortedMap, start: bytes, rows: bytes, loaded: int) -> bytes | None:
+    """The first row with this prefix that is too much for one call; None if there is none.
+
+    Each call loads the actor again, which has read `loaded` bytes. It reads as many of rows, or else the time
+    would be quadratic.
+    """
+    if data.first(rows, start) is None:
+        return None
+    size = 0
+    for number, (key, row) in enumerate(data.items(start, end_of(rows))):
+        if (number >= STEP_ROWS or size >= STEP_BYTES) and size >= loaded:
+            return key
+        size += len(row)
+    return None
+
+
+class Findings:
+    """The result of one pass over some keys. The counters are by name and kind."""
+
+    def __init__(self, reader: StoreReader) -> None:
+        self.read = Counter[tuple[str, str]]()
+        self.failed = Counter[tuple[str, str]]()
+        self.examples: dict[tuple[str, str], list[str]] = {}
+        self.keys = SortedMap()
+        """Those of the subjects that cannot be read. A dict would block the event loop when it grows."""
+        self._reader = reader
+        self._visited_keys = 0
+        self._total_keys = 0
+
+    @property
+    def percent(self) -> int:
+        """The share of its keys that `read_all` or `read_changed` has visited."""
+        return 100 * self._visited_keys // max(1, self._total_keys)
+
+    def _visit(self, data: SortedMap, prefixes: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        self._total_keys = sum(map(data.count, prefixes))
+        for prefix in prefixes:
+            for item in data.with_prefix(prefix):
+                yield item
+                self._visited_keys += 1
+
+    def read_all(self, view: View) -> Iterator[None]:
+        """Reads the whole store, and yields after each short step."""
+        jobs = [queue.entries_prefix for queue in StoredQueue.all_in(view.data)]
+        return self.read_keys(view, self._visit(view.data, [*sorted(KINDS.keys() - {ROWS}), *jobs]))
+
+    def read_changed(self, view: View, changes: ChangedClasses) -> Iterator[None]:
+        """Decode only the subjects that `changes` affect. Yields after each short step."""
+        searched = 0
+        last_owner = b""
+        for key, value in self._visit(view.data, sorted(KINDS)):
+            searched += KEY_BYTES + len(value)
+            if searched >= SEARCH_BYTES:
+                searched = 0
+                yield
+            if not changes.affects(key, value):
+                continue
+            if not key.startswith(ROWS):
+                yield from self.read_keys(view, [(key, value)])
+                continue
+            # A row is read with its actor or job: once, and only if that is not selected by its own record.
+            yield
+            owner = self._reader.subject(view.data, key)
+            if owner is not None and (owner.key == key or owner.key != last_owner):
+                last_owner = owner.key
+                record = view.data.get(owner.key) or b""
+                if owner.key == key or not changes.affects(owner.key, record):
+                    yield from self.read_keys(view, [(owner.key, record)])
+
+    def read_keys(
+        self, view: View, items: Iterable[tuple[bytes, bytes]], *, all_rows: bool = True
+    ) -> Iterator[None]:
+        """The same for the keys of these items. Without `all_rows`, it reads only the rows near each key."""
+        reader = self._reader
+        for key, _ in items:
+            yield
+            subject = reader.subject(view.data, key)
+            if subject is None or (self.failed and self.keys.get(subject.key) is not None):
+                continue
+            self.read[label := subject[:2]] += 1
+            at = key
+            try:
+                while (rest := reader.read(view, subject, at)[0]) is not None and (all_rows or rest == key):
+                    at = rest
+                    yield
+            except UnreadableError as error:
+                self.keys.set(subject.key, b"")
+                self.failed[label] += 1
+                examples, text = self.examples.setdefault(label, []), str(error)[:EXAMPLE_LENGTH]
+                if len(examples) < EXAMPLES_MAX and text not in examples:
+                    examples.append(text)

@@ -1,0 +1,205 @@
+"""`ValueReader`: decodes user values from msgpack bytes, with all checks of the specification."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from casty.base import _protocol as p
+from casty.base.node_ids import is_node_id
+from casty.base.text import shown
+from casty.errors import SerializationError, UnknownTypeError
+from casty.values.application_errors import ERROR_TYPE
+from casty.values.codegen import Decode, record_decoder
+from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec, listed
+from casty.values.extensions import DECODERS, BodyError, array_of
+from casty.values.migration import build_stored, fitted_reply, has_migrate
+from casty.values.packing import (
+    TIMESTAMP,
+    UnusualKeyError,
+    broken_rule,
+    check_value,
+    unpack,
+    unpack_checked,
+    unpack_small,
+)
+from casty.values.relocation import Moves
+from casty.values.stored_errors import build_error
+
+
+class ValueReader:
+    """Decodes values. `find` returns the codec of a class by its name on the wire.
+
+    `exact` and `has_marks` are for commands, and `stored` and `moves` are for replicated actors; see
+    `ValueCodec`. `encode` is that of `build_stored`, and `is_request` that of `build_error`.
+    """
+
+    def __init__(
+        self,
+        find: Callable[[str], DataclassCodec | EnumCodec],
+        make_ref: Callable[[str, str], object] | None,
+        *,
+        exact: bool,
+        has_marks: bool = False,
+        stored: bool = False,
+        moves: Moves | None = None,
+        encode: Callable[[object], bytes] | None = None,
+        is_request: bool = False,
+    ) -> None:
+        self._find = find
+        self._make_ref = make_ref
+        self._exact = exact
+        self._has_marks = has_marks or stored
+        self._stored = stored
+        self._moves = moves
+        self._encode = encode
+        self._is_request = is_request
+        self._hook = self._decode_extension
+        """Bound once, because each value needs it."""
+        self._records: dict[str, tuple[DataclassCodec, Decode]] = {}
+        """The decoder of each class that was met, by its name. The name gets another codec after a reload."""
+        self._decoders: Mapping[int, Callable[[Any], object]] = {
+            **DECODERS,
+            p.EXT_DATACLASS: self._decode_dataclass,
+            p.EXT_ENUM: self._decode_enum,
+            p.EXT_MEMBER: self._decode_member,
+            p.EXT_REF: self._decode_ref,
+        }
+
+    def decode(self, data: bytes) -> object:
+        """The value. Raises `UnknownTypeError` for a type that `find` rejects, else `SerializationError`."""
+        try:
+            # Most values are small. For them, this does the same as the rest in half the time.
+            if len(data) <= p.DEPTH_MAX and not (0xFF in data and TIMESTAMP.search(data)):
+                try:
+                    return unpack_small(data, ext_hook=self._hook)
+                except ValueError:  # it has unusual keys, or is invalid
+                    return unpack_checked(data, self._decode_extension_checked)
+            check_value(data)
+            try:
+                return unpack(data, self._hook)
+            except UnusualKeyError:
+                return unpack_checked(data, self._decode_extension_checked)
+        except SerializationError:
+            raise
+        except Exception as error:
+            raise SerializationError(f"the value cannot be decoded: {broken_rule(error)[1]}") from error
+
+    def _decode_extension(self, code: int, body: bytes, checked: bool = False) -> object:
+        make = self._decoders.get(code)
+        if make is None:
+            raise SerializationError(f"extension code {code} is not in the table")
+        try:
+            if code in p.EXT_RAW:
+                return make(body)
+            if checked:
+                return make(unpack_checked(body, self._decode_extension_checked))
+            return make(unpack(body, self._hook))
+        except (SerializationError, UnusualKeyError):
+            raise
+        except Exception as error:
+            raise SerializationError(
+                f"a {p.EXT_NAMES[code]} cannot be decoded: {broken_rule(error)[1]}"
+            ) from error
+
+    def _decode_extension_checked(self, code: int, body: bytes) -> object:
+        return self._decode_extension(code, body, checked=True)
+
+    def _decode_dataclass(self, body: Any) -> object:
+        # Does the same as `array_of` in a third of the time, because every message is decoded here.
+        if not (body.__class__ is list and len(body) == 2 and type(body[0]) is str and type(body[1]) is dict):
+            raise BodyError("its body is not an array of a type and its fields")
+        try:
+            codec = self._find(body[0])
+        except UnknownTypeError as error:
+            fields = f"; the command has the fields {listed(body[1])}" if self._exact else ""
+            codec = self._moved(body[0], UnknownTypeError(f"{error}{fields}"))
+        built = self._records.get(codec.name)
+        if built is None or built[0] is not codec:
+            if not isinstance(codec, DataclassCodec):
+                raise BodyError(f"{codec.name} is an enum")
+            fit, unmarked = partial(self._fit, codec), self._unmarked if self._has_marks else None
+            decode = record_decoder(codec, fit, unmarked, stored=self._stored, exact=self._exact)
+            built = self._records[codec.name] = codec, decode
+        return built[1](body[1])
+
+    def _fit(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
+        """An instance from fields that another version of the class may have written."""
+        if codec.name == ERROR_TYPE and self._moves is not None:
+            self._moves.follow_error(fields.get("value"))
+        if self._stored:
+            return self._decode_stored(codec, fields)
+        if self._has_marks:
+            self._unmark(codec, fields)
+        elif self._moves is not None and fields.keys() != codec.names:
+            return codec.build(fitted_reply(codec, fields))
+        return codec.build(fields, exact=self._exact)
+
+    def _moved(self, name: str, error: UnknownTypeError) -> DataclassCodec | EnumCodec:
+        if self._moves is None:
+            raise error from None
+        return self._find(self._moves.class_for(name, error))
+
+    def _unmark(self, codec: DataclassCodec, fields: dict[Any, Any]) -> dict[str, bytes]:
+        """Decodes the known marked fields in place. Removes and returns the others (COMMIT-8)."""
+        unknown: dict[str, bytes] = {}
+        for key in [key for key in fields if type(key) is str and key.endswith(OPTIONAL)]:
+            if key[:-1] in codec.names:
+                fields[key[:-1]] = self._unmarked(key, fields.pop(key))
+            else:
+                unknown[key[:-1]] = _packed(key, fields.pop(key))
+        return unknown
+
+    def _unmarked(self, key: str, data: object) -> object:
+        return self.decode(_packed(key, data))
+
+    def _decode_stored(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
+        if codec.name == ERROR_TYPE:
+            return build_error(codec, fields, is_request=self._is_request)
+        unknown = self._unmark(codec, fields)
+        if unknown and (has_migrate(codec.cls) or not fields.keys() >= codec.names):
+            for key, data in unknown.items():
+                with suppress(SerializationError):  # its type may have been removed with the field
+                    fields[key] = self.decode(data)
+        return build_stored(codec, fields, unknown, self._encode)
+
+    def _decode_enum(self, body: object) -> object:
+        name, value = array_of(body, str, object)
+        return self._enum(name).member(value)
+
+    def _decode_member(self, body: object) -> object:
+        name, member = array_of(body, str, object)
+        if self._exact:
+            raise BodyError("a command has the value of a member, and not its name")
+        return self._enum(name).member_named(member)
+
+    def _enum(self, name: str) -> EnumCodec:
+        try:
+            codec = self._find(name)
+        except UnknownTypeError as error:
+            codec = self._moved(name, error)
+        if isinstance(codec, EnumCodec):
+            return codec
+        raise BodyError(f"{codec.name} is a dataclass")
+
+    def _decode_ref(self, body: object) -> object:
+        node_id, address = checked_ref(*array_of(body, str, str))
+        if self._make_ref is None:
+            raise BodyError("refs are not supported here")
+        return self._make_ref(node_id, address)
+
+
+def _packed(key: str, data: object) -> bytes:
+    """The value of a marked field. Raises `BodyError` unless it is a few bytes."""
+    if type(data) is not bytes or len(data) > p.OPTIONAL_BYTES_MAX:
+        raise BodyError(f"{shown(key)} is {shown(data)}; expected at most {p.OPTIONAL_BYTES_MAX} bytes")
+    return data
+
+
+def checked_ref(node_id: str, address: str) -> tuple[str, str]:
+    """The parts of a ref. Raises `BodyError` if one is not valid (VALUE-7)."""
+    if not is_node_id(node_id) or not address:
+        raise BodyError(f"{shown(node_id)} and {shown(address)} are not a node id and an actor's address")
+    return node_id, address
