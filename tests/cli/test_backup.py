@@ -21,7 +21,7 @@ from casty.storage import snapshots
 from casty.storage.files import FileStorage
 from casty.storage.records import Chain, RecordType
 from tests.cluster.harness import BOUND, append, node
-from tests.log.members import Lines, Members, Notes
+from tests.log.harness import Lines, Members, Notes
 from tests.support.snapshots import with_data
 
 OLD = (ServerId(NodeId("n1"), StoreId(bytes(16))), ServerId(NodeId("n2"), StoreId(bytes(16))))

@@ -20,7 +20,7 @@ from casty.replicated.store.keys import NAMESAKES
 from casty.storage import snapshots
 from casty.testing import Cluster
 from tests.log.appliers import states_in
-from tests.log.members import Members, Notes, Values, commit
+from tests.log.harness import Members, Notes, Values, commit
 
 NEW = {"op": "snapshot", "backup": None, "offset": 0}
 

@@ -26,7 +26,7 @@ from casty import (
     testing,
 )
 from casty.testing import Cluster
-from tests.log.members import Lines, Notes, with_notes
+from tests.log.harness import Lines, Notes, with_notes
 from tests.support import seeds
 
 

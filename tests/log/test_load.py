@@ -14,7 +14,7 @@ from casty.log.apply.callback_applier import AHEAD_MAX
 from casty.log.apply.snapshotter import SNAPSHOT_BYTES
 from tests.cluster.harness import BOUND, cluster, until
 from tests.log.appliers import bench
-from tests.log.members import raft_of
+from tests.log.harness import raft_of
 
 
 @pytest.mark.extended

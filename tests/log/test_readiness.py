@@ -26,7 +26,7 @@ from tests.cluster.harness import (
     until,
     within,
 )
-from tests.log.members import raft_of
+from tests.log.harness import raft_of
 from tests.support import settle
 
 

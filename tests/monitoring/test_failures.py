@@ -20,9 +20,9 @@ from casty.replicated.leader import client_writes
 from casty.testing import Cluster
 from tests.cli.test_actors import casty
 from tests.monitoring.test_metrics import scrape
+from tests.replicated.execution.test_transactions import Secret
+from tests.replicated.leader.test_admission import fill
 from tests.replicated.scripts import ADD, COUNT, Context, Scripted, do, read
-from tests.replicated.test_admission import fill
-from tests.replicated.test_transactions import Secret
 from tests.test_otel import Traces
 
 pytestmark = pytest.mark.extended

@@ -12,7 +12,7 @@ from casty.errors import StorageError
 from casty.metrics import Collector
 from casty.testing import Cluster
 from casty.types import LogPosition, NodeHealth
-from tests.log.members import Values, commit
+from tests.log.harness import Values, commit
 from tests.monitoring.test_metrics import scrape
 
 

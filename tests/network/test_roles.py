@@ -40,7 +40,7 @@ from casty.replicated.protocol.requests import FAILED, NIL, OK
 from casty.wire.messages import Peers
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
-from tests.log.members import Lines, Notes, with_notes
+from tests.log.harness import Lines, Notes, with_notes
 from tests.network.test_tls import DAY, NOW, Authority, authority
 from tests.network.test_tls import replace as renew
 from tests.replicated.inside import RawClient

@@ -11,7 +11,7 @@ from casty import connect
 from tests.cli.commands import casty
 from tests.cluster.harness import free_port
 from tests.processes.nodes import BOUND, STABLE, NodeProcess, node
-from tests.replicated.test_erasure import SECRET, Order
+from tests.replicated.admin.test_erasure import SECRET, Order
 from tests.support import run
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(180)]
@@ -30,7 +30,7 @@ def test_no_file_has_the_data_of_a_deleted_actor(tmp_path: Path) -> None:
         async with AsyncExitStack() as stack:
             nodes = list[NodeProcess]()
             for number, port in enumerate(ports):
-                arguments = "tests.replicated.test_erasure:setup", "--port", port, *option, *STABLE
+                arguments = "tests.replicated.admin.test_erasure:setup", "--port", port, *option, *STABLE
                 nodes.append(await stack.enter_async_context(node(tmp_path, *arguments, node_id=f"n{number}")))
             for each in nodes:
                 await each.ready()

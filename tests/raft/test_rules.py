@@ -14,10 +14,10 @@ HERE = Path(__file__).parent
 SPEC = HERE.parents[1] / "spec"
 
 OUTSIDE_THE_CORE = {
-    "COMMIT-5": "the state machine's: tests/log/test_skips.py",
-    "COMMIT-6": "what is in commands: tests/wire/test_readable.py",
-    "COMMIT-8": "what is in commands: tests/log/test_upgrades.py",
-    "COMMIT-9": "the shell's state machines: tests/log/test_health.py",
+    "COMMIT-5": "the state machine's: tests/log/apply/test_skips.py",
+    "COMMIT-6": "what is in commands: tests/values/test_readable.py",
+    "COMMIT-8": "what is in commands: tests/log/members/test_upgrades.py",
+    "COMMIT-9": "the shell's state machines: tests/log/members/test_health.py",
     "ELECT-4": "the shell's clock: tests/cluster",
     "FORM-14": "the store's ids: tests/storage/test_stores.py",
     "PERSIST-4": "the store's errors: tests/storage; the exit status: tests/processes",

@@ -12,7 +12,7 @@ import pytest
 
 from casty import DistributedActorSystem
 from tests.cluster.harness import accepted, append, cluster, durable, leader_of, meshed, node, until, within
-from tests.log.members import raft_of
+from tests.log.harness import raft_of
 from tests.support.peers import peer_of
 
 pytestmark = pytest.mark.extended

@@ -418,7 +418,7 @@ import json, sys
 from casty.errors import SerializationError
 from tests.wire.nodes import value_codec
 from casty.values.registry import TypeRegistry
-import tests.wire.test_readable
+import tests.values.test_readable
 codec = value_codec(TypeRegistry(("tests",)))
 outcomes = []
 for data in json.load(sys.stdin):

@@ -12,7 +12,7 @@ import pytest
 from casty import ApplyError, DistributedActorSystem, MessageTooLargeError
 from casty.log.proposals import COMMAND_OVERHEAD
 from tests.cluster.harness import Recorder, append, cluster, durable, leader_of, until, within
-from tests.log.members import raft_of
+from tests.log.harness import raft_of
 
 pytestmark = pytest.mark.extended
 

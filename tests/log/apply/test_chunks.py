@@ -19,7 +19,7 @@ from casty.replicated.store.state_machine import Store
 from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, append, node, set_core_options, until, within
 from tests.log.appliers import batch, bench, states_in
-from tests.log.members import raft_of
+from tests.log.harness import raft_of
 
 CHUNK = 1000
 

@@ -14,7 +14,7 @@ from casty import DistributedActorSystem, StorageError
 from casty.base.disk import Sizes
 from casty.raft.options import Options
 from tests.cluster.harness import BOUND, Recorder, cluster, durable, leader_of, node, others, until
-from tests.log.members import raft_of
+from tests.log.harness import raft_of
 
 COMMANDS = 150
 DATA = "x" * 200

@@ -13,7 +13,7 @@ import pytest
 
 from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, Cart, cluster, durable, leader_of, node, others, until
-from tests.log.members import raft_of
+from tests.log.harness import raft_of
 
 
 def flip_last_byte(file: Path) -> None:

@@ -27,8 +27,8 @@ from tests.cluster.harness import (
     within,
 )
 from tests.log.appliers import batch, bench
-from tests.log.members import raft_of
-from tests.wire.test_readable import UNREADABLE, Positive
+from tests.log.harness import raft_of
+from tests.values.test_readable import UNREADABLE, Positive
 
 BAD = b"\x92\x01"
 """A value that no member can read."""

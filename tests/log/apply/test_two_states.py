@@ -10,7 +10,7 @@ from casty import DistributedActorSystem, NotExecutedError
 from casty.cluster.system import parts_of
 from casty.log.apply import backlog
 from casty.testing import Cluster
-from tests.log.members import Lines, Members, Notes, commit
+from tests.log.harness import Lines, Members, Notes, commit
 
 
 async def lines_on(cluster: Cluster, name: str) -> list[object]:

@@ -21,7 +21,7 @@ from casty import (
 from casty.log.apply.callbacks import is_of_computer
 from casty.testing import Cluster
 from tests.cluster.harness import BOUND, Recorder, append, node, until, within
-from tests.log.members import Lines, Members, Notes, commit, with_notes
+from tests.log.harness import Lines, Members, Notes, commit, with_notes
 
 YEAR = 365 * 86400.0
 

@@ -110,7 +110,7 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
         ([1, {"k": (2, UNSENDABLE)}], "list[1]['k'][1]: cannot send a value of type object"),
         (
             {"a": Table()},
-            "dict['a']: cannot send a value of type tests.wire.test_unsendable.Table: "
+            "dict['a']: cannot send a value of type tests.values.test_unsendable.Table: "
             "it would arrive as a plain dict, so send that",
         ),
         ({(1, range(3)): 2}, "dict[key tuple][1]: cannot send a value of type range"),
@@ -121,7 +121,7 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
         (ValueError("x"), "cannot send a value of type ValueError"),
         (
             ODD.A,
-            "<enum 'Odd'> is not found by its name, tests.wire.test_unsendable:Odd; "
+            "<enum 'Odd'> is not found by its name, tests.values.test_unsendable:Odd; "
             "register it by a name of its own",
         ),
         (Stack("name"), "Stack is a dataclass that inherits from a built-in type"),
@@ -134,7 +134,7 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
             "local_class.<locals>.Local is local to a function, so no other node can find it; "
             "define it in a module or register it by name",
         ),
-        (Shadow(), "is not found by its name, tests.wire.test_unsendable:Shadowed"),
+        (Shadow(), "is not found by its name, tests.values.test_unsendable:Shadowed"),
         (
             {"k": ["\ud800"]},
             "dict['k'][0]: the str '\\ud800' cannot be sent as UTF-8: it has half a surrogate pair at 0",
@@ -226,7 +226,7 @@ def test_a_field_that_is_gone_is_named() -> None:
     """VALUE-1: the constructor would ask for it."""
     half = Half(1, 2)
     del half.right
-    assert trouble([half]) == "list[0]: tests.wire.test_unsendable:Half has no value for its field 'right'"
+    assert trouble([half]) == "list[0]: tests.values.test_unsendable:Half has no value for its field 'right'"
 
 
 def test_at_the_end_of_the_stack_a_value_is_too_deep_and_the_codec_unharmed() -> None:

@@ -21,7 +21,7 @@ from casty import (
 from casty.log.apply import reentrancy
 from tests.cluster.actors import Mute, spawned
 from tests.cluster.harness import cluster, until, within
-from tests.log.members import raft_of
+from tests.log.harness import raft_of
 
 
 class Caller(Actor[str]):

@@ -29,7 +29,7 @@ from casty.monitoring.report import Report, State, conclusions, table
 from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
 from casty.testing import Cluster
-from tests.log.members import commit
+from tests.log.harness import commit
 
 pytestmark = pytest.mark.extended
 
