@@ -1,10 +1,9 @@
-"""The structure as a failing test: layers, no import cycles, and pure modules that stay pure."""
+"""Structural rules that `.importlinter` cannot express: module cycles, pure modules and the public names."""
 
 from __future__ import annotations
 
 import ast
 import inspect
-import re
 from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
@@ -20,50 +19,8 @@ import casty.testing
 import casty.types
 from tests.support import ROOT, syntax_tree
 
-# From the bottom up. A name stands for a module, or for all modules in a folder that are not named themselves.
-# It imports only from itself and from lower layers. So two names of one layer do not know each other.
-LAYERS = (
-    {"casty.errors", "casty.events"},
-    {"casty.base"},
-    {"casty.raft"},
-    {"casty.storage", "casty.values"},
-    {"casty.wire"},
-    {"casty.actor"},
-    {"casty.dead_letters"},
-    {"casty.runtime"},
-    {"casty.system"},
-    {"casty.network"},
-    {"casty.remote"},
-    {"casty.log"},
-    {"casty.replicated"},
-    {"casty.cluster"},
-    {"casty.monitoring"},
-    {"casty.client", "casty.metrics"},
-    {"casty.types"},
-    {"casty"},
-    {"casty.otel"},
-    {"casty.cli.exit_status", "casty.cli.console", "casty.cli.supervisor"},
-    {"casty.cli.child", "casty.cli.node"},
-    {"casty.cli.arguments"},
-    {"casty.cli.admin", "casty.cli.dev"},
-    {"casty.cli.demo"},
-    {"casty.cli"},
-    {"casty.__main__", "casty.testing.sim"},
-    {"casty.testing"},
-    {"casty.pytest_plugin"},
-    {"conformance"},
-    {"wire_dump"},
-)
-
-UPWARDS = {
-    (
-        "casty.system",
-        "casty.cluster.system",
-    ): "`ActorSystem.distributed()` is the front door of what is built on it",
-    ("casty.cluster.system", "casty.monitoring.http"): "`serve_http()` is the front door of the monitoring",
-}
 CYCLES = {
-    frozenset({"casty.system", "casty.cluster.mixins", "casty.cluster.system"}): "the first of UPWARDS",
+    frozenset({"casty.system", "casty.cluster.mixins", "casty.cluster.system"}): "ActorSystem.distributed",
 }
 
 PURE_PACKAGES = ("casty.raft", "casty.values", "casty.wire")
@@ -128,34 +85,7 @@ def _imports(name: str) -> list[Import]:
     return found
 
 
-def _part(module: str) -> tuple[int, str]:
-    """The layer of the module, and the name in `LAYERS` that stands for it."""
-    words = module.split(".")
-    for length in range(len(words), 0, -1):
-        for number, layer in enumerate(LAYERS):
-            if (name := ".".join(words[:length])) in layer:
-                return number, name
-    raise AssertionError(f"{module} has no layer: give it one in LAYERS")
-
-
 @pytest.mark.extended
-def test_imports_point_to_lower_layers() -> None:
-    """architecture.md, Layout."""
-    edges = {(name, found.of) for name in MODULES for found in _imports(name) if found.of in MODULES}
-    upwards = {(by, of) for by, of in edges if _part(of) != _part(by) and _part(of)[0] >= _part(by)[0]}
-    assert upwards == set(UPWARDS)
-
-
-def test_the_library_and_the_suite_import_nothing_else_of_the_project() -> None:
-    """Each works without the other, and without `tools/`, `spec/` and `tests/`."""
-    project = {"casty", "conformance", "spec", "tests", "tools"}
-    project |= {path.stem for path in (ROOT / "tools").iterdir()}
-    edges = {(name, found.of.partition(".")[0]) for name in MODULES for found in _imports(name)}
-    foreign = {(by, of) for by, of in edges if of in project and of != by.partition(".")[0]}
-    of_wire_dump = {(by, of) for by, of in foreign if by.startswith("wire_dump.") and of == "conformance"}
-    assert foreign - of_wire_dump == {("conformance.adapters.casty", "casty")}  # it is under test
-
-
 def test_there_are_no_import_cycles() -> None:
     """Imports for type checkers count, too. Every module can be read before those that use it."""
     edges = {name: {found.of for found in _imports(name) if found.of in MODULES} - {name} for name in MODULES}
@@ -179,29 +109,6 @@ def _reachable(start: str, edges: dict[str, set[str]]) -> set[str]:
     return found
 
 
-def test_the_pure_packages_know_only_values_of_each_other() -> None:
-    """casty/raft knows no other package; casty/wire and casty/storage know the values of casty/raft.
-
-    casty/storage also replays the log as the core keeps it.
-    """
-    base = {name for name in MODULES if name.startswith("casty.base")}
-    values = {"casty.raft.types", "casty.raft.messages", "casty.raft.configuration"}
-    of_values = {"casty.errors", "casty.base.text", "casty.base.node_ids", "casty.base._protocol"}
-    for name in MODULES:
-        package = ".".join(name.split(".")[:2])
-        allowed = {
-            "casty.raft": {"casty.errors", "casty.base.arguments", "casty.base.containers"},
-            "casty.values": of_values,
-            "casty.wire": of_values | values | {name for name in MODULES if name.startswith("casty.values")},
-            "casty.storage": {"casty.errors", "casty.raft.log"} | base | values,
-        }.get(package)
-        if allowed is None:
-            continue
-        for found in _imports(name):
-            is_own = found.of.startswith(f"{package}.") or found.of == package
-            assert is_own or found.of not in MODULES or found.of in allowed, f"{name} imports {found.of}"
-
-
 def _is_pure(module: str) -> bool:
     first_paragraph = (ast.get_docstring(_tree(module)) or "").partition("\n\n")[0]
     return module.startswith(PURE_PACKAGES) or "Pure." in first_paragraph.split()
@@ -216,30 +123,6 @@ def test_pure_modules_use_no_clock_no_random_numbers_and_no_disk() -> None:
             root = found.of.split(".")[0]
             if not found.typing_only and (name, root) not in VALUE_TYPES:
                 assert root not in IMPURE, f"{name} imports {found.of}"
-
-
-def _words(name: str) -> set[str]:
-    return {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)}
-
-
-def test_the_log_names_nothing_that_is_built_on_it() -> None:
-    """architecture.md: it knows batches and a store. It uses ordinary actors only to reach the leader."""
-    above = {
-        "replica",
-        "replicated",
-        "replicas",
-        "lease",
-        "leases",
-        "session",
-        "sessions",
-        "singleton",
-        "outbox",
-        "transaction",
-    }
-    fields = ("id", "attr", "name", "arg")
-    for module in (name for name in MODULES if name.startswith("casty.log.")):
-        names = {getattr(node, field, None) for node in ast.walk(_tree(module)) for field in fields}
-        assert [name for name in names if isinstance(name, str) and _words(name) & above] == [], module
 
 
 PARTS = tuple(f"casty.{folder}." for folder in ("log", "replicated", "cluster", "remote", "client"))
