@@ -154,6 +154,7 @@ async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
         await casty(system, "casty actors jobs Charge")
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_show_lists_only_the_jobs_and_dead_letters_of_its_actor(cluster: Cluster) -> None:
     """REPLICA-12."""
     system = await cluster.start(1, setup)

@@ -39,6 +39,7 @@ def burst(client: Client, message: object, timeout: float | None) -> asyncio.Fut
 async def test_late_calls_are_shed_and_counted(
     cluster: Cluster, client: Client, work: Script, kind: str
 ) -> None:
+    """[ACTOR-99]"""
     message = do(work) if kind == "message" else read(work)
     outcomes = await burst(client, message, 1)
     answered = outcomes.count(None)
@@ -69,7 +70,8 @@ async def test_calls_behind_a_full_window_are_shed_locally(
 async def test_queries_that_waited_for_messages_keep_their_reserve(client: Client, work: Script) -> None:
     loop = asyncio.get_running_loop()
     started = loop.time()
-    _, outcomes = await asyncio.gather(burst(client, do(work), 1), burst(client, read(work), 1))
+    bursts = await asyncio.gather(burst(client, do(work), 1), burst(client, read(work), 1))
+    outcomes = bursts[1]
     assert outcomes[0] is None
     assert {type(each) for each in outcomes if each is not None} == {OverloadedError}
     assert loop.time() - started < 0.93
