@@ -38,7 +38,7 @@ from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef
 from casty.replicated.api.changes import Change
 from casty.replicated.api.jobs import Handler, JobOf
 from casty.replicated.changes.client import read_changes
-from casty.replicated.client.refs import ForeignRef, ReplicaClient
+from casty.replicated.client.refs import ActorClient, ForeignRef
 from casty.replicated.client.route import Route
 from casty.replicated.client.trusted_types import TrustedActors
 from casty.replicated.execution.builtin_types import new_registry
@@ -122,7 +122,7 @@ class ClientParts(Endpoint):
         self._cluster = checked_cluster_name(checked_text("cluster", cluster))
         self.leader = leader = ClientLeader(self, addresses, checked_tls(tls))
         codec = partial(ValueCodec, ref_parts=ref_parts, make_ref=self.ref)
-        self.replicas = ReplicaClient(self, Route(self, leader, leader.sender), types, codec)
+        self.replicas = ActorClient(self, Route(self, leader, leader.sender), types, codec)
         self.leases = LeaseClient(self, self.replicas)
         self.workers = Workers(self, self.replicas, types)
         self.actors = TrustedActors(self.types)

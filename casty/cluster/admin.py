@@ -36,7 +36,7 @@ from casty.remote.messaging import RemoteMessaging
 from casty.remote.service import Service
 from casty.replicated.jobs.queue_view import figures_of_jobs
 from casty.replicated.server.admin_service import waiting_work
-from casty.replicated.server.engine import Replicas
+from casty.replicated.server.engine import Engine
 from casty.replicated.store.pauses import Pauses
 
 type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
@@ -236,7 +236,7 @@ ANSWER_SECONDS = 2.0
 class Operations(Service):
     """Answers `status` and `snapshot`, and carries out `change` and `transfer` if this node leads."""
 
-    def __init__(self, host: RaftHost, replicas: Replicas, remote: RemoteMessaging, calls: LeaderCalls) -> None:
+    def __init__(self, host: RaftHost, replicas: Engine, remote: RemoteMessaging, calls: LeaderCalls) -> None:
         super().__init__()
         self._host = host
         self._remote = remote
@@ -265,7 +265,7 @@ class Operations(Service):
             return _answer(Result.REFUSED, str(error) or repr(error))
 
 
-def status(host: RaftHost, replicas: Replicas) -> dict[str, Any]:
+def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
     """The state of one node, for `casty status`."""
     raft, node, mesh = host.raft, host.node, host.mesh
     identity = node.identity

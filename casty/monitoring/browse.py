@@ -22,7 +22,7 @@ from casty.replicated.admin import inspection
 from casty.replicated.admin.inspection import DEAD_MARK, Item, Listing
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
-from casty.replicated.server.engine import Replicas
+from casty.replicated.server.engine import Engine
 from casty.replicated.store import keys as store_keys
 
 PAGE_ROWS: Final = 25
@@ -61,7 +61,7 @@ class Section(NamedTuple):
 class StoreBrowser:
     """Renders one view at a time, so that even a flood of requests gets about half of the event loop."""
 
-    def __init__(self, replicas: Replicas) -> None:
+    def __init__(self, replicas: Engine) -> None:
         self._replicas = replicas
         self._lock = asyncio.Lock()
         self._slice_start = 0.0

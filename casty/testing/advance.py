@@ -11,7 +11,7 @@ from typing import Any, Final, cast
 
 from casty.network.endpoint import TICK_SECONDS
 from casty.replicated.protocol.job_messages import PREFIX, STATUS, Status
-from casty.replicated.server.engine import Replicas
+from casty.replicated.server.engine import Engine
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.pending import View
 from casty.values.packing import unpack
@@ -26,7 +26,7 @@ TAKE_SECONDS: Final = 15.0
 """A worker takes a job within this time, also after a failover. Otherwise there is no worker."""
 
 
-def idle_seconds(leader: Replicas) -> float:
+def idle_seconds(leader: Engine) -> float:
     """The time until a timer is due or a key expires; 0 while a job runs, or while a worker may take one."""
     view = View(leader.leader.pending.data, leader.clock.now())  # `next_time` is ahead of the store, too
     for key, _ in view.data.with_prefix(store_keys.actor_key(PREFIX)):

@@ -22,7 +22,7 @@ from casty.raft.events import Committed
 from casty.raft.types import EntryKind
 from casty.replicated.client import session
 from casty.replicated.execution.executor import Result
-from casty.replicated.protocol.requests import OK, SESSION_BYTES, Done, Response
+from casty.replicated.protocol.requests import OK, SESSION_BYTES, OutcomeCallback, Response
 from casty.replicated.store.keys import REPLIES
 from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import Writes
@@ -119,7 +119,7 @@ class _NodeRecorder:
         message: bytes,
         context: bytes | None,
         seconds: float,
-        done: Done,
+        done: OutcomeCallback,
         key: str | None = None,
     ) -> session.Call:
         if not address or address.startswith("$"):
@@ -130,7 +130,7 @@ class _NodeRecorder:
         self._recorder.sent[sent] = call
         return sent
 
-    def _end_message(self, call: Call, done: Done, outcome: Response | CastyError) -> None:
+    def _end_message(self, call: Call, done: OutcomeCallback, outcome: Response | CastyError) -> None:
         """Also a message that was sent ends here."""
         history = self._recorder.messages
         if isinstance(outcome, CastyError):

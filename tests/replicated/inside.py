@@ -11,7 +11,7 @@ import pytest
 from casty import Client, DistributedActorSystem
 from casty.client.client import parts_of as parts_of_client
 from casty.cluster.system import parts_of
-from casty.replicated.client.transport import Request
+from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.protocol.lease_messages import PREFIX
 from casty.replicated.protocol.requests import FAILED, MESSAGE, OPEN, Response
 from casty.testing import Cluster
@@ -87,7 +87,7 @@ class RawClient:
     async def request(self, kind: str, *fields: object, session: bytes = b"", first_open: int = 0) -> Response:
         """Sends it once. Raises the error of a refusal."""
         await self._client.wait_ready(30)
-        return await self._parts.replicas.route.attempt(Request(kind, fields, 0, session, first_open))
+        return await self._parts.replicas.route.attempt(OutgoingRequest(kind, fields, 0, session, first_open))
 
     async def open(self) -> bytes:
         return (await self.request(OPEN)).data

@@ -27,7 +27,7 @@ from casty.log.proposals import Proposals
 from casty.raft.types import Index
 from casty.replicated.client.session import Call
 from casty.replicated.leader.sessions import Session, Sessions
-from casty.replicated.protocol.requests import NIL, OK, Done, Response
+from casty.replicated.protocol.requests import NIL, OK, OutcomeCallback, Response
 from casty.testing import run_with_faults
 from casty.testing.fault_runs import Operation
 from tests.support import seeds
@@ -128,7 +128,13 @@ def test_members_with_different_states_are_found() -> None:
 
 
 def answer_at_once(
-    client: object, address: str, message: bytes, context: object, _: float, done: Done, key: object = None
+    client: object,
+    address: str,
+    message: bytes,
+    context: object,
+    _: float,
+    done: OutcomeCallback,
+    key: object = None,
 ) -> Call:
     done(Response(OK, NIL))
     return Call(0, address, message, None, None, 0.0, 0.0, None)  # its task may be cancelled

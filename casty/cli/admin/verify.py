@@ -26,9 +26,9 @@ from casty.replicated.store.keys import (
     OUTBOX,
     SESSIONS,
     TIMERS,
-    DeadLetter,
+    DeadLetterRecord,
     OutboxMessage,
-    Timer,
+    TimerRecord,
     actor_key,
 )
 from casty.replicated.store.state_machine import Store
@@ -72,10 +72,10 @@ def _actor_lines(data: SortedMap) -> Iterator[str]:
     for queue in StoredQueue.all_in(data):
         yield f"open jobs {queue.name!r}: {sum(1 for _ in queue.jobs()):,}"
     for key, value in data.with_prefix(TIMERS):
-        Timer.decode(key, value)
+        TimerRecord.decode(key, value)
     for space, decode in (
         (OUTBOX, OutboxMessage.decode),
-        (DEAD, DeadLetter.decode),
+        (DEAD, DeadLetterRecord.decode),
         (IDEMPOTENCY, First.decode),
     ):
         for _, value in data.with_prefix(space):

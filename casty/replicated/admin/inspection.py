@@ -17,7 +17,16 @@ from casty.replicated.jobs.queue_view import OpenJob, StoredQueue
 from casty.replicated.protocol import job_messages
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.keys import ACTORS, DEAD, JOBS, TIMERS, Channel, DeadLetter, OutboxMessage, Timer
+from casty.replicated.store.keys import (
+    ACTORS,
+    DEAD,
+    JOBS,
+    TIMERS,
+    Channel,
+    DeadLetterRecord,
+    OutboxMessage,
+    TimerRecord,
+)
 from casty.replicated.store.state_machine import STAMP_BYTES
 
 VALUE_BYTES_MAX: Final = 16_384
@@ -86,7 +95,7 @@ def timers(data: SortedMap, address: str) -> Listing[Item]:
     """List an actor's timers, earliest first."""
 
     def decode(key: bytes, value: bytes) -> Item:
-        timer = Timer.decode(key, value)
+        timer = TimerRecord.decode(key, value)
         return timer_item(timer) | {"interval": timer.interval}
 
     return Listing(data, _ranges(store_keys.prefix_of(TIMERS, address)), decode)
@@ -146,11 +155,11 @@ def queued_jobs(data: SortedMap, queue: StoredQueue, now: Millis) -> Listing[Ite
 
 
 def _letter_item(key: bytes, value: bytes) -> Item:
-    letter = DeadLetter.decode(value)
+    letter = DeadLetterRecord.decode(value)
     return message_item(key, letter) | {"id": DEAD_MARK + store_keys.id_of(key), "error": letter.error}
 
 
-def message_item(key: bytes, stored: OutboxMessage | DeadLetter) -> Item:
+def message_item(key: bytes, stored: OutboxMessage | DeadLetterRecord) -> Item:
     fields: Item = {"id": store_keys.id_of(key), "time": stored.time, "message": value_or_size(stored.message)}
     channel = Channel.of(key)
     if (enqueued := job_messages.enqueue_in(channel.receiver, stored.message)) is not None:
@@ -174,7 +183,7 @@ def job_item(job: OpenJob, now: Millis) -> Item:
     }
 
 
-def timer_item(timer: Timer) -> Item:
+def timer_item(timer: TimerRecord) -> Item:
     fields = {"id": store_keys.id_of(timer.stamp), "time": timer.time, "message": value_or_size(timer.message)}
     return fields | Channel(timer.address, timer.address)._asdict()
 

@@ -34,9 +34,9 @@ from casty.replicated.store.keys import (
     LINE_STARTS,
     TIMERS,
     Channel,
-    DeadLetter,
+    DeadLetterRecord,
     OutboxMessage,
-    Timer,
+    TimerRecord,
 )
 from casty.replicated.store.pauses import ALL, BY_OPERATOR, BY_RESTORE, pause_key
 from casty.replicated.store.pending import PendingState
@@ -53,7 +53,7 @@ REQUEST_STEPS = 64
 """A request ends after so many steps, so that the command can show its progress."""
 
 type Ranges = Sequence[tuple[bytes, bytes]]
-type Change = Callable[[bytes, PendingState], bool]
+type KeyRepair = Callable[[bytes, PendingState], bool]
 """Changes what has this key. Returns whether it has done so."""
 
 
@@ -88,7 +88,9 @@ class Repairs(LeaderObserver):
 
     # ------------------------------------------------------------------------------------------- many keys
 
-    async def change_all(self, change: Change, ranges: Ranges, start: bytes, until: bytes | None) -> Progress:
+    async def change_all(
+        self, change: KeyRepair, ranges: Ranges, start: bytes, until: bytes | None
+    ) -> Progress:
         """Changes the keys of these ranges from `start` on, but none that ends with a stamp above `until`."""
         total, at = 0, cast("bytes | None", start)
         for _ in range(REQUEST_STEPS):
@@ -105,7 +107,7 @@ class Repairs(LeaderObserver):
         return Progress(total, at)
 
     def _step(
-        self, change: Change, ranges: Ranges, start: bytes, until: bytes | None, pending: PendingState
+        self, change: KeyRepair, ranges: Ranges, start: bytes, until: bytes | None, pending: PendingState
     ) -> Progress | NotExecutedError:
         if (error := self._leader.way_out_refusal(STEP_BYTES, WHOLE_MARGIN)) is not None:
             return error  # the log itself would not fit
@@ -177,7 +179,7 @@ class Repairs(LeaderObserver):
             return False
         writes = Writes()
         if key.startswith(TIMERS):
-            timer = Timer.decode(key, value)
+            timer = TimerRecord.decode(key, value)
             timer.delete_in(writes)
             record = pending.data.get(store_keys.actor_key(timer.address))
             store_keys.note_change(writes, timer.address, record, pending.new_stamp())
@@ -195,7 +197,7 @@ class Repairs(LeaderObserver):
         """Puts a dead letter at the end of its channel."""
         if (value := pending.data.get(key)) is None:
             return False
-        letter, channel = DeadLetter.decode(value), Channel.of(key)
+        letter, channel = DeadLetterRecord.decode(value), Channel.of(key)
         sent = OutboxMessage(pending.now, letter.message, letter.context, letter.cause)
         writes = Writes()
         writes.keys[key] = None

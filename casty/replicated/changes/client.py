@@ -11,15 +11,15 @@ from casty.base.text import shown
 from casty.errors import ApplicationError, CastyError
 from casty.replicated.api.actor import is_query
 from casty.replicated.api.changes import Change, Changed, Deleted, QueryFailed, UpToDate
-from casty.replicated.client.refs import ReplicaClient
-from casty.replicated.client.transport import Request
+from casty.replicated.client.refs import ActorClient
+from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.protocol.requests import FEED, GONE, OK, UNCHANGED, Response
 from casty.replicated.store.keys import address_of
 from casty.values.packing import unpack
 
 
 def read_changes(
-    client: ReplicaClient, name: str, query: object, after: str | None
+    client: ActorClient, name: str, query: object, after: str | None
 ) -> AsyncGenerator[Change[Any]]:
     """See `Client.changes`. It checks the arguments at once."""
     if not is_query(query):
@@ -32,13 +32,13 @@ def read_changes(
 
 
 async def _items(
-    client: ReplicaClient, name: str, query: object, cursor: bytes | None
+    client: ActorClient, name: str, query: object, cursor: bytes | None
 ) -> AsyncGenerator[Change[Any]]:
     data, context = await client.begin_reading("changes()", query)
     is_up_to_date = False
     while True:
         size = 4 * len(name) + len(data) + len(context or b"") + len(cursor or b"")
-        request = Request(FEED, (name, data, context, cursor, is_up_to_date), size)
+        request = OutgoingRequest(FEED, (name, data, context, cursor, is_up_to_date), size)
         response = await client.route.leader.retry(partial(client.route.attempt, request), None)
         if response.status == UNCHANGED:  # the index is not complete yet
             continue
@@ -53,7 +53,7 @@ async def _items(
 
 
 async def _item(
-    client: ReplicaClient, name: str, query: object, key: str, response: Response, cursor: str
+    client: ActorClient, name: str, query: object, key: str, response: Response, cursor: str
 ) -> Change[Any]:
     if response.status == GONE:
         return Deleted(key, cursor)

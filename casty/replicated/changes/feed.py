@@ -26,7 +26,7 @@ from casty.replicated.protocol.requests import (
     NOT_FOUND,
     OK,
     UNCHANGED,
-    Done,
+    OutcomeCallback,
     Response,
     failure,
 )
@@ -47,7 +47,7 @@ PAGE_STEPS: Final = 256
 _NO_STAMP: Final = bytes(STAMP_BYTES)
 _FEED_BYTES: Final = 8
 
-type Forward = Callable[[OpenFrame, tuple[str, bytes, bytes | None], UnreadableError, Done], bool]
+type Forward = Callable[[OpenFrame, tuple[str, bytes, bytes | None], UnreadableError, OutcomeCallback], bool]
 """Passes a query that has raised this error to a member that can run it. Returns False if there is none."""
 
 
@@ -86,7 +86,7 @@ class _Page:
         self.cursor = cursor
         return True
 
-    def end_with(self, cursor: Cursor, key: str, done: Done, outcome: Response | CastyError) -> None:
+    def end_with(self, cursor: Cursor, key: str, done: OutcomeCallback, outcome: Response | CastyError) -> None:
         """Takes the answer of another member, whose store may be ahead. So the next page needs a new
         barrier."""
         if isinstance(outcome, Response):
@@ -168,7 +168,7 @@ class Feeds:
         prefix = store_keys.prefix_of(CHANGES, name)
         return self._store.data.first(prefix, prefix + cursor.position + b"\0")
 
-    def _step(self, frame: OpenFrame, page: _Page, item: Sequence[Any], done: Done) -> bool:
+    def _step(self, frame: OpenFrame, page: _Page, item: Sequence[Any], done: OutcomeCallback) -> bool:
         """Returns whether the page needs another step. Otherwise `done` gets it."""
         name, query, context = item[1:4]
         data, switch = self._store.data, Switch.find(self._store.data, name)

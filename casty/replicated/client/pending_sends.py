@@ -11,7 +11,7 @@ from casty.dead_letters import DeadLetter
 from casty.errors import CastyError, CommitUncertainError
 from casty.network.endpoint import Endpoint
 from casty.replicated.protocol.replies import error_text
-from casty.replicated.protocol.requests import OK, Done, Response
+from casty.replicated.protocol.requests import OK, OutcomeCallback, Response
 from casty.replicated.protocol.shedding import SHED
 
 logger = logger_of(__name__)
@@ -32,7 +32,7 @@ class Sends:
         self._open: dict[object, tuple[str, object]] = {}
         self._watcher: asyncio.Task[None] | None = None
 
-    async def begin(self, address: str, message: object) -> Done | None:
+    async def begin(self, address: str, message: object) -> OutcomeCallback | None:
         """Waits until there is room, in the order of the calls. Returns what takes the outcome, or None if the
         message is a dead letter."""
         if not self._endpoint.is_started or self._endpoint.is_ending:

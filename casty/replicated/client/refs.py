@@ -1,4 +1,4 @@
-"""`ReplicaClient`: takes the messages, asks and queries of this node to replicated actors.
+"""`ActorClient`: takes the messages, asks and queries of this node to replicated actors.
 
 A ref to a replicated actor holds only its name. A message goes through the session of this node, so it takes
 effect exactly once. A read waits for the earlier messages, so all calls of one client have one order.
@@ -36,7 +36,7 @@ from casty.replicated.client.name_collisions import AskedNamesakes
 from casty.replicated.client.pending_sends import SEND_SECONDS, Sends
 from casty.replicated.client.route import Route
 from casty.replicated.client.session import SessionClient
-from casty.replicated.client.transport import Request
+from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.protocol.context import encode_context
 from casty.replicated.protocol.replies import reply_in, with_actor
 from casty.replicated.protocol.requests import (
@@ -60,7 +60,7 @@ class ClusterRef[M](ReplicatedRef[M]):
 
     __slots__ = ("_client",)
 
-    def __init__(self, client: ReplicaClient, address: str) -> None:
+    def __init__(self, client: ActorClient, address: str) -> None:
         self._client = client
         self.address = address
 
@@ -86,7 +86,7 @@ class TracedClusterRef[M](ClusterRef[M]):
 
     __slots__ = ("_tracing",)
 
-    def __init__(self, client: ReplicaClient, address: str, tracing: Tracing) -> None:
+    def __init__(self, client: ActorClient, address: str, tracing: Tracing) -> None:
         super().__init__(client, address)
         self._tracing = tracing
 
@@ -126,7 +126,7 @@ class ForeignRef[M](ActorRef[M]):
         raise TypeError(f"{self} is not among the replicated actors: {self._why}")
 
 
-class ReplicaClient:
+class ActorClient:
     """The replicated actors, as one node or light client reaches them."""
 
     def __init__(
@@ -224,7 +224,7 @@ class ReplicaClient:
         deadline = self._endpoint.loop.time() + seconds
         if not self.session.is_settled:
             await self.session.settle(seconds)
-        request = Request(QUERY, (address, message, context), _size_of(address, message, context))
+        request = OutgoingRequest(QUERY, (address, message, context), _size_of(address, message, context))
         return await self.route.repeat(request, seconds, deadline)
 
     async def begin_reading(self, call: str, query: object) -> tuple[bytes, bytes | None]:
@@ -251,7 +251,9 @@ class ReplicaClient:
         """
         while True:
             await self._endpoint.require_running("observe()")
-            request = Request(OBSERVE, (address, query, context, known), _size_of(address, query, context))
+            request = OutgoingRequest(
+                OBSERVE, (address, query, context, known), _size_of(address, query, context)
+            )
             response = await self.route.leader.retry(partial(self.route.attempt, request), None)
             if response.data.startswith(LOST.encode()):  # it has no version, because it fits no frame
                 return known, response
@@ -283,7 +285,7 @@ class Proxy:
     """Executes the messages of nodes that do not know replicated actors (spec REPLICA-13)."""
 
     def __init__(
-        self, node: Node, gate: Gate, client: ReplicaClient, class_at: Callable[[str], str | None]
+        self, node: Node, gate: Gate, client: ActorClient, class_at: Callable[[str], str | None]
     ) -> None:
         self._node = node
         self._gate = gate

@@ -11,8 +11,8 @@ from casty.errors import CommitUncertainError, NotExecutedError
 from casty.log.calls.leader_route import LeaderRoute
 from casty.network.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
-from casty.replicated.client.transport import Request, RequestSender
-from casty.replicated.protocol.requests import QUERY, Done, Response
+from casty.replicated.client.transport import OutgoingRequest, RequestSender
+from casty.replicated.protocol.requests import QUERY, OutcomeCallback, Response
 from casty.replicated.protocol.shedding import query_budget_millis
 
 
@@ -30,7 +30,7 @@ class Route:
         """The cluster that gets the requests now."""
         return self.leader.home
 
-    def send(self, request: Request, done: Done) -> None:
+    def send(self, request: OutgoingRequest, done: OutcomeCallback) -> None:
         """Sends a request once. Either raises a CastyError, or calls `done` once, perhaps at once."""
         self._sender.send(self.leader.connection(), request, done)
 
@@ -38,13 +38,13 @@ class Route:
         """Gives up the requests to a former leader, because it may never answer."""
         self._sender.abandon(lambda connection: connection.node_id != leader, "no longer leads")
 
-    def attempt(self, request: Request) -> asyncio.Future[Response]:
+    def attempt(self, request: OutgoingRequest) -> asyncio.Future[Response]:
         """Like `send`, with a future."""
         outcome: asyncio.Future[Response] = self._endpoint.loop.create_future()
         self.send(request, partial(settle, outcome))
         return outcome
 
-    async def repeat(self, request: Request, seconds: float, deadline: float) -> Response:
+    async def repeat(self, request: OutgoingRequest, seconds: float, deadline: float) -> Response:
         """Sends a request until it has a response. It must be safe to repeat.
 
         Raises NotExecutedError at the deadline of a call with a timeout of `seconds`, and the errors that
@@ -64,9 +64,9 @@ class Route:
                 break
         raise NotExecutedError(f"no leader has answered within {seconds:g} s: {reason}")
 
-    def _with_budget(self, request: Request, seconds: float, deadline: float) -> Request:
+    def _with_budget(self, request: OutgoingRequest, seconds: float, deadline: float) -> OutgoingRequest:
         """Add the budget for one attempt to a query. Other requests, such as lease renewals, are never shed."""
         if request.kind != QUERY:
             return request
         budget = query_budget_millis(self._endpoint.loop.time(), seconds, deadline)
-        return Request(QUERY, (*request.fields, budget), request.size)
+        return OutgoingRequest(QUERY, (*request.fields, budget), request.size)

@@ -44,7 +44,7 @@ from casty.log.calls.log_service import UnsupportedError
 from casty.network.endpoint import Endpoint
 from casty.raft.types import ClusterId
 from casty.replicated.client.route import Route
-from casty.replicated.client.transport import Request
+from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.protocol.requests import (
     CLOSE,
     EARLY,
@@ -54,7 +54,7 @@ from casty.replicated.protocol.requests import (
     OK,
     OPEN,
     OUTDATED,
-    Done,
+    OutcomeCallback,
     Response,
 )
 from casty.replicated.protocol.shedding import budget_millis, latest_start
@@ -117,7 +117,7 @@ class _Session:
         self._open_bytes += call.size
         return True
 
-    def request_for(self, call: Call, now: float) -> Request:
+    def request_for(self, call: Call, now: float) -> OutgoingRequest:
         """The request for the next attempt. It names no call that was given up meanwhile."""
         first_open, after = self._first_open, call.after
         while after in self._given_up:
@@ -132,7 +132,7 @@ class _Session:
         )
         if call.start_by != inf:
             fields += (budget_millis(now, call.start_by),)
-        return Request(MESSAGE, fields, call.size, self.id, first_open)
+        return OutgoingRequest(MESSAGE, fields, call.size, self.id, first_open)
 
     def end(self, call: Call, response: Response | None) -> None:
         """The call has a response, or nothing waits for it any longer."""
@@ -166,7 +166,7 @@ class Call:
     key: str | None
     seconds: float
     deadline: float
-    done: Done | None
+    done: OutcomeCallback | None
     """None after the end of the call."""
     session: _Session | None = None
     """None while the call waits for its serial."""
@@ -229,7 +229,7 @@ class SessionClient:
         message: bytes,
         context: bytes | None,
         seconds: float,
-        done: Done,
+        done: OutcomeCallback,
         key: str | None = None,
     ) -> Call:
         """Sends a message after those that began before. `done` may be called before this returns.
@@ -287,7 +287,7 @@ class SessionClient:
         session, self._session = self._session, None
         if session is not None and not self._has_ended(session):
             with contextlib.suppress(CastyError):  # otherwise it ends after an idle hour
-                self._route.send(Request(CLOSE, session=session.id), _ignore)
+                self._route.send(OutgoingRequest(CLOSE, session=session.id), _ignore)
 
     def _has_ended(self, session: _Session) -> bool:
         return session.has_ended or session.cluster_id != self._route.home
@@ -395,7 +395,7 @@ class SessionClient:
         """Raises the errors that another attempt would get, too."""
         home = self._route.home
         try:
-            response = await self._route.attempt(Request(OPEN))
+            response = await self._route.attempt(OutgoingRequest(OPEN))
         except _REFUSALS:
             raise
         except CastyError as error:
@@ -536,7 +536,7 @@ class SessionClient:
             self._finish(call, NotExecutedError(f"no leader took the message {reason}"))
 
 
-def _and_set(done: Done, ended: asyncio.Event, outcome: Response | CastyError) -> None:
+def _and_set(done: OutcomeCallback, ended: asyncio.Event, outcome: Response | CastyError) -> None:
     ended.set()
     done(outcome)
 

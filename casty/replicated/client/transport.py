@@ -16,7 +16,7 @@ from casty.replicated.protocol.requests import (
     FRAME_BYTES,
     ITEM_BYTES,
     Answer,
-    Done,
+    OutcomeCallback,
     RequestFrame,
     decode_answers,
     outcome_of,
@@ -24,7 +24,7 @@ from casty.replicated.protocol.requests import (
 from casty.wire.messages import MessageCodec, Requests, Responses
 
 
-class Request(NamedTuple):
+class OutgoingRequest(NamedTuple):
     """One request, before it gets its id."""
 
     kind: str
@@ -41,7 +41,7 @@ class OpenCalls:
     def __init__(self, deliver: Callable[[RequestFrame, int], None]) -> None:
         self._deliver = deliver
         self._ids: Iterator[int] = count(1)
-        self._calls: dict[int, Done] = {}
+        self._calls: dict[int, OutcomeCallback] = {}
         self._items: dict[tuple[str, bytes], list[Sequence[Any]]] = {}
         """Those that wait for the next frames, by kind and session."""
         self._first_open: dict[bytes, int] = {}
@@ -52,7 +52,7 @@ class OpenCalls:
     def __bool__(self) -> bool:
         return bool(self._calls)
 
-    def add(self, request: Request, done: Done) -> None:
+    def add(self, request: OutgoingRequest, done: OutcomeCallback) -> None:
         """Sends a request in this loop iteration. `done` may be called before this returns."""
         kind, fields, size, session, first_open = request
         if self._size + size > FRAME_BYTES:
@@ -101,7 +101,7 @@ class RequestSender(MeshObserver):
         self._wire = wire
         self._open: dict[Connection, OpenCalls] = {}
 
-    def send(self, connection: Connection, request: Request, done: Done) -> None:
+    def send(self, connection: Connection, request: OutgoingRequest, done: OutcomeCallback) -> None:
         """Sends a request once. Raises NotExecutedError and MessageTooLargeError if it does not."""
         if connection.out.is_paused:
             raise NotExecutedError(f"node {connection.node_id} reads too slowly")

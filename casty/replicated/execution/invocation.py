@@ -128,7 +128,7 @@ class StoredTimer:
     """A `Timer` that can be a part of the state."""
 
     key: bytes
-    """`layout.Timer.handle`."""
+    """`layout.TimerRecord.handle`."""
 
     def cancel(self) -> None:
         """Sends no further message."""
@@ -561,7 +561,7 @@ class Invocation(ReplicatedContext[Any]):
         return due_after(self._view.now, millis), millis
 
     def _start_timer(self, kind: TimerKind, due: int, interval: int, message: object, *details: str) -> Timer:
-        timer = store_keys.Timer(
+        timer = store_keys.TimerRecord(
             self.address,
             Millis(due),
             self.new_stamp("start a timer"),
@@ -573,13 +573,13 @@ class Invocation(ReplicatedContext[Any]):
         )
         return StoredTimer(timer.write_to(self.writes))
 
-    def timer(self, handle: bytes) -> store_keys.Timer | None:
+    def timer(self, handle: bytes) -> store_keys.TimerRecord | None:
         """The timer of this actor with that handle; None if it is over."""
         if not handle.startswith(
             (store_keys.prefix_of(TIMERS, self.address), store_keys.prefix_of(REPEATING, self.address))
         ):
             raise RuntimeError(f"the timer belongs to another actor than {self.address}")
-        return store_keys.Timer.find(handle, self._get)
+        return store_keys.TimerRecord.find(handle, self._get)
 
     def cancel_timer(self, handle: bytes) -> None:
         if handle.startswith(

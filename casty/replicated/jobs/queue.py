@@ -38,7 +38,7 @@ from casty.replicated.protocol.job_messages import (
 )
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.keys import DEAD, LINE_STARTS, Channel, DeadLetter, JobEnd, OutboxMessage
+from casty.replicated.store.keys import DEAD, LINE_STARTS, Channel, DeadLetterRecord, JobEnd, OutboxMessage
 from casty.replicated.store.pauses import ALL, Pauses
 from casty.replicated.store.state_machine import TIME_BYTES
 from casty.values.application_errors import ORIGINAL, text_in
@@ -339,7 +339,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
         """The actor has got `Failed`, so an operator must decide."""
         invocation, entry = self.context, Entry(*self.entries[stamp])
         text = "the job has succeeded after its actor was told that it had failed"
-        letter = DeadLetter(
+        letter = DeadLetterRecord(
             invocation.transaction.view.now, _done(entry, result), entry.context, entry.id, text
         )
         key = Channel(entry.actor, invocation.address).prefix(DEAD) + invocation.new_stamp("report")

@@ -32,7 +32,7 @@ from casty.log.proposals import check_size
 from casty.network.endpoint import Endpoint
 from casty.remote.ask_errors import application_error
 from casty.replicated.api.jobs import Handler, Job, JobContext
-from casty.replicated.client.refs import ReplicaClient
+from casty.replicated.client.refs import ActorClient
 from casty.replicated.protocol import job_messages, job_results
 from casty.replicated.protocol.context import restore_context
 from casty.replicated.protocol.job_messages import (
@@ -67,7 +67,7 @@ type Report = tuple[Outcome, bytes]
 class Workers:
     """All workers of one node or light client."""
 
-    def __init__(self, endpoint: Endpoint, client: ReplicaClient, types: TypeRegistry) -> None:
+    def __init__(self, endpoint: Endpoint, client: ActorClient, types: TypeRegistry) -> None:
         self.by_class: dict[type, Worker] = {}
         self._endpoint = endpoint
         self._client = client
@@ -121,7 +121,7 @@ class Worker:
     def __init__(
         self,
         endpoint: Endpoint,
-        client: ReplicaClient,
+        client: ActorClient,
         kind: type,
         queue: Callable[[], str],
         handler: Handler[Any, Any],

@@ -26,7 +26,7 @@ from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, Leader, LeaderObse
 from casty.replicated.protocol.replies import error_text
 from casty.replicated.protocol.requests import FAILED, OK, SET_ASIDE, TIME_LIMIT, Response
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
-from casty.replicated.store.keys import ACTORS, Channel, DeadLetter, OutboxMessage, Timer, actor_key
+from casty.replicated.store.keys import ACTORS, Channel, DeadLetterRecord, OutboxMessage, TimerRecord, actor_key
 from casty.replicated.store.state_machine import Writes
 from casty.wire.member_schema import type_name_of
 
@@ -151,7 +151,7 @@ class StoredMessages(LeaderObserver, ABC):
     def _run(
         self,
         address: str,
-        stored: Timer | OutboxMessage,
+        stored: TimerRecord | OutboxMessage,
         consume: Writes,
         dead_key: bytes,
         before: Writes | None,
@@ -191,7 +191,7 @@ class StoredMessages(LeaderObserver, ABC):
             self._slow.discard(_kind_of(address, stored))
         if self._slow_attempts:
             del self._slow_attempts[stored.cause]
-        if status == FAILED and error.startswith(f"{SET_ASIDE}:") and isinstance(stored, Timer):
+        if status == FAILED and error.startswith(f"{SET_ASIDE}:") and isinstance(stored, TimerRecord):
             stored.after(leader.pending.now).delete_in(consume)  # one that repeats would end more processes
         if status != OK:
             return self._set_aside(stored, consume, dead_key, error)
@@ -210,7 +210,7 @@ class StoredMessages(LeaderObserver, ABC):
         return problem
 
     def _set_aside(
-        self, stored: Timer | OutboxMessage, consume: Writes, dead_key: bytes, error: str
+        self, stored: TimerRecord | OutboxMessage, consume: Writes, dead_key: bytes, error: str
     ) -> str | None:
         """Replaces a message by its dead letter. Returns why it must wait, or None."""
         size = self._leader.pending.complete(consume) + len(dead_key)
@@ -237,12 +237,12 @@ class StoredMessages(LeaderObserver, ABC):
         self._leader.write(writes, size, sent)
         return None
 
-    def _dead_letter(self, stored: Timer | OutboxMessage, other_bytes: int, error: bytes) -> bytes:
+    def _dead_letter(self, stored: TimerRecord | OutboxMessage, other_bytes: int, error: bytes) -> bytes:
         """Its text is cut if the message almost fills an entry."""
-        letter = DeadLetter(self._leader.pending.now, stored.message, stored.context, stored.cause, "")
+        letter = DeadLetterRecord(self._leader.pending.now, stored.message, stored.context, stored.cause, "")
         room = max(0, self._leader.bytes_max - other_bytes - len(letter.encode()))
         return letter._replace(error=error[:room].decode(errors="ignore")).encode()
 
 
-def _kind_of(address: str, stored: Timer | OutboxMessage) -> tuple[str, str | None]:
+def _kind_of(address: str, stored: TimerRecord | OutboxMessage) -> tuple[str, str | None]:
     return address.partition("/")[0], type_name_of(stored.message)

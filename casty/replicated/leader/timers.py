@@ -13,7 +13,7 @@ from math import inf
 from typing import Final
 
 from casty.base.sorted_map import end_of
-from casty.base.timer import Timer as LoopTimer
+from casty.base.timer import Timer
 from casty.network.node import Node
 from casty.raft.types import Millis
 from casty.replicated.execution.executor import Executor
@@ -22,7 +22,7 @@ from casty.replicated.leader.mixed_versions import Deploys
 from casty.replicated.leader.pipeline import Leader
 from casty.replicated.scheduling.scheduler import Kind, Scheduler, SliceObserver
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.keys import DEAD, DUE, TIMERS, Channel, Timer
+from casty.replicated.store.keys import DEAD, DUE, TIMERS, Channel, TimerRecord
 from casty.replicated.store.state_machine import TIME_BYTES, Writes
 
 LOOK_AHEAD: Final = 32
@@ -46,7 +46,7 @@ class Timers(StoredMessages, SliceObserver):
         """The same for the keys of one actor, if one of its timers waits."""
         self._skipped: OrderedDict[bytes, None] = OrderedDict()
         """The keys of the timers that wait, in the order of their times."""
-        self._alarm = LoopTimer(self._wake)
+        self._alarm = Timer(self._wake)
         scheduler.subscribe(self)
 
     def pending_state_begins(self) -> None:
@@ -135,7 +135,7 @@ class Timers(StoredMessages, SliceObserver):
 
     def _run_timer(self, key: bytes) -> None:
         pending = self._leader.pending
-        if (timer := Timer.find(key, pending.data.get)) is None:  # its actor was deleted
+        if (timer := TimerRecord.find(key, pending.data.get)) is None:  # its actor was deleted
             self._leader.make_room(len(key))
             pending.set(store_keys.due_key(key), None)
             return

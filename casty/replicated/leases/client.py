@@ -24,8 +24,8 @@ from casty.base.logs import logger_of
 from casty.errors import CastyError, LeaseLostError
 from casty.network.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
-from casty.replicated.client.refs import ReplicaClient
-from casty.replicated.client.transport import Request
+from casty.replicated.client.refs import ActorClient
+from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.leases.timing import LeaseDeadlines, free_at
 from casty.replicated.protocol import lease_messages
 from casty.replicated.protocol.lease_messages import LOOK, PREFIX, Holder
@@ -137,7 +137,7 @@ class LeaseClient:
     """The leases that one node or light client holds and waits for."""
 
     def __init__(
-        self, endpoint: Endpoint, actors: ReplicaClient, is_left_out: Callable[[], bool] = lambda: False
+        self, endpoint: Endpoint, actors: ActorClient, is_left_out: Callable[[], bool] = lambda: False
     ) -> None:
         """`is_left_out` tells whether this is a member that does not get the log. It would work on an old
         state, so it holds no lease."""
@@ -166,7 +166,7 @@ class LeaseClient:
 
         Raises NotExecutedError if no leader has answered within `seconds`.
         """
-        request = Request(RENEW, (PREFIX + name, token), 4 * len(PREFIX + name))
+        request = OutgoingRequest(RENEW, (PREFIX + name, token), 4 * len(PREFIX + name))
         response = await self._actors.route.repeat(request, seconds, self.endpoint.loop.time() + seconds)
         return bool(self._actors.reply_in(response, PREFIX + name, []))
 

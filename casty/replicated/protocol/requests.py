@@ -96,7 +96,7 @@ class Response(NamedTuple):
     data: bytes = b""
 
 
-type Done = Callable[[Response | CastyError], None]
+type OutcomeCallback = Callable[[Response | CastyError], None]
 """Takes the outcome of a request."""
 
 type Answer = tuple[int, str, bytes]

@@ -33,7 +33,7 @@ from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.lease_messages import PREFIX as LEASES
 from casty.replicated.protocol.requests import ACTOR
 from casty.replicated.scheduling.scheduler import Kind
-from casty.replicated.server.engine import Replicas
+from casty.replicated.server.engine import Engine
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import (
     ACTORS,
@@ -42,7 +42,7 @@ from casty.replicated.store.keys import (
     OUTBOX,
     TIMERS,
     OutboxMessage,
-    Timer,
+    TimerRecord,
 )
 from casty.replicated.store.pauses import Pauses
 from casty.replicated.store.state_machine import STAMP_BYTES
@@ -75,7 +75,7 @@ def outbox_status(data: SortedMap, now: Millis) -> Message:
     }
 
 
-def waiting_work(replicas: Replicas) -> Message:
+def waiting_work(replicas: Engine) -> Message:
     """The `outbox_status` of a member, with the seconds for which its oldest timer has been due."""
     now = replicas.clock.now()
     return outbox_status(replicas.store.data, now) | {"overdue": replicas.timers.overdue_seconds(now)}
@@ -84,7 +84,7 @@ def waiting_work(replicas: Replicas) -> Message:
 class ReplicaService(Service):
     """Works on many requests at the same time."""
 
-    def __init__(self, host: RaftHost, replicas: Replicas) -> None:
+    def __init__(self, host: RaftHost, replicas: Engine) -> None:
         super().__init__()
         self._host = host
         self._replicas = replicas
@@ -263,7 +263,7 @@ class ReplicaService(Service):
     def _waiting_timers(self) -> list[Message]:
         """The timers that cannot run."""
         problems = islice(self._replicas.timers.problems.items(), ITEMS_MAX)
-        timers = [(Timer.find(key, self._data.get), problem) for key, problem in problems]
+        timers = [(TimerRecord.find(key, self._data.get), problem) for key, problem in problems]
         return [timer_item(each) | {"timer": True, "size": 1, "problem": why} for each, why in timers if each]
 
     def _channels(self) -> list[Message]:

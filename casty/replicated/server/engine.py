@@ -1,4 +1,4 @@
-"""`Replicas`: creates the parts of one node that belong to replicated actors."""
+"""`Engine`: creates the parts of one node that belong to replicated actors."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from casty.replicated.upgrades.scanner import StoreReader
 from casty.runtime.message_types import class_name
 
 
-class Replicas:
+class Engine:
     """Each part knows only those that are created before it."""
 
     def __init__(

@@ -9,8 +9,8 @@ from casty.log.calls.log_service import UnsupportedError
 from casty.log.host import RaftHost
 from casty.network.endpoint import Endpoint
 from casty.replicated.client.route import Route
-from casty.replicated.client.transport import OpenCalls, Request, RequestSender
-from casty.replicated.protocol.requests import READS, Done, RequestFrame
+from casty.replicated.client.transport import OpenCalls, OutgoingRequest, RequestSender
+from casty.replicated.protocol.requests import READS, OutcomeCallback, RequestFrame
 from casty.replicated.server.dispatcher import RequestHandler
 from casty.wire.member_schema import STORE
 
@@ -33,7 +33,7 @@ class NodeRoute(Route):
         self._can_read = can_read
         self._own = OpenCalls(self._deliver)
 
-    def send(self, request: Request, done: Done) -> None:
+    def send(self, request: OutgoingRequest, done: OutcomeCallback) -> None:
         if self._host.proposals.leads or (request.kind in READS and self._can_read()):
             self._own.add(request, done)
             return

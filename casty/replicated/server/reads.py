@@ -18,7 +18,7 @@ from casty.network.node import Node
 from casty.raft.types import Millis, NodeId
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.changes.feed import Feeds
-from casty.replicated.client.transport import Request, RequestSender
+from casty.replicated.client.transport import OutgoingRequest, RequestSender
 from casty.replicated.execution.executor import Executor, Result
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.mixed_versions import Deploys
@@ -28,7 +28,7 @@ from casty.replicated.protocol.requests import (
     FORWARD,
     OBSERVE,
     UNCHANGED,
-    Done,
+    OutcomeCallback,
     Response,
     failure,
 )
@@ -51,7 +51,7 @@ SHARED_BYTES_MAX: Final = 16 << 20
 
 _DIGEST: Final = b"#"
 
-type Query = tuple[str, bytes, bytes | None]
+type EncodedQuery = tuple[str, bytes, bytes | None]
 """An address, a message, and its context variables."""
 
 
@@ -96,7 +96,7 @@ class Reads:
             store, clock, executor, self._observers, feeds, lambda: host.peers.home, self._forward
         )
         self._arrived: dict[int, list[OpenFrame]] = {}
-        self._shared: dict[Query, _Shared] = {}
+        self._shared: dict[EncodedQuery, _Shared] = {}
         self._shared_bytes = 0
         node.on_tick(self._forget_shared)
 
@@ -212,7 +212,7 @@ class Reads:
         self._shared.clear()
         self._shared_bytes = 0
 
-    def _run(self, frame: OpenFrame, query: Query, otherwise: Done) -> Result | None:
+    def _run(self, frame: OpenFrame, query: EncodedQuery, otherwise: OutcomeCallback) -> Result | None:
         """Runs a query. If this version cannot, `otherwise` gets the answer of another member, or the
         failure."""
         address, message, context = query
@@ -227,7 +227,9 @@ class Reads:
             self._executor.failures.check(address, Response(result.status, result.data), context)
         return result
 
-    def _forward(self, frame: OpenFrame, query: Query, error: UnreadableError, done: Done) -> bool:
+    def _forward(
+        self, frame: OpenFrame, query: EncodedQuery, error: UnreadableError, done: OutcomeCallback
+    ) -> bool:
         """See `feed.Forward`."""
         is_able = self._deploys.able(self._store.data, query[0], query[1], error)
         others = self._host.health.connected if frame.requests.kind != FORWARD else ()
@@ -235,7 +237,9 @@ class Reads:
             self._ask_member(other.node_id, frame, query, done)
         return other is not None
 
-    def _ask_member(self, node_id: NodeId, frame: OpenFrame, query: Query, done: Done) -> None:
+    def _ask_member(
+        self, node_id: NodeId, frame: OpenFrame, query: EncodedQuery, done: OutcomeCallback
+    ) -> None:
         size = REQUEST_BYTES + len(query[1]) + len(query[2] or b"")
 
         def end(outcome: Response | CastyError) -> None:
@@ -248,7 +252,7 @@ class Reads:
         try:
             if (connection := self._remote.connection_to(node_id)) is None:
                 raise NotExecutedError(f"{node_id} is not connected")
-            self._sender.send(connection, Request(FORWARD, query, size), end)
+            self._sender.send(connection, OutgoingRequest(FORWARD, query, size), end)
         except CastyError as error:
             end(error)
 

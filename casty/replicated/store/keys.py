@@ -213,7 +213,7 @@ _ORDER_BYTES: Final = TIME_BYTES + STAMP_BYTES
 DUE_ADDRESS_START: Final = len(DUE) + _ORDER_BYTES
 
 
-class Timer(NamedTuple):
+class TimerRecord(NamedTuple):
     """A message that an actor gets from itself at a time."""
 
     address: str
@@ -228,11 +228,11 @@ class Timer(NamedTuple):
     id: bytes
 
     @classmethod
-    def decode(cls, key: bytes, value: bytes) -> Timer:
+    def decode(cls, key: bytes, value: bytes) -> TimerRecord:
         return cls(address_in(key), due_time(key), key[-STAMP_BYTES:], *cast("list[Any]", unpack(value)))
 
     @classmethod
-    def find(cls, handle: bytes, get: Callable[[bytes], bytes | None]) -> Timer | None:
+    def find(cls, handle: bytes, get: Callable[[bytes], bytes | None]) -> TimerRecord | None:
         """The timer with this `handle`, or with this `key`; None if it is over."""
         key = handle
         if handle.startswith(REPEATING):
@@ -280,7 +280,7 @@ class Timer(NamedTuple):
         self.delete_in(writes)
         self._replace(time=Millis(time)).write_to(writes)
 
-    def after(self, now: Millis) -> Timer:
+    def after(self, now: Millis) -> TimerRecord:
         """The timer moved by whole intervals to the first time after `now`; itself if it does not repeat."""
         if self.kind == ONCE:
             return self
@@ -362,7 +362,7 @@ class OutboxMessage(NamedTuple):
         return cls(time_of(value), message, context, cause, job and JobEnd(*job))
 
 
-class DeadLetter(NamedTuple):
+class DeadLetterRecord(NamedTuple):
     """The message of a timer or of the outbox, after it has failed at this time."""
 
     time: Millis
@@ -375,5 +375,5 @@ class DeadLetter(NamedTuple):
         return self.time.to_bytes(TIME_BYTES) + pack(self[1:])
 
     @classmethod
-    def decode(cls, value: bytes) -> DeadLetter:
+    def decode(cls, value: bytes) -> DeadLetterRecord:
         return cls(time_of(value), *cast("list[Any]", unpack(value[TIME_BYTES:])))

@@ -42,9 +42,9 @@ from casty.replicated.store.keys import (
     OUTBOX,
     ROWS,
     TIMERS,
-    DeadLetter,
+    DeadLetterRecord,
     OutboxMessage,
-    Timer,
+    TimerRecord,
 )
 from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import Writes
@@ -255,7 +255,7 @@ class StoreReader:
 
     def _read_value(self, invocation: Invocation, key: bytes, value: bytes) -> bytes:
         if key.startswith(TIMERS):
-            timer = Timer.decode(key, value)
+            timer = TimerRecord.decode(key, value)
             return timer._replace(message=self._message(invocation, timer.message)).encode()
         if key.startswith(IDEMPOTENCY):
             first = First.decode(value)
@@ -325,8 +325,8 @@ class StoreReader:
         return entry._replace(job=self._again(invocation, entry.job, decode))
 
 
-def _sent(key: bytes, value: bytes) -> OutboxMessage | DeadLetter:
-    return OutboxMessage.decode(value) if key.startswith(OUTBOX) else DeadLetter.decode(value)
+def _sent(key: bytes, value: bytes) -> OutboxMessage | DeadLetterRecord:
+    return OutboxMessage.decode(value) if key.startswith(OUTBOX) else DeadLetterRecord.decode(value)
 
 
 def _is_awaited(invocation: Invocation, stamp: bytes) -> bool:

@@ -100,10 +100,10 @@ def test_timers_and_stored_messages_have_their_bytes() -> None:
     data = Member(bytes.fromhex(BY_ID["STORE-KINDS"]["snapshot"])).store.data
     writes = Writes()
     for key, value in data.with_prefix(store_keys.TIMERS):
-        store_keys.Timer.decode(key, value).write_to(writes)
+        store_keys.TimerRecord.decode(key, value).write_to(writes)
     for space, kind in (
         (store_keys.OUTBOX, store_keys.OutboxMessage),
-        (store_keys.DEAD, store_keys.DeadLetter),
+        (store_keys.DEAD, store_keys.DeadLetterRecord),
     ):
         for key, value in data.with_prefix(space):
             writes.keys[store_keys.Channel.of(key).prefix(space) + key[-16:]] = kind.decode(value).encode()
@@ -158,7 +158,7 @@ def test_each_time_of_a_timer_is_another_cause() -> None:
     """JOB-2."""
     row = BY_ID["IDS-CHAIN"]["ids"][-1]
     id, time = plain(row["parts"])
-    assert store_keys.Timer("order/7", Millis(time), b"", b"", None, "e", 1, id).cause.hex() == row["id"]
+    assert store_keys.TimerRecord("order/7", Millis(time), b"", b"", None, "e", 1, id).cause.hex() == row["id"]
 
 
 @dataclass(frozen=True)

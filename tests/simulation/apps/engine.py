@@ -14,11 +14,11 @@ from casty.cluster.parts import Parts
 from casty.log.proposals import Done as Applied
 from casty.raft.types import ClusterId
 from casty.replicated.client.route import Route
-from casty.replicated.client.transport import Request
+from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.leader.pipeline import OPEN_BATCHES_MAX, LeaderObserver
 from casty.replicated.leader.sessions import SESSIONS_MAX, Session
 from casty.replicated.protocol.job_messages import take
-from casty.replicated.protocol.requests import EXPIRED, MESSAGE, Done, Response
+from casty.replicated.protocol.requests import EXPIRED, MESSAGE, OutcomeCallback, Response
 from casty.replicated.store.keys import CHANGES, EXPIRY, SESSIONS, TOMBSTONES, address_in
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import TIME_BYTES, Batch, Writes
@@ -186,14 +186,18 @@ def watch_requests(node: Node, route: Route) -> None:
     homes: dict[bytes, ClusterId | None] = {}
     """The cluster that got the first message of each session."""
 
-    def check(request: Request, done: Done, outcome: Response | CastyError) -> None:
+    def check(request: OutgoingRequest, done: OutcomeCallback, outcome: Response | CastyError) -> None:
         if outcome == Response(EXPIRED) and request.session in world.books.sessions:
             world.violate(
                 "only a session that has ended is expired", f"{node.name} has {request.session.hex()}"
             )
         done(outcome)
 
-    def send(send: Callable[[Request, Done], None], request: Request, done: Done) -> None:
+    def send(
+        send: Callable[[OutgoingRequest, OutcomeCallback], None],
+        request: OutgoingRequest,
+        done: OutcomeCallback,
+    ) -> None:
         if request.kind == MESSAGE and homes.setdefault(request.session, route.home) != route.home:
             world.violate("a session ends with its cluster", f"{node.name} uses {request.session.hex()} again")
         if any(isinstance(each, bytes) and each.startswith(TAKE) for each in request.fields):

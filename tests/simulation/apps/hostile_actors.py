@@ -106,7 +106,7 @@ def _dead_letters(world: World, name: str) -> list[str]:
     letters = max(stores, key=lambda store: store.stamp).data.with_prefix(
         store_keys.prefix_of(store_keys.DEAD, name)
     )
-    return [store_keys.DeadLetter.decode(letter).error.partition(":")[0] for _, letter in letters]
+    return [store_keys.DeadLetterRecord.decode(letter).error.partition(":")[0] for _, letter in letters]
 
 
 def loops(world: World) -> None:
