@@ -12,6 +12,7 @@ from typing import Any, Final, cast
 
 from casty import __version__
 from casty.actor import ActorRef, Operation
+from casty.base.addresses import split_address
 from casty.base.exceptions import safe_exception, text_of
 from casty.runtime.tracing import Instrumentation
 
@@ -47,7 +48,7 @@ class Spans(Instrumentation):
             "messaging.destination.name": ref.address,
             "casty.message.type": type(message).__qualname__,
         }
-        head, _, key = ref.address.partition("/")
+        head, key = split_address(ref.address)
         if ref.name is None:
             head, attributes["messaging.destination.anonymous"] = "", True
         elif key:  # a span's name must have few values
@@ -62,7 +63,7 @@ class Spans(Instrumentation):
 
     def failed(self, address: str, kind: str, text: str, *, is_declared: bool) -> None:
         """Makes the span `fail`. Not for users."""
-        name, _, key = address.partition("/")
+        name, key = split_address(address)
         target = (f"{name}/{{key}}" if key else name) if is_declared else ""
         attributes = {"messaging.system": "casty", "messaging.destination.name": address, "error.type": kind}
         span = self._tracer.start_span(f"fail {target}".rstrip(), _sender(), attributes=attributes)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, cast, get_origin
 
+from casty.base.addresses import is_reserved
 from casty.base.arguments import checked_seconds, checked_text, shown_value
 from casty.network.tls import TLS
 from casty.replicated.api.actor import ReplicatedActor
@@ -14,7 +15,7 @@ from casty.runtime.registry import check_name
 def own_name(what: str, name: str) -> str:
     """The name. Raises ValueError for one that no user may give, and TypeError."""
     check_name(checked_text("name", name))
-    if name.startswith("$"):
+    if is_reserved(name):
         msg = f"names with $ belong to Casty; a {what} needs another one than {name!r}"
         raise ValueError(msg)
     return name

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
+from casty.base.addresses import is_reserved
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError
 from casty.log.apply.backlog import Item
@@ -122,7 +123,7 @@ class _NodeRecorder:
         done: OutcomeCallback,
         key: str | None = None,
     ) -> session.Call:
-        if not address or address.startswith("$"):
+        if not address or is_reserved(address):
             return begin(address, message, context, seconds, done, key)
         call = self._recorder.messages.begin(self, f"{message!r:.100} from {self._name} to {address}")
         self._calls[asyncio.current_task()] = call

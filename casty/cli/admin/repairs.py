@@ -13,6 +13,7 @@ from decimal import Decimal
 from typing import Final, NamedTuple
 from uuid import UUID
 
+from casty.base.addresses import actor_type_of, has_key
 from casty.base.text import printable
 from casty.cli.admin.members import confirm
 from casty.cli.console import complain
@@ -180,7 +181,7 @@ async def _confirm(warning: str, arguments: argparse.Namespace) -> None:
 
 async def _delete(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
     name, prefix = arguments.actor, arguments.prefix
-    if name.partition("/")[0] in BUILT_IN:
+    if actor_type_of(name) in BUILT_IN:
         raise ChangeRefusedError(
             f"{name!r} belongs to Casty; see `casty actors jobs` and `casty actors leases`"
         )
@@ -188,7 +189,7 @@ async def _delete(system: DistributedActorSystem, arguments: argparse.Namespace)
     total = (await ask(system, {"op": "count", **selection}, arguments.timeout))["actors"]
     what = name if prefix is None else f"{name}/{prefix}*"
     if not total:
-        hint = "; --prefix '' selects all actors of a name" if prefix is None and "/" not in name else ""
+        hint = "; --prefix '' selects all actors of a name" if prefix is None and not has_key(name) else ""
         raise ActorNotFoundError(f"no replicated actor {what!r} is stored{hint}")
     await _confirm(
         f"This deletes {counted(total, 'actor')} for good, with all rows and timers: {what}", arguments

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
+from casty.base.addresses import actor_type_of
 from casty.base.sorted_map import SortedMap
 from casty.base.text import in_units, printable
 from casty.errors import UnusableStorageError
@@ -64,7 +65,7 @@ def verify(path: Path) -> int:
 
 def _actor_lines(data: SortedMap) -> Iterator[str]:
     """Raises ValueError, TypeError or LookupError for a value of another form."""
-    names = Counter(key[1:].decode().partition("/")[0] for key, _ in data.with_prefix(ACTORS))
+    names = Counter(actor_type_of(key[1:].decode()) for key, _ in data.with_prefix(ACTORS))
     for name, count in names.items():
         if name + "/" not in (PREFIX, job_messages.PREFIX):
             feed = "" if Switch.find(data, name) is None else ", with a feed of changes"

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from casty.base.addresses import has_key
 from casty.base.text import shown
 from casty.errors import CastyError, SerializationError
 from casty.replicated.execution.executor import Executor
@@ -135,7 +136,7 @@ class Feeds:
     def _begin(self, frame: OpenFrame, item: Sequence[Any]) -> _Page | Response | CastyError | None:
         """The page to fill, or the outcome. None if the request waits."""
         _, name, query, _, known, is_up_to_date = item
-        if not store_keys.is_address(name) or "/" in name:
+        if not store_keys.is_address(name) or has_key(name):
             text = f"the changes are those of {shown(name)}; expected the name of actors"
             frame.caller.share.refuse("name", text)
             return SerializationError(text)

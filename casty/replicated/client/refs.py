@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, NoReturn, cast
 
 from casty.actor import ActorRef, Asker, Envelope, Terminated
+from casty.base.addresses import split_address
 from casty.base.arguments import SECONDS_MAX
 from casty.errors import (
     ActorStoppedError,
@@ -144,7 +145,7 @@ class ActorClient:
 
     def ref(self, address: str) -> ReplicatedRef[Any]:
         """The ref of a replicated actor, whether it is known here or not."""
-        name, _, key = address.partition("/")
+        name, key = split_address(address)
         address, tracing = address_of(name, key), self._endpoint.tracing
         return ClusterRef(self, address) if tracing is None else TracedClusterRef(self, address, tracing)
 

@@ -27,6 +27,7 @@ from itertools import takewhile
 from math import inf
 from typing import Final
 
+from casty.base.addresses import is_reserved
 from casty.base.deadlines import OverdueError
 from casty.base.futures import resolve, settle
 from casty.base.timer import Timer
@@ -187,7 +188,7 @@ class Call:
 
         This is repeated after the call has waited for a leader or a session, because that wait is not overload.
         """
-        if self.address[:1] not in ("", "$"):
+        if self.address and not is_reserved(self.address):
             self.start_by = latest_start(now, self.deadline)
 
     @property
@@ -270,7 +271,7 @@ class SessionClient:
     async def drain(self) -> None:
         """Waits until the calls have ended that are open now. Leases and jobs need none: they expire."""
         for call in list(self._open.values()):
-            if call.done is not None and call.address[:1] not in ("", "$"):
+            if call.done is not None and call.address and not is_reserved(call.address):
                 ended = asyncio.Event()
                 call.done = partial(_and_set, call.done, ended)
                 await ended.wait()

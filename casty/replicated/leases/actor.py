@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final, cast
 
+from casty.base.addresses import is_reserved
 from casty.base.node_ids import is_node_id
 from casty.base.text import shown
 from casty.replicated.api.actor import ReplicatedActor, ReplicatedContext
@@ -71,7 +72,7 @@ class LeaseActor(ReplicatedActor[list[Any]]):
 
 
 def _check_take(name: str, holder: str, store: bytes, boot: bytes, millis: int, *, is_member: bool) -> None:
-    if name.startswith("$") and not is_member:
+    if is_reserved(name) and not is_member:
         raise PermissionError(f"the lease {name!r} belongs to Casty, and needs the role member")
     if not MILLIS_MIN <= millis <= MILLIS_MAX:
         raise ValueError(f"a lease lasts {MILLIS_MIN} to {MILLIS_MAX:,} milliseconds, not {millis:,}")

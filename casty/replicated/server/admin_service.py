@@ -9,6 +9,7 @@ from itertools import chain, islice, starmap
 from typing import Any, Final
 
 from casty.actor import Context
+from casty.base.addresses import actor_type_of, has_key
 from casty.base.sorted_map import SortedMap, end_of
 from casty.base.text import shown
 from casty.errors import CastyError, SerializationError
@@ -310,17 +311,13 @@ class ReplicaService(Service):
 
 def _of_user(address: object) -> str:
     """Raises SerializationError for a lease, a job queue, and what no actor can be called."""
-    if (
-        not isinstance(address, str)
-        or address.partition("/")[0] in BUILT_IN
-        or not store_keys.is_address(address)
-    ):
+    if not isinstance(address, str) or actor_type_of(address) in BUILT_IN or not store_keys.is_address(address):
         raise SerializationError(f"{shown(address)} is not the name of replicated actors of the application")
     return address
 
 
 def _checked_name(name: str) -> str:
-    if "/" in name or not store_keys.is_address(name):
+    if has_key(name) or not store_keys.is_address(name):
         raise SerializationError(f"the name is {shown(name)}; expected one that `replicate` got, without a key")
     return name
 

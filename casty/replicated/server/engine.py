@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from casty.base import _protocol as p
+from casty.base.addresses import actor_type_of, has_key
 from casty.base.text import CONTROL
 from casty.errors import CastyError
 from casty.log.calls.leader_route import LeaderRoute
@@ -126,7 +127,7 @@ class Engine:
         self.deploys.retire(name)
 
     def _require_free(self, name: str) -> None:
-        if "/" in name:
+        if has_key(name):
             msg = f"the name of replicated actors contains no slash, because their keys follow one: {name!r}"
             raise ValueError(msg)
         if name in self.executor.classes:
@@ -136,7 +137,7 @@ class Engine:
 
     def class_at(self, address: str) -> str | None:
         """The class of the replicated actor with that address; None if this node has none."""
-        actor_class = self.executor.classes.get(address.partition("/")[0])
+        actor_class = self.executor.classes.get(actor_type_of(address))
         return None if actor_class is None or CONTROL.search(address) else class_name(actor_class.kind)
 
     async def top(self) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from casty.base.addresses import actor_type_of
 from casty.base.sorted_map import SortedMap, end_of
 from casty.raft.types import Millis
 from casty.replicated.store import keys as store_keys
@@ -37,7 +38,7 @@ class Pauses(dict[str, str]):
 
     def holds(self, address: str) -> bool:
         """Whether the work of this actor is held."""
-        name = address.partition("/")[0]
+        name = actor_type_of(address)
         return name in self or (ALL in self and name not in BUILT_IN)
 
     def free_ranges(self, space: bytes) -> Iterator[tuple[bytes, bytes]]:

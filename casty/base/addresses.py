@@ -1,0 +1,28 @@
+"""Operations on actor addresses.
+
+The address of a replicated actor is `type/key`, or just `type` if the key is empty. The key may contain further
+slashes. Names that start with `$` are reserved for Casty's own actors.
+"""
+
+from __future__ import annotations
+
+
+def split_address(address: str) -> tuple[str, str]:
+    """Return the actor type and the key of an address, such as `("cart", "7")` for `cart/7`."""
+    actor_type, _, key = address.partition("/")
+    return actor_type, key
+
+
+def actor_type_of(address: str) -> str:
+    """Return the actor type of an address, such as `cart` for `cart/7`."""
+    return address.partition("/")[0]
+
+
+def has_key(address: str) -> bool:
+    """Return whether an address continues after the actor type, even if only with the slash."""
+    return "/" in address
+
+
+def is_reserved(name: str) -> bool:
+    """Return whether a name or address is reserved for Casty's own use."""
+    return name.startswith("$")
