@@ -158,7 +158,7 @@ def of_node(parts: Parts) -> Sample:
     """All metrics of a node. Call `measure` first, and this in the node's event loop."""
     node, data = parts.node, parts.replicas.store.data
     stored = Counter[type]()
-    for name, actor_class in parts.replicas.executor.classes.items():
+    for name, actor_class in parts.replicas.registry.classes.items():
         key = store_keys.actor_key(name)
         stored[actor_class.kind] += data.count(key + b"/") + (data.get(key) is not None)
     sample = of_actors(node.registry, stored) | {"node_ready": parts.probe.health().is_ready}
@@ -168,7 +168,7 @@ def of_node(parts: Parts) -> Sample:
     labels: tuple[str, ...] = now["node"], now["cluster"], now["version"]
     sample["node_info"] = {labels: 1}
     failures = Counter[tuple[str, ...]]()
-    for (kind, cause), count in parts.replicas.executor.failures.counts.items():
+    for (kind, cause), count in parts.replicas.telemetry.failures.items():
         failures["" if kind is None else class_label(kind), cause] += count
     sample["replicated_failures_total"] = failures
     sample["loop_lag_seconds"] = parts.loop_lag

@@ -18,7 +18,7 @@ from casty.base.text import shown
 from casty.errors import NotExecutedError, SerializationError
 from casty.log.host import RaftHost
 from casty.network.node import Node
-from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.leader.client_writes import WHOLE_MARGIN
 from casty.replicated.leader.delivery import StoredMessages
@@ -69,12 +69,17 @@ class Repairs(LeaderObserver):
     """A method that takes the pending state is a job for `Leader.change`. The others raise like that."""
 
     def __init__(
-        self, node: Node, host: RaftHost, leader: Leader, executor: Executor, stored: Sequence[StoredMessages]
+        self,
+        node: Node,
+        host: RaftHost,
+        leader: Leader,
+        registry: ActorRegistry,
+        stored: Sequence[StoredMessages],
     ) -> None:
         self._node = node
         self._host = host
         self._leader = leader
-        self._executor = executor
+        self._registry = registry
         self._stored = stored
         self._written = 0
         """The bytes of the present step."""
@@ -145,7 +150,7 @@ class Repairs(LeaderObserver):
         if (record := pending.data.get(key := store_keys.actor_key(address))) is None:
             return {"refusal": "actor"}
         head, (attributes, notes) = address.partition("/")[0], store_keys.split_record(record)
-        known = self._executor.classes[head].types if head in self._executor.classes else {}
+        known = self._registry.classes[head].types if head in self._registry.classes else {}
         stored_name = name + KEPT if name + KEPT in attributes else name
         old = attributes.get(stored_name)
         if old is None and name not in known:
@@ -231,7 +236,7 @@ class Repairs(LeaderObserver):
 
     def pause(self, name: str, pending: PendingState, *, is_paused: bool) -> dict[str, Any]:
         """Begins or ends a pause. Returns the answer of spec REPAIR-2."""
-        is_known = name == ALL or name in self._executor.classes or _has_actors(name, pending)
+        is_known = name == ALL or name in self._registry.classes or _has_actors(name, pending)
         is_changed = is_paused != (name in pending.pauses) and (is_known or not is_paused)
         if is_changed:
             writes = Writes()

@@ -17,6 +17,7 @@ from casty.base.addresses import has_key
 from casty.base.text import shown
 from casty.errors import CastyError, SerializationError
 from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.protocol.requests import (
     CURSOR_EXPIRED,
@@ -107,6 +108,7 @@ class Feeds:
         store: Store,
         clock: LogClock,
         executor: Executor,
+        telemetry: Telemetry,
         observers: Observers,
         declared: Collection[str],
         home: Callable[[], bytes | None],
@@ -115,6 +117,7 @@ class Feeds:
         self._store = store
         self._clock = clock
         self._executor = executor
+        self._telemetry = telemetry
         self._observers = observers
         self._declared = declared
         self._home = home
@@ -128,7 +131,7 @@ class Feeds:
         if isinstance(page, _Page):
             frame.progress = page if self._step(frame, page, item, done) else None
         elif isinstance(page, Response):
-            done(self._executor.failures.check(item[1], page, item[3]))
+            done(self._telemetry.report_if_failed(item[1], page, item[3]))
         elif page is not None:
             done(page)
         return frame.progress is None
@@ -175,7 +178,7 @@ class Feeds:
         data, switch = self._store.data, Switch.find(self._store.data, name)
         if switch is None or switch.forgotten > max(page.cursor.start, page.cursor.position):
             expired = failure(CURSOR_EXPIRED, "an actor was deleted after the cursor, and that is forgotten")
-            done(self._executor.failures.check(name, expired, context))
+            done(self._telemetry.report_if_failed(name, expired, context))
             return False
         if (place := self._next_key(name, page.cursor)) is None or page.steps == PAGE_STEPS:
             done(page.response(is_last=place is None))
@@ -198,14 +201,14 @@ class Feeds:
             done(page.response(is_last=False))
             return False
         if response is not None:
-            self._executor.failures.check(address, response, context)
+            self._telemetry.report_if_failed(address, response, context)
         page.cursor = cursor
         page.steps += 1
         return True
 
     def _answer(self, frame: OpenFrame, address: str, query: bytes, context: bytes | None) -> Response:
         result = self._executor.run(self._view(), address, query, context, frame.caller.owner, may_ask=False)
-        if len(result.data) > self._executor.environment.bytes_max:
+        if len(result.data) > self._executor.bytes_max:
             return failure(LOST, f"the answer has {len(result.data):,} bytes, which fit no frame")
         return Response(result.status, result.data)
 

@@ -37,7 +37,7 @@ class Busiest:
 
     def __init__(self, node: Node) -> None:
         self.counts: defaultdict[str, int] = defaultdict(int)
-        """By address, since the last tick. The executor adds to it directly, because a call costs more."""
+        """By address, since the last tick. `Telemetry` adds to it directly, because a call costs more."""
         self._node = node
         self._ticks: deque[tuple[float, Ranking]] = deque()
         node.on_tick(self._tick)

@@ -3,44 +3,38 @@
 from __future__ import annotations
 
 import contextvars
-import logging
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
-from time import perf_counter
-from typing import Any, Final, NamedTuple, cast
+from functools import partial
+from typing import Final, NamedTuple
 
 from casty.base import platform
-from casty.base.exceptions import for_log, line_of, safe_exception, text_of
-from casty.base.limited_logger import LimitedLogger
-from casty.base.logs import logger_of
-from casty.base.text import packable, shown
+from casty.base.exceptions import safe_exception, text_of
+from casty.base.text import packable
 from casty.errors import ApplicationError, MessageTooLargeError, NotPermittedError, SerializationError
-from casty.log.members.poison_messages import CRASH_SECONDS, Crashes, id_of
+from casty.log.members.poison_messages import Crashes
 from casty.log.proposals import COMMAND_OVERHEAD, check_size
 from casty.network.node import Node
-from casty.replicated.api.actor import ReplicatedActor, is_query
-from casty.replicated.api.jobs import Done, Internal
+from casty.replicated.api.actor import is_query
+from casty.replicated.api.jobs import Internal
 from casty.replicated.execution.actor_class import ActorClass
-from casty.replicated.execution.actor_stats import Busiest
-from casty.replicated.execution.failure_metrics import Failures
+from casty.replicated.execution.actor_registry import ActorRegistry
+from casty.replicated.execution.guard import AbortedError, Guard
 from casty.replicated.execution.invocation import Environment, Invocation, current
-from casty.replicated.execution.slow_state_warning import WATCHED_BYTES_MIN, SlowStates
+from casty.replicated.execution.slow_state_warning import WATCHED_BYTES_MIN
+from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.time_limit import TimeLimit, TimeLimitExceeded
 from casty.replicated.execution.transaction import Transaction, UnreadableError
-from casty.replicated.protocol import job_results
 from casty.replicated.protocol.context import restore_context
 from casty.replicated.protocol.replies import error_text
 from casty.replicated.protocol.requests import (
     FAILED,
     KIND_MAX,
     NIL,
-    NOT_FOUND,
     NOT_PERMITTED,
     OK,
     REJECTED,
-    SET_ASIDE,
     TEXT_MAX,
-    TIME_LIMIT,
     Owner,
     Response,
     failure,
@@ -50,14 +44,9 @@ from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import BOOKKEEPING_BYTES, Writes
 from casty.runtime.message_types import requires_reply
 from casty.runtime.no_await import run_without_await
-from casty.values.application_errors import text_only, text_only_warning
-from casty.values.packing import broken_rule, pack, unpack
-from casty.values.registry import TypeRegistry
-from casty.values.relocation import Moves
+from casty.values.application_errors import text_only
+from casty.values.packing import pack
 from casty.values.value_codec import ValueCodec
-from casty.wire.member_schema import ClassSchema, type_name_of
-
-logger = logger_of(__name__)
 
 _NO_REPLY: Final = Response(OK, NIL)
 
@@ -75,22 +64,6 @@ class Result(NamedTuple):
     """See `Transaction.conversions`."""
 
 
-def _plain_value(data: bytes) -> object:
-    """A message for a built-in actor. Every member reads its state, so no user's type may get in."""
-    try:
-        return unpack(data)
-    except Exception as error:
-        raise SerializationError(broken_rule(error)[1]) from None
-
-
-def _kind_in(message: bytes) -> str:
-    """The class of an encoded message, for people."""
-    try:
-        return f"a message of the type {shown((type_name_of(message) or '?').rpartition(':')[2])}"
-    except Exception:  # a client may send any bytes
-        return "a message"
-
-
 def _check_reply_is_optional(actor_type: type, message_type: type) -> None:
     """Raises TypeError if the message's declared reply type excludes None (ACTOR-41)."""
     if requires_reply(message_type):
@@ -104,77 +77,42 @@ class LateError(Exception):
     """The time limit has interrupted the work of `inspect`."""
 
 
-class _AbortedError(Exception):
-    """The time limit has interrupted a message, or it is set aside."""
-
-    def __init__(self, kind: str, text: str) -> None:
-        super().__init__(text)
-        self.kind = kind
-        self.response = failure(kind, text)
-
-
 class Executor:
-    """The classes of replicated actors that this node has."""
+    """Runs transactions and queries against a view of the store, without changing it."""
 
     def __init__(
         self,
         node: Node,
-        types: TypeRegistry,
-        moves: Moves,
-        states: ValueCodec,
-        replies: ValueCodec,
+        registry: ActorRegistry,
+        telemetry: Telemetry,
+        time_limit: TimeLimit,
         crashes: Crashes,
+        replies: ValueCodec,
         cluster_id: Callable[[], bytes | None],
     ) -> None:
-        """The codecs and `cluster_id` are those of `Environment`."""
-        self.classes: dict[str, ActorClass] = {}
-        """Those that the program has declared, by the name of their actors."""
-        bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD - BOOKKEEPING_BYTES
-        self.environment = Environment(
-            self.classes,
-            types,
-            moves,
-            states,
+        self.bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD - BOOKKEEPING_BYTES
+        """The size limit for the writes of a transaction, and for a reply."""
+        self._node = node
+        self._registry = registry
+        self._telemetry = telemetry
+        self._time_limit = time_limit
+        self._guard = Guard(node, registry, time_limit, crashes)
+        self._tracing = node.tracing
+        self._invoke = partial(telemetry.measure, self._run)
+        """Runs one message of a transaction. The caller gives it context variables of its own."""
+        self._environment = Environment(
+            registry.classes,
+            registry.types,
+            registry.moves,
+            registry.states,
             replies,
             node.tracing,
-            bytes_max,
+            self.bytes_max,
             self._invoke_asked,
             cluster_id,
         )
-        self.failures = Failures(node, self.environment)
-        self.busiest = Busiest(node)
-        self.time_limit = TimeLimit(node.options.transaction_seconds)
-        self.crashes = crashes
-        self._interrupted = ""
-        """The actor and the message that have met the time limit."""
-        self._node = node
-        self._built_in: dict[str, ActorClass] = {}
-        self._tracing = node.tracing
         self._variables = contextvars.Context()
-        self._measured_seconds = 0.0
-        """The time of all invocations so far. An actor is not charged for those that it asks."""
-        self._log = LimitedLogger(logger, node.log_limiter)
-        self._slow_states = SlowStates()
         self.adopt_context()
-
-    def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object]) -> None:
-        """Adds a class. Raises the errors of `ActorClass`."""
-        self.classes[name] = ActorClass(name, kind, arguments, self.environment.states)
-
-    def add_built_in(self, name: str, kind: type[ReplicatedActor[Any]]) -> None:
-        """Adds a class that every member has. Lookups, metrics and traces do not show it.
-
-        Its messages are plain values, so each may be sent as a query.
-        """
-        self._built_in[name] = ActorClass(name, kind, {}, self.environment.states)
-
-    def is_built_in(self, address: str) -> bool:
-        """Whether this is a lease or a job queue."""
-        return address.partition("/")[0] in self._built_in
-
-    def describe(self, types: Mapping[str, type]) -> dict[str, ClassSchema]:
-        """The classes as other members learn them. `types` are this node's types by their names on the wire."""
-        return {name: actor_class.describe(types) for name, actor_class in self.classes.items()}
 
     def adopt_context(self) -> None:
         """Lets each `receive` begin with the caller's context variables, except for those that travel."""
@@ -202,62 +140,24 @@ class Executor:
         Raises UnreadableError. Every other failure is a result.
         """
         transaction = Transaction(view, cause, may_ask=may_ask)
-        invocation = Invocation(self.environment, transaction, address, sender)
+        invocation = Invocation(self._environment, transaction, address, sender)
         if before is not None:
             invocation.begin_with(before)
         variables = self._variables.copy()
         if context is not None:
-            restore_context(variables, self._tracing, self.environment.replies, context)
+            restore_context(variables, self._tracing, self._environment.replies, context)
         try:
-            status, data = variables.run(self._guarded, self._invoke, invocation, message, cause)
-        except _AbortedError as error:
+            status, data = variables.run(self._guard.call, self._invoke, invocation, message, cause)
+        except AbortedError as error:
             read = transaction.read or (address,)
             return Result(*error.response, Writes(), (), read, transaction.conversions)
         writes, sent = transaction.result()
         return Result(status, data, writes, sent, transaction.read, transaction.conversions)
 
-    def _guarded[T](
-        self,
-        work: Callable[[Invocation, bytes], T],
-        invocation: Invocation,
-        message: bytes,
-        cause: bytes | None = None,
-    ) -> T:
-        """Calls the user's code for a message, which may loop or end the process. Raises _AbortedError."""
-        if invocation.name in self._built_in:
-            return work(invocation, message)
-        address = invocation.address
-        crashes, limit = self.crashes, self.time_limit
-        if not crashes.enter(number := id_of(invocation.name, address, cause or message)):
-            text = f"{_kind_in(message)} for {address} has ended processes (message {number:016x})"
-            raise self._abort(address, SET_ASIDE, f"{text}, so it is set aside for {CRASH_SECONDS} s")
-        limit.enter()
-        try:
-            result = work(invocation, message)
-        except BaseException:
-            if not limit.place:
-                raise
-        else:
-            if not limit.place:
-                return result
-        finally:
-            place = limit.leave()
-            crashes.leave()
-        who, self._interrupted = self._interrupted or f"{_kind_in(message)} for {address}", ""
-        text = (
-            f"{who} has taken more than {limit.seconds:g} s, at {place}; "
-            "move slow work to a job, or set transaction_timeout=0 while debugging"
-        )
-        raise self._abort(address, TIME_LIMIT, text)
-
-    def _abort(self, address: str, kind: str, text: str) -> _AbortedError:
-        self._log.error(f"{text}; nothing has changed", key=(kind, address.partition("/")[0]), actor=address)
-        return _AbortedError(kind, text)
-
     @contextmanager
     def _inspecting(self, view: View, address: str) -> Generator[Invocation]:
         """An invocation that only decodes."""
-        token = current.set(invocation := Invocation(self.environment, Transaction(view), address))
+        token = current.set(invocation := Invocation(self._environment, Transaction(view), address))
         try:
             yield invocation
         finally:
@@ -265,8 +165,11 @@ class Executor:
 
     def inspect[T](self, view: View, address: str, work: Callable[[Invocation], T]) -> T:
         """Calls a function that runs the user's code, but no `receive`. Raises its errors, and LateError."""
-        limit = self.time_limit
-        invocation, variables = Invocation(self.environment, Transaction(view), address), self._variables.copy()
+        limit = self._time_limit
+        invocation, variables = (
+            Invocation(self._environment, Transaction(view), address),
+            self._variables.copy(),
+        )
         variables.run(current.set, invocation)
         limit.enter()
         try:
@@ -280,8 +183,8 @@ class Executor:
         """Raises UnreadableError unless clients may ask these actors this query."""
         with self._inspecting(view, name) as invocation:
             try:
-                _, query = self._guarded(self.decode, invocation, message)
-            except _AbortedError as error:
+                _, query = self._guard.call(self._registry.decode, invocation, message)
+            except AbortedError as error:
                 raise UnreadableError(error.kind, str(error), name) from None
         if not is_query(query) or isinstance(query, Internal):
             raise UnreadableError("TypeError", f"{type(query).__qualname__} is no Query for clients", name)
@@ -290,41 +193,25 @@ class Executor:
         """Whether two messages are equal as decoded values. Raises UnreadableError."""
 
         def compare(invocation: Invocation, message: bytes) -> bool:
-            (_, one), (_, other) = self.decode(invocation, first), self.decode(invocation, message)
+            _, one = self._registry.decode(invocation, first)
+            _, other = self._registry.decode(invocation, message)
             try:
-                encode = self.environment.states.encode  # a class need not have `__eq__`, and may have moved
+                encode = self._environment.states.encode  # a class need not have `__eq__`, and may have moved
                 return bool(one == other) or encode(one) == encode(other)
             except BaseException:  # it is the user's `__eq__`
                 return False
 
         with self._inspecting(view, address) as invocation:
             try:
-                return self._guarded(compare, invocation, second)
-            except _AbortedError:
+                return self._guard.call(compare, invocation, second)
+            except AbortedError:
                 return False
 
     def _invoke_asked(self, invocation: Invocation, data: bytes) -> Response:
         """Runs an ask inside a transaction. Its response goes only to the actor that asks."""
         response = self._invoke(invocation, data)
         if response.status == FAILED:
-            self.failures.report_here(invocation.address, error_text(response))
-        return response
-
-    def _invoke(self, invocation: Invocation, data: bytes) -> Response:
-        """Runs one message of a transaction. The caller gives it context variables of its own."""
-        if (actor_class := self.classes.get(invocation.name)) is not None:
-            self.busiest.counts[invocation.address] += 1
-        meter = self._node.registry.meter
-        if meter is None or actor_class is None:
-            return self._run(invocation, data)
-        totals = meter.totals[actor_class.kind]
-        began, before = perf_counter(), self._measured_seconds
-        response = self._run(invocation, data)
-        own_seconds = perf_counter() - began - (self._measured_seconds - before)
-        self._measured_seconds += own_seconds
-        totals.seconds += own_seconds
-        totals.messages += 1
-        totals.application_errors += response.status == REJECTED
+            self._telemetry.report_failure_here(invocation.address, error_text(response))
         return response
 
     def _run(self, invocation: Invocation, data: bytes) -> Response:
@@ -333,7 +220,7 @@ class Executor:
         savepoint = transaction.begin(invocation.address)
         try:
             is_stored = invocation.sender is None and invocation.stamps is not None
-            actor_class, message = self.decode(invocation, data, is_stored=is_stored)
+            actor_class, message = self._registry.decode(invocation, data, is_stored=is_stored)
             if invocation.sender is not None and isinstance(message, Internal):
                 transaction.roll_back(savepoint)
                 return failure(NOT_PERMITTED, f"only replicated actors send {type(message).__qualname__}")
@@ -342,14 +229,14 @@ class Executor:
             transaction.roll_back(savepoint)
             if isinstance(raised, UnreadableError):
                 transaction.abort(raised)
-            if transaction.unreadable is None and not self.time_limit.place:
+            if transaction.unreadable is None and not self._time_limit.place:
                 return self._fail(invocation, message, safe_exception(raised))
         else:
             transaction.end(invocation)
         finally:
             invocation.end()
-        if self.time_limit.place:
-            self._interrupted = self._interrupted or f"{_kind_in(data)} for {invocation.address}"
+        if self._time_limit.place:
+            self._guard.note_interrupted(invocation.address, data)
             raise TimeLimitExceeded
         if transaction.unreadable is not None:
             raise transaction.unreadable
@@ -361,7 +248,7 @@ class Executor:
         """Loads the actor, runs `receive`, and leaves the changes in `invocation.writes`."""
         if is_query(message):
             invocation.forbid_writes()
-        elif invocation.stamps is None and invocation.name in self.classes:
+        elif invocation.stamps is None and invocation.name in self._registry.classes:
             raise TypeError(f"{type(message).__qualname__} is no Query in this version")
         actor = invocation.load(actor_class)
         if self._tracing is None:
@@ -378,7 +265,7 @@ class Executor:
         else:
             began = self._node.loop.time()
             invocation.save(actor_class, actor)
-            self._slow_states.note(actor_class, invocation.record, self._node.loop.time() - began)
+            self._telemetry.slow_states.note(actor_class, invocation.record, self._node.loop.time() - began)
 
     def _fail(self, invocation: Invocation, message: object, error: BaseException) -> Response:
         """Converts an exception to a response, and lets a running test keep its traceback."""
@@ -391,9 +278,9 @@ class Executor:
     def _response_for(self, invocation: Invocation, message: object, error: BaseException) -> Response:
         if isinstance(error, ApplicationError):
             return self._rejection(invocation.address, error)
-        if isinstance(error, NotPermittedError) and invocation.name in self._built_in:
+        if isinstance(error, NotPermittedError) and invocation.name in self._registry.built_in:
             return failure(NOT_PERMITTED, str(error))
-        self._log_error(invocation.address, message, error)
+        self._telemetry.log_error(invocation.address, message, error)
         kind = type(error).__name__.lstrip("$")  # the types with $ tell the client what Casty has done
         return failure(kind, text_of(error))
 
@@ -402,49 +289,12 @@ class Executor:
 
         def encode(sent: ApplicationError) -> bytes:
             text = packable(text_of(sent)[:TEXT_MAX])
-            return pack((type(error).__name__[:KIND_MAX], text, self.environment.replies.encode(sent)))
+            return pack((type(error).__name__[:KIND_MAX], text, self._environment.replies.encode(sent)))
 
         try:
             data = encode(error)
             check_size(len(data), self._node.wire.frame_bytes_max)
         except (SerializationError, MessageTooLargeError) as problem:
-            warning = text_only_warning(f"replicated actor {address}", error, problem)
-            self._log.warning(warning, key=("rejection", type(error)), actor=address)
+            self._telemetry.log_unsendable(address, error, problem)
             data = encode(text_only(error))
         return Response(REJECTED, data)
-
-    def _log_error(self, address: str, message: object, error: BaseException) -> None:
-        """Logs once for each class and type of error, because a client may repeat its message."""
-        key = ("receive", address.partition("/")[0], type(error))
-        suffix = self._node.log_limiter.allow(key, "", self._node.loop.time())
-        level = logging.DEBUG if suffix is None else logging.ERROR
-        if logger.isEnabledFor(level):
-            text = "replicated actor %s failed in receive of %s, so nothing has changed: %s%s"
-            kind = type(message).__qualname__
-            fields = {"node": self._node.known_as, "actor": address}
-            logger.log(
-                level, text, address, kind, line_of(error), suffix or "", exc_info=for_log(error), extra=fields
-            )
-
-    def decode(
-        self, invocation: Invocation, data: bytes, *, is_stored: bool = False
-    ) -> tuple[ActorClass, object]:
-        """The class and the message. Raises UnreadableError."""
-        name, address = invocation.name, invocation.address
-        actor_class = self.classes.get(name) or self._built_in.get(name)
-        if actor_class is None:
-            raise UnreadableError(NOT_FOUND, f"no replicated actors have the name {name!r}", address)
-        states = self.environment.states
-        decode = (
-            _plain_value if name not in self.classes else states.decode if is_stored else states.decode_request
-        )
-        try:
-            message = decode(data)
-            if type(message) is Done:
-                message = job_results.checked(cast("Done[object]", message))
-        except (SerializationError, KeyboardInterrupt) as error:  # `migrate` may raise anything
-            text = f"the message for {address} cannot be read: {error}"
-            raise UnreadableError("UnreadableMessage", text, address) from error
-        if refusal := actor_class.refusal(message):
-            raise UnreadableError("UnhandledMessage", refusal, address)
-        return actor_class, message

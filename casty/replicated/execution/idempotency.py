@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any, NamedTuple, cast
 
+from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.executor import Executor, Result
 from casty.replicated.protocol.requests import KEY_REUSED, LOST, OK, REJECTED, Owner, failure
 from casty.replicated.store import ids
@@ -46,7 +47,14 @@ def is_recorded(view: View, address: str, key: str) -> bool:
 
 
 def run_once(
-    executor: Executor, view: View, address: str, message: bytes, context: bytes | None, sender: Owner, key: str
+    executor: Executor,
+    registry: ActorRegistry,
+    view: View,
+    address: str,
+    message: bytes,
+    context: bytes | None,
+    sender: Owner,
+    key: str,
 ) -> Result:
     """Like `Executor.run`. The writes also store the response, also that of an ApplicationError."""
     place = store_keys.idempotency_key(address, key)
@@ -60,7 +68,7 @@ def run_once(
     cause = ids.derive("key", address, key, ids.fingerprint(message))
     result = executor.run(view, address, message, context, sender, cause=cause)
     if result.status in (OK, REJECTED):
-        expires = view.now + math.ceil(1000 * executor.classes[address.partition("/")[0]].idempotency_seconds)
+        expires = view.now + math.ceil(1000 * registry.classes[address.partition("/")[0]].idempotency_seconds)
         if first is not None:
             result.writes.keys[store_keys.expiry_key(first.expires, place)] = None
         result.writes.keys[place] = pack(First(expires, message, result.status, result.data))

@@ -11,8 +11,10 @@ from casty.base.logs import logger_of
 from casty.base.text import shown
 from casty.errors import CastyError, DiskFullError, NotExecutedError, SerializationError, StoreFullError
 from casty.network.node import Node
+from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.idempotency import is_recorded, run_once
+from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.mixed_versions import Deploys
 from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, QUEUE_STORE_SHARE, Leader
@@ -54,12 +56,21 @@ class Messages:
     """Decides for each request whether it is new, a copy, early or expired, and runs a new one."""
 
     def __init__(
-        self, node: Node, leader: Leader, executor: Executor, timers: Timers, deploys: Deploys
+        self,
+        node: Node,
+        leader: Leader,
+        executor: Executor,
+        registry: ActorRegistry,
+        telemetry: Telemetry,
+        timers: Timers,
+        deploys: Deploys,
     ) -> None:
         self._node = node
         self._log = LimitedLogger(logger, node.log_limiter)
         self._leader = leader
         self._executor = executor
+        self._registry = registry
+        self._telemetry = telemetry
         self._timers = timers
         self._deploys = deploys
 
@@ -94,7 +105,7 @@ class Messages:
         status, data, writes, *_ = self._executor.run(
             leader.pending, address, renewal(token), None, caller.owner
         )
-        self._executor.failures.check(address, Response(status, data), None)
+        self._telemetry.report_if_failed(address, Response(status, data), None)
         size = writes.size()
         leader.make_room(size, is_limited=False)
         leader.write(writes, size)
@@ -164,14 +175,14 @@ class Messages:
         else:
             status, data = self._transact(caller, address, message, context, key)
             if status == FAILED:
-                self._executor.failures.check(address, Response(status, data), context)
+                self._telemetry.report_if_failed(address, Response(status, data), context)
         leader.sessions.record(session, serial, status, data)
         leader.answer(caller, (number, status, data))
         return True
 
     def _may_shed(self, address: str, key: str | None) -> bool:
         """Whether a late message may be shed. A retry of one that has run must get the original response."""
-        if not address or self._executor.is_built_in(address):
+        if not address or self._registry.is_built_in(address):
             return False
         return key is None or not is_recorded(self._leader.pending, address, key)
 
@@ -193,10 +204,12 @@ class Messages:
             leader.make_room(len(NIL))
             return Response(OK, NIL)
         try:
-            if key is None or self._executor.is_built_in(address):
+            if key is None or self._registry.is_built_in(address):
                 result = self._executor.run(leader.pending, address, message, context, caller.owner)
             else:
-                result = run_once(self._executor, leader.pending, address, message, context, caller.owner, key)
+                result = run_once(
+                    self._executor, self._registry, leader.pending, address, message, context, caller.owner, key
+                )
         except UnreadableError as error:
             if self._deploys.hand_over_for(address, message, error):
                 raise NotExecutedError(f"the leader hands over to another version: {error}") from None

@@ -17,9 +17,10 @@ from typing import Final, NamedTuple
 from casty.base import platform
 from casty.base.text import shown
 from casty.errors import CastyError
-from casty.log.members.poison_messages import id_of
+from casty.log.members.poison_messages import Crashes, id_of
 from casty.network.node import Node
 from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.mixed_versions import Deploys
 from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, Leader, LeaderObserver
@@ -54,7 +55,14 @@ class StoredMessages(LeaderObserver, ABC):
     """The messages of one kind, on the leader."""
 
     def __init__(
-        self, node: Node, leader: Leader, scheduler: Scheduler, executor: Executor, deploys: Deploys
+        self,
+        node: Node,
+        leader: Leader,
+        scheduler: Scheduler,
+        executor: Executor,
+        telemetry: Telemetry,
+        crashes: Crashes,
+        deploys: Deploys,
     ) -> None:
         self.problems: dict[bytes, str] = {}
         """Why a timer or a channel waits, by its key or prefix."""
@@ -68,6 +76,8 @@ class StoredMessages(LeaderObserver, ABC):
         self._leader = leader
         self._scheduler = scheduler
         self._executor = executor
+        self._telemetry = telemetry
+        self._crashes = crashes
         self._deploys = deploys
         self._retries_left = 0
         self._is_retrying = False
@@ -163,7 +173,7 @@ class StoredMessages(LeaderObserver, ABC):
         leader = self._leader
         if self._slow and not self._is_retrying and _kind_of(address, stored) in self._slow:
             return "another message of its type has met the time limit"
-        if (crashes := self._executor.crashes).are_known:
+        if (crashes := self._crashes).are_known:
             number = id_of(address.partition("/")[0], address, stored.cause)
             is_committed = leader.is_committed(next(iter(consume.keys)))
             if delay := crashes.delay(number, is_committed=is_committed):
@@ -222,7 +232,7 @@ class StoredMessages(LeaderObserver, ABC):
         if (problem := self._write(consume, size, self._leader.disk_refusal(size, NO_GROWTH_SHARE))) is None:
             receiver, sender = Channel.of(dead_key)  # a failed job counts for its actor, not for its queue
             address = sender if receiver[:1] == "$" else receiver
-            self._executor.failures.report(address, error, stored.context)
+            self._telemetry.report_failure(address, error, stored.context)
             observer = platform.current().failure_observer
             if observer is not None:
                 observer.message_failed(address, error)

@@ -14,8 +14,8 @@ from casty.errors import NotExecutedError
 from casty.log.host import RaftHost
 from casty.network.node import Node
 from casty.raft.types import ServerId
+from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.builtin_types import OWN_TYPES
-from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.name_collisions import stored_groups
 from casty.replicated.leader.pipeline import Leader
@@ -47,14 +47,14 @@ START_TICKS = 2
 class Deploys:
     """Compares a message with what the other members have told of their classes."""
 
-    def __init__(self, node: Node, host: RaftHost, leader: Leader, executor: Executor) -> None:
+    def __init__(self, node: Node, host: RaftHost, leader: Leader, registry: ActorRegistry) -> None:
         self.retired: set[str] = set()
         """The names whose actors this version deletes."""
         self.compatibility = host.compatibility
         self._node = node
         self._host = host
         self._leader = leader
-        self._executor = executor
+        self._registry = registry
         self._runs = Counter[tuple[str, str | None]]()
         """The messages since the last tick, by the name of their actor and their type."""
         self._log = LimitedLogger(logger, node.log_limiter)
@@ -89,7 +89,7 @@ class Deploys:
         """
         kind = address.partition("/")[0], type_name_of(message)
         runs = self._runs[kind] = self._runs[kind] + 1
-        if runs.bit_count() == 1 and not self._executor.is_built_in(address):
+        if runs.bit_count() == 1 and not self._registry.is_built_in(address):
             for code, schema in self.compatibility.other_codes().items():
                 if not can_run(schema, self._leader.pending.data, address, message, None):
                     self._host.policy.count(code, runs // 2 - runs)

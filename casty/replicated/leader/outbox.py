@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from casty.base.sorted_map import end_of
+from casty.log.members.poison_messages import Crashes
 from casty.network.node import Node
 from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.leader.delivery import Problem, StoredMessages
 from casty.replicated.leader.mixed_versions import Deploys
 from casty.replicated.leader.pipeline import Leader
@@ -26,9 +28,16 @@ class Outbox(StoredMessages):
     """The channels that have messages."""
 
     def __init__(
-        self, node: Node, leader: Leader, scheduler: Scheduler, executor: Executor, deploys: Deploys
+        self,
+        node: Node,
+        leader: Leader,
+        scheduler: Scheduler,
+        executor: Executor,
+        telemetry: Telemetry,
+        crashes: Crashes,
+        deploys: Deploys,
     ) -> None:
-        super().__init__(node, leader, scheduler, executor, deploys)
+        super().__init__(node, leader, scheduler, executor, telemetry, crashes, deploys)
         self._ready: OrderedDict[Channel, None] = OrderedDict()
         """The channels that may have a message."""
         self._unseen = OUTBOX

@@ -14,9 +14,11 @@ from typing import Final
 
 from casty.base.sorted_map import end_of
 from casty.base.timer import Timer
+from casty.log.members.poison_messages import Crashes
 from casty.network.node import Node
 from casty.raft.types import Millis
 from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.leader.delivery import StoredMessages
 from casty.replicated.leader.mixed_versions import Deploys
 from casty.replicated.leader.pipeline import Leader
@@ -33,9 +35,16 @@ class Timers(StoredMessages, SliceObserver):
     """A million timers that are not due cost nothing, because it looks only at the first."""
 
     def __init__(
-        self, node: Node, leader: Leader, scheduler: Scheduler, executor: Executor, deploys: Deploys
+        self,
+        node: Node,
+        leader: Leader,
+        scheduler: Scheduler,
+        executor: Executor,
+        telemetry: Telemetry,
+        crashes: Crashes,
+        deploys: Deploys,
     ) -> None:
-        super().__init__(node, leader, scheduler, executor, deploys)
+        super().__init__(node, leader, scheduler, executor, telemetry, crashes, deploys)
         self.next_time = inf
         """No timer that can run is due before this time, except those of the present time slice."""
         self._is_next_held = False

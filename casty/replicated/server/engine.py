@@ -20,8 +20,11 @@ from casty.replicated.admin.repairs import Repairs
 from casty.replicated.api.actor import ReplicatedActor
 from casty.replicated.changes.backfill import IndexBuilder
 from casty.replicated.client.transport import RequestSender
+from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.actor_stats import Largest
 from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.telemetry import Telemetry
+from casty.replicated.execution.time_limit import TimeLimit
 from casty.replicated.jobs.queue import JobQueue
 from casty.replicated.leader.client_writes import Messages
 from casty.replicated.leader.expiry import Expiry
@@ -43,6 +46,7 @@ from casty.replicated.upgrades.compatibility_check import StoreCheck
 from casty.replicated.upgrades.migrations import Migrations
 from casty.replicated.upgrades.scanner import StoreReader
 from casty.runtime.message_types import class_name
+from casty.values.value_codec import ValueCodec
 
 
 class Engine:
@@ -56,31 +60,37 @@ class Engine:
         to_leader: LeaderRoute,
         barriers: ReadBarriers,
         store: Store,
-        executor: Executor,
+        registry: ActorRegistry,
+        replies: ValueCodec,
     ) -> None:
         self._node = node
         self._host = host
         self.store = store
-        self.executor = executor
-        executor.add_built_in(lease_messages.NAME, LeaseActor)
-        executor.add_built_in(job_messages.NAME, JobQueue)
+        self.registry = registry
+        self.telemetry = telemetry = Telemetry(node, registry, replies)
+        self.time_limit = TimeLimit(node.options.transaction_seconds)
+        self.executor = executor = Executor(
+            node, registry, telemetry, self.time_limit, host.crashes, replies, lambda: host.peers.home
+        )
+        registry.add_built_in(lease_messages.NAME, LeaseActor)
+        registry.add_built_in(job_messages.NAME, JobQueue)
         self.clock = clock = LogClock(store, host.health.agreed_time)
         self.scheduler = scheduler = Scheduler(node)
-        scheduler.subscribe(executor.time_limit)
+        scheduler.subscribe(self.time_limit)
         self.leader = leader = Leader(node, host, store, clock, scheduler)
-        self.deploys = deploys = Deploys(node, host, leader, executor)
-        self.namesakes = Namesakes(node, leader, host.compatibility, executor.environment.moves)
-        self.timers = Timers(node, leader, scheduler, executor, deploys)
-        self.outbox = Outbox(node, leader, scheduler, executor, deploys)
-        self.repairs = Repairs(node, host, leader, executor, (self.timers, self.outbox))
+        self.deploys = deploys = Deploys(node, host, leader, registry)
+        self.namesakes = Namesakes(node, leader, host.compatibility, registry.moves)
+        self.timers = Timers(node, leader, scheduler, executor, telemetry, host.crashes, deploys)
+        self.outbox = Outbox(node, leader, scheduler, executor, telemetry, host.crashes, deploys)
+        self.repairs = Repairs(node, host, leader, registry, (self.timers, self.outbox))
         self._expiry = Expiry(node, leader, scheduler)
         self._indexes = IndexBuilder(node, leader, scheduler)
         self.erasure = Erasure(node, leader, store, executor, clock.now)
         self.file_erasure = FileErasure(node, host, store)
         self.leases = HeldLeases(node, store, leader, executor)
-        self.reader = reader = StoreReader(executor, deploys.retired)
-        self.check = StoreCheck(node, host, remote, store, scheduler, executor, reader)
-        self.migrations = Migrations(node, leader, scheduler, executor, reader, self.check)
+        self.reader = reader = StoreReader(executor, registry, deploys.retired)
+        self.check = StoreCheck(node, host, remote, store, scheduler, registry, reader)
+        self.migrations = Migrations(node, leader, scheduler, registry, reader, self.check)
         self._largest = Largest(node, store, scheduler)
         sender = RequestSender(node.wire)
         self.reads = Reads(
@@ -91,12 +101,14 @@ class Engine:
             clock,
             scheduler,
             executor,
+            registry,
+            telemetry,
             deploys,
             remote,
             sender,
             self._indexes.declared,
         )
-        messages = Messages(node, leader, executor, self.timers, deploys)
+        messages = Messages(node, leader, executor, registry, telemetry, self.timers, deploys)
         self.handler = RequestHandler(node, host.mesh, clock, scheduler, leader, messages, self.reads)
         self.route = NodeRoute(node, to_leader, sender, host, self.handler, lambda: self.reads.is_able)
         host.mesh.handle({p.REQUESTS: self.handler.take})
@@ -112,7 +124,7 @@ class Engine:
         self._require_free(name)
         if name in self.deploys.retired:
             raise ValueError(f"{name!r} is retired; call either replicate() or retire() with a name")
-        self.executor.add(name, kind, arguments)
+        self.registry.add(name, kind, arguments)
         if changes:
             self._indexes.declared.add(name)
         self._host.applier.activate()
@@ -130,14 +142,14 @@ class Engine:
         if has_key(name):
             msg = f"the name of replicated actors contains no slash, because their keys follow one: {name!r}"
             raise ValueError(msg)
-        if name in self.executor.classes:
+        if name in self.registry.classes:
             raise ValueError(
                 f"there are already replicated actors {name!r}; each class needs a name of its own"
             )
 
     def class_at(self, address: str) -> str | None:
         """The class of the replicated actor with that address; None if this node has none."""
-        actor_class = self.executor.classes.get(actor_type_of(address))
+        actor_class = self.registry.classes.get(actor_type_of(address))
         return None if actor_class is None or CONTROL.search(address) else class_name(actor_class.kind)
 
     async def top(self) -> dict[str, Any]:
@@ -145,7 +157,7 @@ class Engine:
         largest = await self._largest.ranking()
         return {
             "node": self._node.known_as,
-            "busiest": list(map(list, self.executor.busiest.ranking())),
+            "busiest": list(map(list, self.telemetry.busiest.ranking())),
             "largest": list(map(list, largest)),
         }
 

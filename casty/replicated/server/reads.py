@@ -19,7 +19,9 @@ from casty.raft.types import Millis, NodeId
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.changes.feed import Feeds
 from casty.replicated.client.transport import OutgoingRequest, RequestSender
+from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.executor import Executor, Result
+from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.mixed_versions import Deploys
 from casty.replicated.protocol.requests import (
@@ -76,6 +78,8 @@ class Reads:
         clock: LogClock,
         scheduler: Scheduler,
         executor: Executor,
+        registry: ActorRegistry,
+        telemetry: Telemetry,
         deploys: Deploys,
         remote: RemoteMessaging,
         sender: RequestSender,
@@ -88,12 +92,14 @@ class Reads:
         self._store = store
         self._clock = clock
         self._executor = executor
+        self._registry = registry
+        self._telemetry = telemetry
         self._deploys = deploys
         self._remote = remote
         self._sender = sender
         self._observers = Observers(node, store, scheduler, self._queue)
         self._feeds = Feeds(
-            store, clock, executor, self._observers, feeds, lambda: host.peers.home, self._forward
+            store, clock, executor, telemetry, self._observers, feeds, lambda: host.peers.home, self._forward
         )
         self._arrived: dict[int, list[OpenFrame]] = {}
         self._shared: dict[EncodedQuery, _Shared] = {}
@@ -103,7 +109,7 @@ class Reads:
     @property
     def is_able(self) -> bool:
         """Whether this node should answer its own reads. Otherwise it asks the leader."""
-        return self._host.proposals.leads or (self._host.peers.gets_log and bool(self._executor.classes))
+        return self._host.proposals.leads or (self._host.peers.gets_log and bool(self._registry.classes))
 
     async def barrier(self) -> None:
         """Waits until the store has all that was committed. Raises NotExecutedError."""
@@ -221,10 +227,10 @@ class Reads:
             result = self._executor.run(view, address, message, context, frame.caller.owner)
         except UnreadableError as error:
             if not self._forward(frame, query, error, otherwise):
-                otherwise(self._executor.failures.check(address, failure(error.kind, str(error)), context))
+                otherwise(self._telemetry.report_if_failed(address, failure(error.kind, str(error)), context))
             return None
         if result.status == FAILED:
-            self._executor.failures.check(address, Response(result.status, result.data), context)
+            self._telemetry.report_if_failed(address, Response(result.status, result.data), context)
         return result
 
     def _forward(

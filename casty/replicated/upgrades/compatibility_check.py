@@ -37,7 +37,7 @@ from casty.network.mesh import MeshObserver
 from casty.network.node import Node
 from casty.raft.types import Index, NodeId, ServerId
 from casty.remote.messaging import RemoteMessaging
-from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.protocol.requests import ACTOR
 from casty.replicated.scheduling.scheduler import TURN_SECONDS, TURN_STEPS, Kind, Scheduler
 from casty.replicated.store.pending import View
@@ -74,7 +74,7 @@ class StoreCheck(MeshObserver):
         remote: RemoteMessaging,
         store: Store,
         scheduler: Scheduler,
-        executor: Executor,
+        registry: ActorRegistry,
         reader: StoreReader,
     ) -> None:
         self.obstacle = ""
@@ -93,7 +93,7 @@ class StoreCheck(MeshObserver):
         self._remote = remote
         self._store = store
         self._scheduler = scheduler
-        self._executor = executor
+        self._registry = registry
         self._reader = reader
         self._log = LimitedLogger(logger, node.log_limiter)
         self._schema: Schema | None = None
@@ -119,8 +119,8 @@ class StoreCheck(MeshObserver):
 
     def _note_code(self) -> None:
         self._schema = self._host.compatibility.here
-        kinds = [each.kind for each in self._executor.classes.values()]
-        types = self._executor.environment.types.common_types()
+        kinds = [each.kind for each in self._registry.classes.values()]
+        types = self._registry.types.common_types()
         self._code = code_of(self._host.compatibility.readable, [*kinds, *map(types.get, sorted(types))])
         self._reader.use_code(self.code)
         self._needs_all = True
@@ -208,7 +208,7 @@ class StoreCheck(MeshObserver):
 
     def tick(self) -> None:
         """Begins the next pass if one is due. May be called at any time."""
-        if self._host.raft is None or not self._executor.classes:
+        if self._host.raft is None or not self._registry.classes:
             return
         if self._host.compatibility.here is not self._schema:
             self._note_code()
@@ -349,7 +349,7 @@ class StoreCheck(MeshObserver):
 
     @property
     def _has_new_code(self) -> bool:
-        return bool(self._executor.classes) and self._host.compatibility.here is not self._schema
+        return bool(self._registry.classes) and self._host.compatibility.here is not self._schema
 
     @property
     def is_done(self) -> bool:
@@ -366,7 +366,7 @@ class StoreCheck(MeshObserver):
 
     def status(self) -> dict[str, Any]:
         """The key "check" of a node's status."""
-        classes, found = self._executor.classes, self._findings
+        classes, found = self._registry.classes, self._findings
         findings = [
             {
                 "name": name,

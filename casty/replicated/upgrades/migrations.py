@@ -16,7 +16,7 @@ from casty.base.sorted_map import SortedMap, end_of
 from casty.base.text import shown
 from casty.errors import NotExecutedError
 from casty.network.node import Node
-from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.leader.pipeline import Leader, LeaderObserver
@@ -59,13 +59,13 @@ class Migrations(LeaderObserver):
         node: Node,
         leader: Leader,
         scheduler: Scheduler,
-        executor: Executor,
+        registry: ActorRegistry,
         reader: StoreReader,
         check: StoreCheck,
     ) -> None:
         self._leader = leader
         self._scheduler = scheduler
-        self._executor = executor
+        self._registry = registry
         self._reader = reader
         self._check = check
         self._problem = ""
@@ -80,7 +80,7 @@ class Migrations(LeaderObserver):
             return f"the code of {', '.join(others)} differs from the leader's; first end the deploy"
         if silent:
             raise NotExecutedError(f"the code of {', '.join(silent)} is not known; all members must run")
-        return "" if name in self._executor.classes else f"no replicated actors have the name {shown(name)}"
+        return "" if name in self._registry.classes else f"no replicated actors have the name {shown(name)}"
 
     def begin(self, name: str, pending: PendingState) -> None:
         """A job for `Leader.change`. A migration that has not ended goes on."""
@@ -117,7 +117,7 @@ class Migrations(LeaderObserver):
     def _next(self) -> tuple[str, Migration] | None:
         for key, value in self._leader.pending.data.with_prefix(MIGRATIONS):
             name, migration = key[len(MIGRATIONS) :].decode(), Migration.decode(value)
-            if migration.key is not None and name in self._executor.classes:
+            if migration.key is not None and name in self._registry.classes:
                 code = self._check.code
                 return name, migration if migration.code == code else Migration(code=code)
         return None

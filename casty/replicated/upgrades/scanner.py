@@ -25,6 +25,7 @@ from casty.base.logs import logger_of
 from casty.base.sorted_map import KEY_BYTES, SortedMap, end_of
 from casty.errors import CastyError, SerializationError
 from casty.replicated.api.jobs import Done, Failed, Job
+from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.executor import Executor, LateError
 from casty.replicated.execution.idempotency import First
 from casty.replicated.execution.invocation import Invocation
@@ -106,10 +107,11 @@ class _Stop(NamedTuple):
 class StoreReader:
     """`retired` are the names that it ignores."""
 
-    def __init__(self, executor: Executor, retired: set[str]) -> None:
+    def __init__(self, executor: Executor, registry: ActorRegistry, retired: set[str]) -> None:
         self._executor = executor
+        self._registry = registry
         self._retired = retired
-        self._states = executor.environment.states
+        self._states = registry.states
         self._notes = memoryview(bytearray(_HEADER_BYTES)).cast("Q")
         self._map_file: Callable[[int], memoryview] | None = None
         self.saved: Fingerprints | None = None
@@ -156,7 +158,7 @@ class StoreReader:
         """Fingerprint the running application. Return None if there is no file to save the result in."""
         if self._map_file is None:
             return None
-        return Fingerprints.of(self._executor.classes, self._retired, self._executor.environment.types)
+        return Fingerprints.of(self._registry.classes, self._retired, self._registry.types)
 
     def save(self, fingerprints: Fingerprints | None) -> None:
         """Keep the fingerprints for the next start. If that fails, the next start checks the whole store."""
@@ -199,7 +201,7 @@ class StoreReader:
         as this code would.
         """
         name, kind, actor, key = subject
-        if kind != JOBS and name not in self._executor.classes:
+        if kind != JOBS and name not in self._registry.classes:
             raise UnreadableError("", NO_CLASS, actor)
         if (stop := self._stops.get(name)) is not None and view.data.get(stop.key) == stop.value:
             raise UnreadableError("", stop.text, actor)
@@ -235,7 +237,7 @@ class StoreReader:
         if key.startswith(ACTORS):
             rows = store_keys.prefix_of(ROWS, subject.actor)
             end_of_step = partial(_end_of_step, data, max(at, rows), rows)
-            return invocation.check(self._executor.classes[subject.name], max(at, rows), end_of_step), writes
+            return invocation.check(self._registry.classes[subject.name], max(at, rows), end_of_step), writes
         if key.startswith(ROWS):
             self._read_open_job(invocation, key)
             return None, writes
@@ -250,7 +252,7 @@ class StoreReader:
         return stored if invocation.stamps is None else self._states.encode(value)
 
     def _message(self, invocation: Invocation, message: bytes, *, is_stored: bool = True) -> bytes:
-        decode = partial(self._executor.decode, invocation, is_stored=is_stored)
+        decode = partial(self._registry.decode, invocation, is_stored=is_stored)
         return self._again(invocation, message, lambda data: decode(data)[1])
 
     def _read_value(self, invocation: Invocation, key: bytes, value: bytes) -> bytes:
@@ -298,7 +300,7 @@ class StoreReader:
         job = queue.find(queue.stamp_in(invocation.data.get(key) or b""))
         assert job is not None, "it is a subject"
         entry, progress = self._entry(invocation, job.stamp, job.entry), job.progress
-        if invocation.name in self._executor.classes and _is_awaited(invocation, job.stamp):
+        if invocation.name in self._registry.classes and _is_awaited(invocation, job.stamp):
             result, error = (
                 outcome and self._again(invocation, outcome, self._states.decode)
                 for outcome in (progress.result, progress.error)
@@ -314,7 +316,7 @@ class StoreReader:
             job = self._states.decode(stored)
             if Job not in type(job).__mro__:
                 raise TypeError(f"{type(job).__qualname__} is no Job in this version")
-            actor_class = self._executor.classes.get(invocation.name)
+            actor_class = self._registry.classes.get(invocation.name)
             if actor_class is not None and _is_awaited(invocation, stamp):
                 for kind, is_sent in ((Done, entry.takes_done), (Failed, entry.takes_failed)):
                     if is_sent and not actor_class.takes(kind, job):

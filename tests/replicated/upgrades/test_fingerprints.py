@@ -72,8 +72,8 @@ def fingerprints_of(source: str, folder: Path) -> dict[str, bytes]:
         system = DistributedActorSystem("127.0.0.1", 0, [], 1)
         system.register_type(module.Custom, encode=str, decode=module.decode)
         system.replicate("cart", module.Cart)
-        executor = parts_of(system).replicas.executor
-        found = Fingerprints.of(executor.classes, (), executor.environment.types)
+        registry = parts_of(system).replicas.registry
+        found = Fingerprints.of(registry.classes, (), registry.types)
     types = {name: digest for name, digest in found.types.items() if name.startswith("edited:")}
     return found.actors | {name.removeprefix("edited:"): digest for name, digest in types.items()}
 

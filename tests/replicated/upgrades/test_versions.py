@@ -323,7 +323,7 @@ async def test_a_timer_waits_for_a_conversion_that_is_too_slow(world: World) -> 
 
     def spin(stored: dict[str, Any]) -> None:
         """Virtual time has no limit, so this does what the alarm does."""
-        limits = [parts_of(each).replicas.executor.time_limit for each in world.cluster.systems.values()]
+        limits = [parts_of(each).replicas.time_limit for each in world.cluster.systems.values()]
         next(limit for limit in limits if limit._is_running).place = "migrate"
         raise TimeLimitExceeded
 

@@ -82,7 +82,7 @@ class Hostile(ReplicatedActor[Message]):
     def _loop(self) -> None:
         """Virtual time has no signal, so this does what the handler of the signal does."""
         self._block(LIMIT_SECONDS)
-        parts_of(self.node.started).replicas.executor.time_limit.interrupt(sys._getframe())
+        parts_of(self.node.started).replicas.time_limit.interrupt(sys._getframe())
         self.node.world.violate("a loop is interrupted", f"it goes on for ever on {self.node.name}")
 
     def _block(self, seconds: float) -> None:

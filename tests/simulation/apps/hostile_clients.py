@@ -40,7 +40,7 @@ class Intruder:
 
     def __init__(self, leader: Node) -> None:
         self._address = leader.host.address
-        self._encode = parts_of(leader.started).replicas.executor.environment.replies.encode
+        self._encode = parts_of(leader.started).replicas.executor._environment.replies.encode
         self._peers: list[Peer] = []
 
     def close(self) -> None:

@@ -1,0 +1,86 @@
+"""`ActorRegistry` holds the replicated actor classes of a node and decodes their messages."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+from casty.errors import SerializationError
+from casty.replicated.api.actor import ReplicatedActor
+from casty.replicated.api.jobs import Done
+from casty.replicated.execution.actor_class import ActorClass
+from casty.replicated.execution.invocation import Invocation
+from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.protocol import job_results
+from casty.replicated.protocol.requests import (
+    NOT_FOUND,
+)
+from casty.values.packing import broken_rule, unpack
+from casty.values.registry import TypeRegistry
+from casty.values.relocation import Moves
+from casty.values.value_codec import ValueCodec
+from casty.wire.member_schema import ClassSchema
+
+
+def _plain_value(data: bytes) -> object:
+    """A message for a built-in actor. Every member reads its state, so no user's type may get in."""
+    try:
+        return unpack(data)
+    except Exception as error:
+        raise SerializationError(broken_rule(error)[1]) from None
+
+
+class ActorRegistry:
+    """The replicated actor classes of one node, and the value types that they store."""
+
+    def __init__(self, types: TypeRegistry, moves: Moves, states: ValueCodec) -> None:
+        self.classes: dict[str, ActorClass] = {}
+        """The classes that the program has declared, by the name of their actors."""
+        self.built_in: dict[str, ActorClass] = {}
+        """The classes of leases and job queues, by the name of their actors."""
+        self.types = types
+        self.moves = moves
+        self.states = states
+        """The codec for states and messages."""
+
+    def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object]) -> None:
+        """Adds a class. Raises the errors of `ActorClass`."""
+        self.classes[name] = ActorClass(name, kind, arguments, self.states)
+
+    def add_built_in(self, name: str, kind: type[ReplicatedActor[Any]]) -> None:
+        """Adds a class that every member has. Lookups, metrics and traces do not show it.
+
+        Its messages are plain values, so each may be sent as a query.
+        """
+        self.built_in[name] = ActorClass(name, kind, {}, self.states)
+
+    def is_built_in(self, address: str) -> bool:
+        """Whether this is a lease or a job queue."""
+        return address.partition("/")[0] in self.built_in
+
+    def describe(self, types: Mapping[str, type]) -> dict[str, ClassSchema]:
+        """The classes as other members learn them. `types` are this node's types by their names on the wire."""
+        return {name: actor_class.describe(types) for name, actor_class in self.classes.items()}
+
+    def decode(
+        self, invocation: Invocation, data: bytes, *, is_stored: bool = False
+    ) -> tuple[ActorClass, object]:
+        """The class and the message. Raises UnreadableError."""
+        name, address = invocation.name, invocation.address
+        actor_class = self.classes.get(name) or self.built_in.get(name)
+        if actor_class is None:
+            raise UnreadableError(NOT_FOUND, f"no replicated actors have the name {name!r}", address)
+        states = self.states
+        decode = (
+            _plain_value if name not in self.classes else states.decode if is_stored else states.decode_request
+        )
+        try:
+            message = decode(data)
+            if type(message) is Done:
+                message = job_results.checked(cast("Done[object]", message))
+        except (SerializationError, KeyboardInterrupt) as error:  # `migrate` may raise anything
+            text = f"the message for {address} cannot be read: {error}"
+            raise UnreadableError("UnreadableMessage", text, address) from error
+        if refusal := actor_class.refusal(message):
+            raise UnreadableError("UnhandledMessage", refusal, address)
+        return actor_class, message

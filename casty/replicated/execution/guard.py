@@ -1,0 +1,96 @@
+"""`Guard` protects a node from messages that run too long or crash the process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.base.text import shown
+from casty.log.members.poison_messages import CRASH_SECONDS, Crashes, id_of
+from casty.network.node import Node
+from casty.replicated.execution.actor_registry import ActorRegistry
+from casty.replicated.execution.invocation import Invocation
+from casty.replicated.execution.time_limit import TimeLimit
+from casty.replicated.protocol.requests import (
+    SET_ASIDE,
+    TIME_LIMIT,
+    failure,
+)
+from casty.wire.member_schema import type_name_of
+
+logger = logger_of(__name__)
+
+
+def _kind_in(message: bytes) -> str:
+    """The class of an encoded message, for people."""
+    try:
+        return f"a message of the type {shown((type_name_of(message) or '?').rpartition(':')[2])}"
+    except Exception:  # a client may send any bytes
+        return "a message"
+
+
+class AbortedError(Exception):
+    """The time limit has interrupted a message, or it is set aside."""
+
+    def __init__(self, kind: str, text: str) -> None:
+        super().__init__(text)
+        self.kind = kind
+        self.response = failure(kind, text)
+
+
+class Guard:
+    """Applies the time limit to user code, and refuses messages that have crashed processes."""
+
+    def __init__(self, node: Node, registry: ActorRegistry, time_limit: TimeLimit, crashes: Crashes) -> None:
+        self._built_in = registry.built_in
+        self._time_limit = time_limit
+        self._crashes = crashes
+        self._interrupted: str | None = None
+        """Describes the innermost message that the time limit has interrupted."""
+        self._log = LimitedLogger(logger, node.log_limiter)
+
+    def call[T](
+        self,
+        work: Callable[[Invocation, bytes], T],
+        invocation: Invocation,
+        message: bytes,
+        cause: bytes | None = None,
+    ) -> T:
+        """Calls the user's code for a message, which may loop or end the process. Raises AbortedError."""
+        if invocation.name in self._built_in:
+            return work(invocation, message)
+        address = invocation.address
+        crashes = self._crashes
+        limit = self._time_limit
+        if not crashes.enter(number := id_of(invocation.name, address, cause or message)):
+            text = f"{_kind_in(message)} for {address} has ended processes (message {number:016x})"
+            raise self._abort(address, SET_ASIDE, f"{text}, so it is set aside for {CRASH_SECONDS} s")
+        limit.enter()
+        try:
+            result = work(invocation, message)
+        except BaseException:
+            if not limit.place:
+                raise
+        else:
+            if not limit.place:
+                return result
+        finally:
+            place = limit.leave()
+            crashes.leave()
+        who = self._interrupted or f"{_kind_in(message)} for {address}"
+        self._interrupted = None
+        text = (
+            f"{who} has taken more than {limit.seconds:g} s, at {place}; "
+            "move slow work to a job, or set transaction_timeout=0 while debugging"
+        )
+        raise self._abort(address, TIME_LIMIT, text)
+
+    def note_interrupted(self, address: str, message: bytes) -> None:
+        """Records which message was interrupted. As nested asks unwind, the innermost one is kept."""
+        if self._interrupted is None:
+            self._interrupted = f"{_kind_in(message)} for {address}"
+
+    def _abort(self, address: str, kind: str, text: str) -> AbortedError:
+        self._log.error(f"{text}; nothing has changed", key=(kind, address.partition("/")[0]), actor=address)
+        return AbortedError(kind, text)

@@ -1,0 +1,139 @@
+"""`Telemetry` measures replicated actors, and counts, traces and logs their failures (ACTOR-93).
+
+A part reports a failure when it makes the response or the dead letter, and not where the error is raised. So
+each failure counts once, whatever its cause. A message that waits or is repeated has not failed yet.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextvars import Context
+from time import perf_counter
+from typing import Final
+
+from casty.base.exceptions import for_log, line_of
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.errors import ApplicationError, MessageTooLargeError, SerializationError
+from casty.network.node import Node
+from casty.replicated.execution.actor_registry import ActorRegistry
+from casty.replicated.execution.actor_stats import Busiest
+from casty.replicated.execution.invocation import Invocation
+from casty.replicated.execution.slow_state_warning import SlowStates
+from casty.replicated.protocol.context import restore_context
+from casty.replicated.protocol.replies import error_text
+from casty.replicated.protocol.requests import (
+    FAILED,
+    REJECTED,
+    Response,
+)
+from casty.values.application_errors import text_only_warning
+from casty.values.value_codec import ValueCodec
+
+logger = logger_of(__name__)
+
+CAUSES: Final[Mapping[str, str]] = {
+    "ActorNotFoundError": "unknown_name",
+    "CursorExpiredError": "cursor_expired",
+    "DiskFullError": "disk_full",
+    "IdempotencyKeyReusedError": "key_reused",
+    "MessageTooLargeError": "too_large",
+    "NotPermittedError": "not_permitted",
+    "OverloadedError": "overloaded",
+    "ResultLostError": "result_lost",
+    "SetAside": "set_aside",
+    "StoreFullError": "store_full",
+    "TimeLimitExceeded": "time_limit",
+    "UnhandledMessage": "unhandled_message",
+    "UnreadableMessage": "unreadable_message",
+    "UnreadableState": "unreadable_state",
+}
+"""The label for each type of error. All others share one, because a message may choose the type."""
+
+OTHER_CAUSE: Final = "exception"
+
+
+class Telemetry:
+    """The metrics, failure traces and error logs of the replicated actors on one node."""
+
+    def __init__(self, node: Node, registry: ActorRegistry, replies: ValueCodec) -> None:
+        """`replies` decodes the context variables that travel with a message."""
+        self.failures = Counter[tuple[type | None, str]]()
+        """By class and cause. The class is None for an unknown name, and for Casty's own actors."""
+        self.busiest = Busiest(node)
+        self.slow_states = SlowStates()
+        self._node = node
+        self._classes = registry.classes
+        self._replies = replies
+        self._tracing = node.tracing
+        self._measured_seconds = 0.0
+        """The time of all invocations so far. An actor is not charged for those that it asks."""
+        self._log = LimitedLogger(logger, node.log_limiter)
+
+    def measure(
+        self, run: Callable[[Invocation, bytes], Response], invocation: Invocation, data: bytes
+    ) -> Response:
+        """Calls `run` for one message, and records the message and its duration in the actor's metrics."""
+        if (actor_class := self._classes.get(invocation.name)) is not None:
+            self.busiest.counts[invocation.address] += 1
+        meter = self._node.registry.meter
+        if meter is None or actor_class is None:
+            return run(invocation, data)
+        totals = meter.totals[actor_class.kind]
+        began = perf_counter()
+        before = self._measured_seconds
+        response = run(invocation, data)
+        own_seconds = perf_counter() - began - (self._measured_seconds - before)
+        self._measured_seconds += own_seconds
+        totals.seconds += own_seconds
+        totals.messages += 1
+        totals.application_errors += response.status == REJECTED
+        return response
+
+    def report_if_failed(self, address: str, response: Response, context: bytes | None) -> Response:
+        """Reports the response if it is a failure, and returns it."""
+        if response.status == FAILED:
+            self.report_failure(address, error_text(response), context)
+        return response
+
+    def report_failure(self, address: str, error: str, context: bytes | None) -> None:
+        """Reports a failure with the context variables of its message. `error` is like `error_text`."""
+        variables = Context()
+        restore_context(variables, self._tracing, self._replies, context)
+        variables.run(self.report_failure_here, address, error)
+
+    def report_failure_here(self, address: str, error: str) -> None:
+        """Reports a failure with the caller's context variables."""
+        actor_class = self._classes.get(address.partition("/")[0])
+        kind, _, text = error.partition(": ")
+        self.failures[None if actor_class is None else actor_class.kind, CAUSES.get(kind, OTHER_CAUSE)] += 1
+        if actor_class is not None and (meter := self._node.registry.meter) is not None:
+            totals = meter.totals[actor_class.kind]
+            totals.failures += 1
+        if (tracing := self._tracing) is not None:
+            try:
+                tracing.failed(address, kind, text, is_declared=actor_class is not None)
+            except Exception as problem:  # a trace must never cost a message
+                self._log.error(f"a failure was not traced: {line_of(problem)}", key=("trace",), actor=address)
+
+    def log_error(self, address: str, message: object, error: BaseException) -> None:
+        """Logs once for each class and type of error, because a client may repeat its message."""
+        key = ("receive", address.partition("/")[0], type(error))
+        suffix = self._node.log_limiter.allow(key, "", self._node.loop.time())
+        level = logging.DEBUG if suffix is None else logging.ERROR
+        if logger.isEnabledFor(level):
+            text = "replicated actor %s failed in receive of %s, so nothing has changed: %s%s"
+            kind = type(message).__qualname__
+            fields = {"node": self._node.known_as, "actor": address}
+            logger.log(
+                level, text, address, kind, line_of(error), suffix or "", exc_info=for_log(error), extra=fields
+            )
+
+    def log_unsendable(
+        self, address: str, error: ApplicationError, problem: SerializationError | MessageTooLargeError
+    ) -> None:
+        """Warns that only the text of an application error reaches the caller."""
+        warning = text_only_warning(f"replicated actor {address}", error, problem)
+        self._log.warning(warning, key=("rejection", type(error)), actor=address)
