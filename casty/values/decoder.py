@@ -33,7 +33,7 @@ class ValueReader:
     """Decodes values. `find` returns the codec of a class by its name on the wire.
 
     `exact` and `has_marks` are for commands, and `stored` and `moves` are for replicated actors; see
-    `ValueCodec`. `encode` is that of `build_stored`, and `is_request` that of `build_error`.
+    `CodecMode`. `encode` is that of `build_stored`, and `is_request` that of `build_error`.
     """
 
     def __init__(

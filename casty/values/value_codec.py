@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, time
+from enum import Enum, auto
 from functools import partial
 from itertools import chain
 from types import MappingProxyType
@@ -53,44 +54,60 @@ class Types(Protocol):
     def codec_sent_as(self, name: str, /) -> DataclassCodec | EnumCodec: ...
 
 
+class CodecMode(Enum):
+    """What a `ValueCodec` is used for, which determines its encoding and how strictly it decodes."""
+
+    MESSAGE = auto()
+    """Messages and replies of ordinary actors. A bytearray or memoryview arrives as bytes."""
+
+    COMMAND = auto()
+    """Log commands, which every member must decode to the same value.
+
+    Unknown fields, defaults that vary and named time zones are errors. A field that has its default is marked
+    as optional, so that a version without the field can read the command (COMMIT-8).
+    """
+
+    STATE = auto()
+    """States and messages of replicated actors, which later versions must be able to read.
+
+    Defaults are marked as in commands, enum members are encoded by name, and bytearray and memoryview are
+    refused. Decoding never changes a value or drops an unmarked field; see `build_stored`.
+    """
+
+    REPLY = auto()
+    """Replies of replicated actors: like `MESSAGE`, but enum members are encoded by name (VALUE-10)."""
+
+
 class ValueCodec:
     """Encodes and decodes the values of one actor system. Only one thread at a time may use it.
 
-    `ref_parts` returns the parts of a ref, and None for any other value; `make_ref` creates a ref from the
-    parts. `replicated` is for commands, which every member must decode to the same value: unknown fields,
-    defaults that differ each time, and named time zones are errors. `buffers` allows bytearray and memoryview,
-    which arrive as bytes. `marks_defaults` is for commands, too: a field that has its default is optional, so
-    that a version without this field can read the command (COMMIT-8).
-
-    `stored` is for the states and messages of replicated actors, instead of the other three options. It marks
-    defaults and refuses buffers. Decoding never changes a value and never drops one that had no mark; see
-    `build_stored`. `by_name` sends the members of enums by their names (VALUE-10). It is for the replies of
-    replicated actors, and `stored` includes it. `moves` finds the classes that have moved (VALUE-11).
+    Args:
+        registry: Provides the codecs of dataclasses and enums.
+        mode: What the values are used for.
+        ref_parts: Returns the parts of a ref, and None for any other value.
+        make_ref: Creates a ref from its parts.
+        moves: Finds classes that have moved to another module (VALUE-11).
     """
 
     def __init__(
         self,
         registry: Types,
+        mode: CodecMode = CodecMode.MESSAGE,
         *,
         ref_parts: Callable[[object], RefParts | None] | None = None,
         make_ref: Callable[[str, str], object] | None = None,
-        replicated: bool = False,
-        buffers: bool = True,
-        marks_defaults: bool = False,
-        stored: bool = False,
-        by_name: bool = False,
         moves: Moves | None = None,
     ) -> None:
         self._registry = registry
         self._ref_parts = ref_parts
-        self._replicated = replicated
-        self._stored = stored
-        self._by_name = by_name or stored
-        self._marks_defaults = marks_defaults or stored
+        self._is_command = mode is CodecMode.COMMAND
+        self._is_state = mode is CodecMode.STATE
+        self._by_name = mode in (CodecMode.STATE, CodecMode.REPLY)
+        self._marks_defaults = mode in (CodecMode.COMMAND, CodecMode.STATE)
         self._encoders: dict[type, Encode] = dict(_BUILTIN_ENCODERS)
-        if stored or not buffers:
+        if self._is_state:
             del self._encoders[bytearray]
-        if replicated:
+        if self._is_command:
             self._encoders |= {kind: _without_zone(self._encoders[kind]) for kind in (datetime, time)}
         self._known = {*PLAIN, *self._encoders}
         """The types whose values need no check by the value that contains them."""
@@ -98,9 +115,9 @@ class ValueCodec:
             ValueReader,
             registry.codec_named,
             make_ref,
-            exact=replicated,
-            has_marks=marks_defaults,
-            stored=stored,
+            exact=self._is_command,
+            has_marks=self._marks_defaults,
+            stored=self._is_state,
             moves=moves,
         )
         self.decode = reader(encode=self.encode).decode
@@ -108,7 +125,7 @@ class ValueCodec:
         self.decode_request = reader(is_request=True).decode
         """The same for a client's message. It is read only once, so a new field may get any default."""
         self._trial = ValueReader(
-            registry.codec_sent_as, make_ref, exact=False, has_marks=marks_defaults, stored=stored
+            registry.codec_sent_as, make_ref, exact=False, has_marks=self._marks_defaults, stored=self._is_state
         )
         self._level: _Level | None = _Level(self._encoders, self._known, self._add_encoder)
 
@@ -142,7 +159,7 @@ class ValueCodec:
         if type(value) not in self._known:
             level.check_values((value,))
         if level.to_try:
-            if self._replicated:
+            if self._is_command:
                 reject_own_equality(level.to_try)
             try:
                 decoded = self._trial.decode(data)
@@ -169,7 +186,7 @@ class ValueCodec:
             encode = (
                 _member_encoder(codec, by_name=self._by_name)
                 if isinstance(codec, EnumCodec)
-                else record_encoder(codec, self._known, marks=self._marks_defaults, stored=self._stored)
+                else record_encoder(codec, self._known, marks=self._marks_defaults, stored=self._is_state)
             )
         else:
             raise SerializationError(f"cannot send a value of type {_type_name(cls)}{_advice(cls)}")

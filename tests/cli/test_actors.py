@@ -29,7 +29,7 @@ from casty.replicated.server.admin_service import ITEMS_MAX, ReplicaService
 from casty.testing import Cluster
 from casty.values.packing import extension, pack
 from casty.values.registry import TypeRegistry
-from casty.values.value_codec import ValueCodec
+from casty.values.value_codec import CodecMode, ValueCodec
 from tests.cli.page import COMMAND
 from tests.support import DOCS
 
@@ -174,7 +174,7 @@ async def test_the_commands_print_what_the_page_says(system: DistributedActorSys
     ids=repr,
 )
 def test_a_built_in_value_is_shown_as_python_shows_it(value: object) -> None:
-    assert value_text(ValueCodec(TypeRegistry(), stored=True).encode(value)) == repr(value)
+    assert value_text(ValueCodec(TypeRegistry(), CodecMode.STATE).encode(value)) == repr(value)
 
 
 def test_other_values_are_shown_without_their_classes() -> None:
@@ -182,7 +182,7 @@ def test_other_values_are_shown_without_their_classes() -> None:
         *(Hold("ann"), Seat.FRONT, defaultdict(list, a=[1]), timedelta(1)),
         *(date(2027, 1, 2), datetime(2027, 1, 2, 3, tzinfo=UTC)),
     ]
-    assert value_text(ValueCodec(TypeRegistry(), stored=True).encode(value)) == (
+    assert value_text(ValueCodec(TypeRegistry(), CodecMode.STATE).encode(value)) == (
         "[Hold(who='ann', seats=1), Seat.FRONT, defaultdict(list, {'a': [1]}), timedelta(days=1), "
         "2027-01-02, 2027-01-02T03:00:00+00:00]"
     )

@@ -14,7 +14,7 @@ import pytest
 from casty.base import _protocol as p
 from casty.errors import SerializationError
 from casty.values.registry import CommonTypes, TypeRegistry
-from casty.values.value_codec import ValueCodec
+from casty.values.value_codec import CodecMode, ValueCodec
 from tests.wire.nodes import value_codec
 
 
@@ -26,7 +26,7 @@ def member(*hints: object) -> tuple[TypeRegistry, ValueCodec]:
     """What one member knows, and how it reads and writes commands."""
     registry = TypeRegistry()
     registry.admit_commands(apply, *hints)
-    return registry, ValueCodec(CommonTypes(registry), replicated=True)
+    return registry, ValueCodec(CommonTypes(registry), CodecMode.COMMAND)
 
 
 class Clock:

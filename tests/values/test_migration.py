@@ -26,7 +26,7 @@ from casty.values.migration import has_migrate
 from casty.values.registry import TypeRegistry
 from casty.values.relocation import Moves
 from casty.values.stored_errors import needing_error_classes
-from casty.values.value_codec import ValueCodec
+from casty.values.value_codec import CodecMode, ValueCodec
 from casty.wire.member_schema import first_unreadable
 from conformance.wire.extension import NamedMember
 from conformance.wire.value import Dataclass, pack
@@ -48,7 +48,7 @@ def codec_of(**types: type) -> ValueCodec:
     registry = TypeRegistry(trusted_modules=[])
     for name, cls in types.items():
         registry.register(cls, name)
-    return ValueCodec(registry, stored=True)
+    return ValueCodec(registry, CodecMode.STATE)
 
 
 def read_as(cls: type, value: Old, **others: type) -> Any:
@@ -220,7 +220,7 @@ class MovedError(ApplicationError):
 def test_an_application_error_may_move(is_namesake: bool) -> None:
     """[VALUE-11]"""
     types, groups = TypeRegistry(), [["old:MovedError", f"{__name__}:MovedError"]] * is_namesake
-    codec = ValueCodec(types, by_name=True, moves=Moves(types, lambda name: groups))
+    codec = ValueCodec(types, CodecMode.REPLY, moves=Moves(types, lambda name: groups))
     data = pack(Dataclass("casty:Error", {"value": ["old:MovedError", "no", ["no"], {"left": 2}]}))
     assert type(error := codec.decode(data)) is (ApplicationError if is_namesake else MovedError)
     assert not is_namesake or codec.encode(error) == data, "a version without the class saves it unchanged"
@@ -386,9 +386,9 @@ class Bill(pydantic.BaseModel):
         self.fees.append(Fee(cents=0))
 
 
-@pytest.mark.parametrize("stored", [False, True])
-def test_validators_and_hooks_that_change_a_model_in_place_count_once(stored: bool) -> None:
-    bill, codec = Bill.model_validate({"fees": [{"cents": 1}]}), ValueCodec(TypeRegistry(), stored=stored)
+@pytest.mark.parametrize("mode", [CodecMode.MESSAGE, CodecMode.STATE])
+def test_validators_and_hooks_that_change_a_model_in_place_count_once(mode: CodecMode) -> None:
+    bill, codec = Bill.model_validate({"fees": [{"cents": 1}]}), ValueCodec(TypeRegistry(), mode)
     assert codec.decode(codec.encode(bill)) == bill
     assert [fee.cents for fee in bill.fees] == [101, 100]
 
@@ -409,7 +409,7 @@ def test_a_replaced_constructor_gets_the_fields_by_name(monkeypatch: pytest.Monk
 
     types = TypeRegistry()
     types.register(Pair, "pair")
-    codec = ValueCodec(types, stored=True)
+    codec = ValueCodec(types, CodecMode.STATE)
     data = codec.encode(Pair(3, 4))
     codec.decode(data)
     original = Pair.__init__

@@ -29,7 +29,7 @@ from hypothesis import strategies as st
 from casty.base import _protocol as p
 from casty.errors import SerializationError
 from casty.values.registry import CommonTypes, TypeRegistry
-from casty.values.value_codec import ValueCodec
+from casty.values.value_codec import CodecMode, ValueCodec
 from casty.wire.messages import ActorMessage
 from tests.support import SEEDS_FACTOR
 from tests.wire.nodes import Ref, new_node, value_codec
@@ -484,7 +484,7 @@ class Stamped:
 def command_codec() -> ValueCodec:
     registry = TypeRegistry()
     registry.trust(Versioned)
-    return ValueCodec(CommonTypes(registry), replicated=True)
+    return ValueCodec(CommonTypes(registry), CodecMode.COMMAND)
 
 
 def record(name: str, **fields: object) -> bytes:

@@ -29,19 +29,15 @@ from pydantic.dataclasses import dataclass as validated
 
 from casty.errors import SerializationError, UnknownTypeError
 from casty.values.registry import CommonTypes, TypeRegistry
-from casty.values.value_codec import ValueCodec
+from casty.values.value_codec import CodecMode, ValueCodec
 from casty.wire.member_schema import Schema, first_unreadable
 
-MODES: dict[str, dict[str, Any]] = {
-    "message": {},
-    "command": {"replicated": True, "buffers": False, "marks_defaults": True},
-    "stored": {"stored": True},
-}
+MODES = {"message": CodecMode.MESSAGE, "command": CodecMode.COMMAND, "stored": CodecMode.STATE}
 
 
 @pytest.fixture(params=MODES)
 def codec(request: pytest.FixtureRequest) -> ValueCodec:
-    return ValueCodec(TypeRegistry(), **MODES[request.param])
+    return ValueCodec(TypeRegistry(), MODES[request.param])
 
 
 def test_another_tzinfo_arrives_as_its_offset(codec: ValueCodec) -> None:
@@ -154,7 +150,7 @@ def test_a_value_that_would_not_arrive_is_refused(codec: ValueCodec, value: obje
 def codec_with(cls: type, mode: str) -> ValueCodec:
     registry = TypeRegistry(trusted_modules=[])
     registry.register(cls, "it")
-    return ValueCodec(registry, **MODES[mode])
+    return ValueCodec(registry, MODES[mode])
 
 
 @pytest.mark.parametrize(("field", "text"), [({"age": -1}, "greater than"), ({"age": "5"}, "another type")])
@@ -220,7 +216,7 @@ def test_a_class_with_encode_and_decode_arrives(mode: str) -> None:
     registry.register(Path, "path", encode=str, decode=Path)
     registry.register(SecretStr, encode=SecretStr.get_secret_value, decode=SecretStr)
     registry.admit_commands(Site, Site)
-    codec = ValueCodec(CommonTypes(registry), **MODES[mode])
+    codec = ValueCodec(CommonTypes(registry), MODES[mode])
     site = Site(url=HttpUrl("https://a.example"), login=Login(secret=SecretStr("s")), files={Path("a"): 1})
     data = codec.encode(site)
     assert codec.decode(data) == site
@@ -324,7 +320,7 @@ def test_the_sender_refuses_a_model_that_has_become_invalid(mode: str, count: An
     cart = Cart(lines=[Line(count=1)])
     cart.lines[0].count = count
     with pytest.raises(SerializationError, match=rf"(?s)Cart.lines\[0\]: no node could decode it.*{text}"):
-        ValueCodec(TypeRegistry(), **MODES[mode]).encode(cart)
+        ValueCodec(TypeRegistry(), MODES[mode]).encode(cart)
 
 
 class Open(BaseModel, extra="allow"):

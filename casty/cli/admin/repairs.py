@@ -35,7 +35,7 @@ from casty.replicated.protocol.requests import ACTOR
 from casty.replicated.server.admin_service import Message
 from casty.replicated.store.keys import BUILT_IN
 from casty.values.registry import TypeRegistry
-from casty.values.value_codec import ValueCodec
+from casty.values.value_codec import CodecMode, ValueCodec
 
 type Repair = Callable[[DistributedActorSystem, argparse.Namespace], Awaitable[None]]
 
@@ -61,7 +61,7 @@ def _encoded(text: str) -> bytes:
                 value = _CALLS[name](*map(ast.literal_eval, arguments), **named)
             case _:
                 value = ast.literal_eval(node)
-        return ValueCodec(TypeRegistry(), stored=True).encode(value)
+        return ValueCodec(TypeRegistry(), CodecMode.STATE).encode(value)
     except (SyntaxError, ValueError, TypeError, ArithmeticError, AttributeError, SerializationError):
         examples = "7, None, [1, 2], Decimal('1.5') or date('2027-01-04')"
         quotes = """A text needs quotes inside those of the shell: "'ann'\""""

@@ -53,7 +53,7 @@ from casty.runtime.tracing import Tracing
 from casty.values.packing import unpack
 from casty.values.registry import TypeRegistry
 from casty.values.relocation import Moves
-from casty.values.value_codec import ValueCodec
+from casty.values.value_codec import CodecMode, ValueCodec
 
 
 class ClusterRef[M](ReplicatedRef[M]):
@@ -140,8 +140,8 @@ class ActorClient:
         self._endpoint = endpoint
         self.namesakes = AskedNamesakes(route.leader)
         moves = Moves(types, self.namesakes.groups_for)
-        self.messages = codec(types, stored=True, moves=moves)
-        self.replies = codec(types, by_name=True, moves=moves)
+        self.messages = codec(types, CodecMode.STATE, moves=moves)
+        self.replies = codec(types, CodecMode.REPLY, moves=moves)
 
     def ref(self, address: str) -> ReplicatedRef[Any]:
         """The ref of a replicated actor, whether it is known here or not."""

@@ -15,7 +15,7 @@ from casty.log.members.schemas import Compatibility
 from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId
 from casty.values.packing import pack
 from casty.values.registry import CommonTypes, TypeRegistry
-from casty.values.value_codec import ValueCodec
+from casty.values.value_codec import CodecMode, ValueCodec
 from casty.wire.member_schema import BYTES_MAX, CALLBACK, STORE, Bits, ClassSchema, Fields, Schema, Values
 
 N2, N3 = (ServerId(NodeId(name), StoreId(name.encode() * 8)) for name in ("n2", "n3"))
@@ -52,7 +52,7 @@ def registry() -> TypeRegistry:
 def compatibility(**schemas: Schema | None) -> tuple[Compatibility, Callable[[Any], object]]:
     """That of a leader whose followers have told these schemas, and what reads the commands it fits."""
     types = registry()
-    codec = ValueCodec(CommonTypes(types), replicated=True)
+    codec = ValueCodec(CommonTypes(types), CodecMode.COMMAND)
     made = Compatibility(lambda: Schema.of([CALLBACK, STORE], types.common_types()))
     made.follow(CLUSTER)
     for server in (N2, N3):
