@@ -48,14 +48,14 @@ class Fields(NamedTuple):
         known = (name for name in self.needed | self.others if name + OPTIONAL in fields)
         return plain | {name: unpack(fields[name + OPTIONAL]) for name in sorted(known)}
 
-    def problem(self, fields: Any) -> str:
-        """Why these fields of a command cannot be read; empty if they can."""
+    def problem(self, fields: Any) -> str | None:
+        """Why these fields of a command cannot be read; None if they can."""
         if not is_map(fields):
             return "no such dataclass"
         if unknown := fields.keys() - self.needed - self.others:
             return f"no field {_listed(unknown)}"
         missing = self.needed - fields.keys()
-        return f"the command has no field {_listed(missing)}" if missing else ""
+        return f"the command has no field {_listed(missing)}" if missing else None
 
 
 class Values(NamedTuple):
@@ -63,10 +63,10 @@ class Values(NamedTuple):
 
     values: frozenset[int | str]
 
-    def problem(self, value: object) -> str:
-        """Why this value in a command cannot be read; empty if it can."""
+    def problem(self, value: object) -> str | None:
+        """Why this value in a command cannot be read; None if it can."""
         is_known = type(value) not in (int, str) or value in self.values
-        return "" if is_known else f"no value {shown(value)}"
+        return None if is_known else f"no value {shown(value)}"
 
 
 class Bits(NamedTuple):
@@ -74,11 +74,11 @@ class Bits(NamedTuple):
 
     bits: int
 
-    def problem(self, value: Any) -> str:
-        """Why this combination in a command cannot be read; empty if it can."""
+    def problem(self, value: Any) -> str | None:
+        """Why this combination in a command cannot be read; None if it can."""
         if type(value) is not int:
             return "no such flags"
-        return f"no flag {value & ~self.bits}" if value & ~self.bits else ""
+        return f"no flag {value & ~self.bits}" if value & ~self.bits else None
 
 
 class Names(NamedTuple):
@@ -86,18 +86,18 @@ class Names(NamedTuple):
 
     names: frozenset[str]
 
-    def problem(self, name: object) -> str:
-        """Why this member or these flags cannot be read; empty if they can."""
+    def problem(self, name: object) -> str | None:
+        """Why this member or these flags cannot be read; None if they can."""
         unknown = {each for each in (name if is_array(name) else [name]) if type(each) is str} - self.names
-        return f"no member {_listed(unknown)}" if unknown else ""
+        return f"no member {_listed(unknown)}" if unknown else None
 
 
 class AnyFields(NamedTuple):
     """The fields of a dataclass that converts other ones in `migrate`."""
 
-    def problem(self, fields: object) -> str:
+    def problem(self, fields: object) -> str | None:
         """Nothing is known to be missing."""
-        return ""
+        return None
 
 
 type Shape = Fields | Values | Bits

@@ -139,13 +139,13 @@ class ActorClass:
         jobs = self._jobs[outcome]
         return jobs is None or isinstance(job, jobs)
 
-    def refusal(self, message: Any) -> str:
-        """Why the class does not take the message; empty if it does."""
+    def refusal(self, message: Any) -> str | None:
+        """Why the class does not take the message; None if it does."""
         kind: type = message.__class__
         if kind in self._jobs and not self.takes(kind, message.job):
             return f"{self.kind.__qualname__} takes no {kind.__name__}[{type(message.job).__qualname__}]"
         if self.accepted is None or isinstance(message, self.accepted):
-            return ""
+            return None
         kinds = " or ".join(kind.__qualname__ for kind in self.accepted)
         return f"{self.kind.__qualname__} takes {kinds}, not {type(message).__qualname__}"
 

@@ -57,26 +57,26 @@ class AttributeType:
             return True
         return _kind_of(cls) == self.kind
 
-    def misfit(self, value: Any, note: str) -> str:
-        """Why a stored value with this note is not one of this attribute; empty if it is."""
+    def misfit(self, value: Any, note: str) -> str | None:
+        """Why a stored value with this note is not one of this attribute; None if it is."""
         cls = type(cast("object", value))
         if cls is Table and (fault := Table.fault_of(value)):
             return fault
         if cls is self.cls:
-            return self._row_misfit(value) if self.declared and note != self.declared else ""
+            return self._row_misfit(value) if self.declared and note != self.declared else None
         is_other_mapping = Table in (cls, self.cls) and cls in _MAPPINGS and self.cls in _MAPPINGS
         if not is_other_mapping and (note == self.kind or self._fits(cls)):
-            return ""
+            return None
         return f"it has the type {cls.__qualname__}; expected {self.cls.__qualname__}"
 
-    def _row_misfit(self, table: Table[Any, Any]) -> str:
+    def _row_misfit(self, table: Table[Any, Any]) -> str | None:
         """Compares the first and the last row with the declared types."""
         for key in (*islice(table, 1), *islice(reversed(table), 1)):
             if not matches(self._keys, key):
                 return f"it has the key {shown(key)}; expected {self._key_type}"
             if not self._values.fits(table[key]):
                 return f"it has the value {shown(table[key])}; expected {_name_of(self._value_type)}"
-        return ""
+        return None
 
     def convert(self, value: Any) -> object:
         """A collection as one of this type, with the same content; None if that is not possible."""
@@ -106,8 +106,8 @@ def _kind_of(cls: type) -> str:
     return cls.__name__ if cls in _BUILT_IN or issubclass(cls, Enum) else "object"
 
 
-def shared_object(attributes: Mapping[str, object]) -> str:
-    """The paths of a mutable object that the state has twice; empty if there is none."""
+def shared_object(attributes: Mapping[str, object]) -> str | None:
+    """The paths of a mutable object that the state has twice; None if there is none."""
     paths: dict[int, str] = {}
     waiting = deque[tuple[str, object]]((f"self.{name}", value) for name, value in attributes.items())
     while waiting:
@@ -117,7 +117,7 @@ def shared_object(attributes: Mapping[str, object]) -> str:
         if _is_mutable(type(value)) and paths.setdefault(id(value), path) is not path:
             return f"{paths[id(value)]} and {path} are the same {type(value).__qualname__}"
         waiting.extend((path + step, part) for step, part in parts)
-    return ""
+    return None
 
 
 def _parts_of(value: Any) -> Iterable[tuple[str, object]] | None:

@@ -97,7 +97,7 @@ class TimeLimit(SliceObserver):
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
-        self.place = ""
+        self.place: str | None = None
         """The line at which the present transaction was interrupted."""
         self.is_stuck = False
         self._stuck_seconds = max(STUCK_SECONDS_MIN, STUCK_LIMITS * seconds)
@@ -179,10 +179,11 @@ class TimeLimit(SliceObserver):
         """Lets the code from here to `leave` be interrupted."""
         self._is_running = True
 
-    def leave(self) -> str:
-        """Returns `place`."""
+    def leave(self) -> str | None:
+        """Returns the line at which the code was interrupted, or None if it finished in time."""
         self._is_running = False
-        place, self.place = self.place, ""
+        place = self.place
+        self.place = None
         return place
 
     # ------------------------------------------------------------------------------------------ interrupting
