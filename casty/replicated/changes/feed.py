@@ -8,10 +8,10 @@ nothing is behind it, the reader's last answer of each actor is the present one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from casty.base.addresses import has_key
 from casty.base.text import shown
@@ -28,6 +28,7 @@ from casty.replicated.protocol.requests import (
     NOT_FOUND,
     OK,
     UNCHANGED,
+    FeedRequest,
     OutcomeCallback,
     Response,
     failure,
@@ -123,22 +124,22 @@ class Feeds:
         self._home = home
         self._forward = forward
 
-    def read(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+    def read(self, frame: OpenFrame, request: FeedRequest) -> bool:
         """Adds one item to the page of a request. See `callers.Run`."""
-        done = partial(frame.respond, item[0])
-        page = frame.progress if isinstance(frame.progress, _Page) else self._begin(frame, item)
+        done = partial(frame.respond, request.id)
+        page = frame.progress if isinstance(frame.progress, _Page) else self._begin(frame, request)
         frame.progress = None
         if isinstance(page, _Page):
-            frame.progress = page if self._step(frame, page, item, done) else None
+            frame.progress = page if self._step(frame, page, request, done) else None
         elif isinstance(page, Response):
-            done(self._telemetry.report_if_failed(item[1], page, item[3]))
+            done(self._telemetry.report_if_failed(request.actor_type, page, request.context))
         elif page is not None:
             done(page)
         return frame.progress is None
 
-    def _begin(self, frame: OpenFrame, item: Sequence[Any]) -> _Page | Response | CastyError | None:
+    def _begin(self, frame: OpenFrame, request: FeedRequest) -> _Page | Response | CastyError | None:
         """The page to fill, or the outcome. None if the request waits."""
-        _, name, query, _, known, is_up_to_date = item
+        _, name, query, _, known, is_up_to_date = request
         if not store_keys.is_address(name) or has_key(name):
             text = f"the changes are those of {shown(name)}; expected the name of actors"
             frame.caller.share.refuse("name", text)
@@ -148,7 +149,7 @@ class Feeds:
         if switch is None and name not in self._declared:
             return failure(NOT_FOUND, f"{name!r} has no changes: call replicate({name!r}, …, changes=True)")
         if switch is None or switch.unindexed is not None:
-            return self._wait(keys, frame, item)
+            return self._wait(keys, frame, request)
         try:
             self._executor.check_query(self._view(), name, query)
         except UnreadableError as error:
@@ -159,22 +160,24 @@ class Feeds:
         if cursor.feed != feed or len(cursor.start) != STAMP_BYTES:
             return failure(CURSOR_EXPIRED, "the cursor is one of another query, or from before a restore")
         if is_up_to_date and frame.may_wait and self._next_key(name, cursor) is None:
-            return self._wait(keys, frame, item)
+            return self._wait(keys, frame, request)
         return _Page(cursor)
 
-    def _wait(self, keys: tuple[bytes, ...], frame: OpenFrame, item: Sequence[Any]) -> Response | None:
+    def _wait(self, keys: tuple[bytes, ...], frame: OpenFrame, request: FeedRequest) -> Response | None:
         if not frame.may_wait:
             return Response(UNCHANGED)
-        self._observers.add(keys, frame, item)
+        self._observers.add(keys, frame, request)
         return None
 
     def _next_key(self, name: str, cursor: Cursor) -> bytes | None:
         prefix = store_keys.prefix_of(CHANGES, name)
         return self._store.data.first(prefix, prefix + cursor.position + b"\0")
 
-    def _step(self, frame: OpenFrame, page: _Page, item: Sequence[Any], done: OutcomeCallback) -> bool:
+    def _step(self, frame: OpenFrame, page: _Page, request: FeedRequest, done: OutcomeCallback) -> bool:
         """Returns whether the page needs another step. Otherwise `done` gets it."""
-        name, query, context = item[1:4]
+        name = request.actor_type
+        query = request.message
+        context = request.context
         data, switch = self._store.data, Switch.find(self._store.data, name)
         if switch is None or switch.forgotten > max(page.cursor.start, page.cursor.position):
             expired = failure(CURSOR_EXPIRED, "an actor was deleted after the cursor, and that is forgotten")

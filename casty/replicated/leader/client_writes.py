@@ -4,7 +4,7 @@ SESSION-2)."""
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
@@ -26,14 +26,16 @@ from casty.replicated.protocol.requests import (
     EARLY,
     EXPIRED,
     FAILED,
-    MESSAGE,
     NIL,
     OK,
     OPEN,
     OUTDATED,
     OVERLOADED,
     STORE_FULL,
+    MessageRequest,
+    RenewRequest,
     Response,
+    SessionRequest,
     failure,
     refusal,
 )
@@ -83,21 +85,21 @@ class Messages:
             if session.party != frame.caller.share.party:
                 session.count_for(frame.caller.share.party)
 
-    def run(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+    def run(self, frame: OpenFrame, request: MessageRequest | SessionRequest) -> bool:
         """See `callers.Run`."""
         try:
-            if frame.requests.kind == MESSAGE:
-                return self._run_message(frame, item)
+            if isinstance(request, MessageRequest):
+                return self._run_message(frame, request)
             self._leader.make_room(RECORD_BYTES)
             data = self._open(frame.caller) if frame.requests.kind == OPEN else self._close(frame)
-            self._leader.answer(frame.caller, (item[0], OK, data))
+            self._leader.answer(frame.caller, (request.id, OK, data))
         except CastyError as error:
-            self._refuse(frame.caller, item[0], error)
+            self._refuse(frame.caller, request.id, error)
         return True
 
-    def renew(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+    def renew(self, frame: OpenFrame, request: RenewRequest) -> bool:
         """Renews a lease (spec LEASE-4). See `callers.Run`."""
-        number, address, token = item
+        number, address, token = request
         leader, caller = self._leader, frame.caller
         if not address.startswith(PREFIX) or not store_keys.is_address(address):
             frame.refuse_name(number, SerializationError(f"{shown(address)} is not the address of a lease"))
@@ -140,9 +142,9 @@ class Messages:
 
     # ---------------------------------------------------------------------------------------------- messages
 
-    def _run_message(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+    def _run_message(self, frame: OpenFrame, request: MessageRequest) -> bool:
         """Raises the error of a refusal that uses no serial."""
-        number, serial, after, address, message, context, key = item[:7]
+        number, serial, after, address, message, context, key, _ = request
         leader = self._leader
         caller = frame.caller
         session = self._session_of(frame)
@@ -170,7 +172,7 @@ class Messages:
         arrived = min(frame.arrived, leader.pending.now)  # the clocks may have gone back since then
         if arrived >= self._timers.next_time and self._timers.run_due(address, arrived):
             return False
-        if frame.is_late(item, self._node.loop.time()) and self._may_shed(address, key):
+        if frame.is_late(request, self._node.loop.time()) and self._may_shed(address, key):
             status, data = self._shed()
         else:
             status, data = self._transact(caller, address, message, context, key)

@@ -123,6 +123,85 @@ def outcome_of(status: str, data: bytes) -> Response | CastyError:
     return ProtocolError("BAD_MESSAGE", "SESSION-8", f"a response has the status {shown(status)}")
 
 
+class SessionRequest(NamedTuple):
+    """A request to open a session, or to close the session of its frame."""
+
+    id: int
+
+
+class MessageRequest(NamedTuple):
+    """A message that the leader runs at most once for its session and serial."""
+
+    id: int
+    serial: int
+    after: int
+    """The serial of the message that must run first, or 0."""
+    address: str
+    """Empty for a message that only acknowledges earlier responses."""
+    message: bytes
+    context: bytes | None
+    idempotency_key: str | None
+    budget: int | None = None
+    """How many milliseconds the request may wait in the queue (spec SESSION-11)."""
+
+
+class RenewRequest(NamedTuple):
+    """A request to renew a lease (spec LEASE-4)."""
+
+    id: int
+    address: str
+    token: int
+
+
+class QueryRequest(NamedTuple):
+    """A query, sent by a client or forwarded by a member that cannot decode it."""
+
+    id: int
+    address: str
+    message: bytes
+    context: bytes | None
+    budget: int | None = None
+    """How many milliseconds the request may wait in the queue (spec SESSION-11)."""
+
+
+class ObserveRequest(NamedTuple):
+    """A query whose response waits until its version differs from the one that the client knows."""
+
+    id: int
+    address: str
+    message: bytes
+    context: bytes | None
+    known_version: bytes | None
+
+
+class FeedRequest(NamedTuple):
+    """A request for the next page of a change feed."""
+
+    id: int
+    actor_type: str
+    message: bytes
+    context: bytes | None
+    cursor: bytes | None
+    is_up_to_date: bool
+
+
+type IncomingRequest = (
+    SessionRequest | MessageRequest | RenewRequest | QueryRequest | ObserveRequest | FeedRequest
+)
+
+REQUEST_TYPES: Final[Mapping[str, type[IncomingRequest]]] = {
+    OPEN: SessionRequest,
+    CLOSE: SessionRequest,
+    MESSAGE: MessageRequest,
+    RENEW: RenewRequest,
+    QUERY: QueryRequest,
+    FORWARD: QueryRequest,
+    OBSERVE: ObserveRequest,
+    FEED: FeedRequest,
+}
+"""The named tuple for each kind of request. Its fields are in wire order."""
+
+
 class RequestFrame(NamedTuple):
     """Requests of one kind. Each item begins with its id."""
 
@@ -132,6 +211,7 @@ class RequestFrame(NamedTuple):
     first_open: int
     """The lowest serial whose response the client still waits for."""
     items: list[Sequence[Any]]
+    """The requests as arrays, in which an absent budget is omitted. `REQUEST_TYPES` names their fields."""
 
     def encode(self) -> bytes:
         return pack(self)

@@ -6,13 +6,12 @@ A change only moves the waiting requests back to the queues of their callers. Th
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from math import inf
-from typing import Any
 
 from casty.base.containers import OrderedSet
 from casty.network.node import Node
-from casty.replicated.protocol.requests import RequestFrame
+from casty.replicated.protocol.requests import FeedRequest, ObserveRequest, RequestFrame
 from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, OpenFrame
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store.keys import ACTORS
@@ -43,9 +42,10 @@ class Observers:
         store.subscribe(self._note_change)
         node.on_tick(self._tick)
 
-    def add(self, keys: Keys, origin: OpenFrame, item: Sequence[Any]) -> None:
+    def add(self, keys: Keys, origin: OpenFrame, request: ObserveRequest | FeedRequest) -> None:
         """Lets one request of that frame wait for these keys."""
-        caller, size = origin.caller, REQUEST_BYTES + sum([len(each) for each in item if type(each) is bytes])
+        caller = origin.caller
+        size = REQUEST_BYTES + sum([len(each) for each in request if type(each) is bytes])
         if (frame := self._frames.get((keys, caller))) is None:
             requests = RequestFrame(origin.requests.kind, b"", 0, [])
             frame = OpenFrame(caller, requests, origin.account, 0, origin.arrived, may_wait=False)
@@ -54,7 +54,7 @@ class Observers:
             for key in keys:
                 self._by_key[key].add(frame)
             size += REQUEST_BYTES * (len(keys) - 1)
-        frame.requests.items.append(item)
+        frame.requests.items.append(request)
         frame.size += size
         frame.account.add(size)
 

@@ -23,8 +23,12 @@ from casty.replicated.protocol.requests import (
     FRAME_BYTES,
     ITEM_BYTES,
     LOST,
+    REQUEST_TYPES,
     Answer,
+    IncomingRequest,
+    MessageRequest,
     Owner,
+    QueryRequest,
     RequestFrame,
     Response,
     failure,
@@ -62,10 +66,10 @@ class OpenFrame:
     queued_at: float = 0.0
     """When the frame joined its queue, on the event loop's monotonic clock."""
 
-    def is_late(self, item: Sequence[Any], now: float) -> bool:
+    def is_late(self, request: MessageRequest | QueryRequest, now: float) -> bool:
         """Whether a message or query has a budget and has spent it in the queue (spec SESSION-11)."""
-        budget = item[-1]
-        return type(budget) is int and 1000 * (now - self.queued_at) >= budget
+        budget = request.budget
+        return budget is not None and 1000 * (now - self.queued_at) >= budget
 
     def respond(self, number: int, outcome: Response | CastyError) -> None:
         """Answers a read."""
@@ -77,28 +81,31 @@ class OpenFrame:
     def refuse(self, error: CastyError) -> None:
         """Refuses the requests that have not run."""
         self.account.add(-self.size)
-        self.caller.respond([refusal(item[0], error) for item in self.requests.items[self.position :]])
+        self.caller.respond([refusal(number, error) for number, *_ in self.requests.items[self.position :]])
 
     def refuse_name(self, number: int, error: SerializationError) -> None:
         """Refuses a request with an invalid address or key."""
         self.caller.share.refuse("name", str(error))
         self.respond(number, error)
 
-    def refuse_if_heavy(self, item: Sequence[Any]) -> bool:
+    def refuse_if_heavy(self, request: IncomingRequest) -> bool:
         """Refuses a request if decoding its message or its context would cost too much (spec CLIENT-6)."""
         most = self.weight_max
         if most is None or self.progress is not None:
             return False
-        for part in item:
+        for part in request:
             if type(part) is bytes and len(part) > LIGHT_BYTES_MAX and weight_of(part, most) > most:
                 self.caller.share.refuse("decoding", str(error := too_heavy(most)))
-                self.respond(item[0], error)
+                self.respond(request.id, error)
                 return True
         return False
 
 
-type Run = Callable[[OpenFrame, Sequence[Any]], bool]
-"""Does one step for a request. Returns False if it must be called again for the same one."""
+type Run = Callable[[OpenFrame, Any], bool]
+"""Does one step for a request. Returns False if it must be called again for the same one.
+
+The request is the `IncomingRequest` that matches the kind of the frame.
+"""
 
 
 class RequestQueue:
@@ -143,10 +150,10 @@ class RequestQueue:
         items = frame.requests.items
         if frame.position < len(items):
             frame.position += 1  # before the run, so that a request that raises does not run again
-            item = items[frame.position - 1]
+            request = REQUEST_TYPES[frame.requests.kind](*items[frame.position - 1])
             try:
-                is_refused = frame.weight_max is not None and frame.refuse_if_heavy(item)
-                is_done = is_refused or self._run(frame, item)
+                is_refused = frame.weight_max is not None and frame.refuse_if_heavy(request)
+                is_done = is_refused or self._run(frame, request)
             except Exception:
                 self.resume()  # the scheduler forgets a source that raises, but the other requests still wait
                 raise

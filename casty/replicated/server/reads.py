@@ -6,9 +6,9 @@ They need no entry in the log, and never see the pending state.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from casty.base.text import shown
 from casty.errors import CastyError, NotExecutedError, SerializationError
@@ -30,7 +30,9 @@ from casty.replicated.protocol.requests import (
     FORWARD,
     OBSERVE,
     UNCHANGED,
+    ObserveRequest,
     OutcomeCallback,
+    QueryRequest,
     Response,
     failure,
 )
@@ -142,42 +144,42 @@ class Reads:
         else:
             frame.caller.queue(Kind.QUERIES, self._query).add(frame)
 
-    def _query(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
-        number, address, message, context = item[:4]
+    def _query(self, frame: OpenFrame, request: QueryRequest) -> bool:
+        number, address, message, context, _ = request
         query = address, message, context
         if not store_keys.is_address(address):
             frame.refuse_name(number, _address_error(address))
-        elif frame.is_late(item, self._node.loop.time()):
+        elif frame.is_late(request, self._node.loop.time()):
             self._node.refused["shed"] += 1
             frame.respond(number, SHED)
         elif (result := self._run(frame, query, partial(frame.respond, number))) is not None:
             frame.caller.respond_soon((number, result.status, result.data))
         return True
 
-    def _observe(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+    def _observe(self, frame: OpenFrame, request: ObserveRequest) -> bool:
         """Observers share an answer if their queries and their context variables are equal."""
-        number, address, message, context, known = item
+        number, address, message, context, known = request
         keys: Keys = (store_keys.actor_key(address),)
         query = (address, message, context)
         version, shared = self._version_of(keys), self._shared.get(query)
         if not store_keys.is_address(address):  # before it waits, because such a text may be large
             frame.refuse_name(number, _address_error(address))
         elif version == known:
-            self._wait(frame, item, keys)
+            self._wait(frame, request, keys)
         elif (
             shared is not None
             and shared.time >= frame.arrived
             and shared.version == self._version_of(shared.keys)
         ):
-            self._offer(frame, item, shared)
-        elif (result := self._run(frame, query, partial(self._pass_on, frame, item, version))) is not None:
+            self._offer(frame, request, shared)
+        elif (result := self._run(frame, query, partial(self._pass_on, frame, request, version))) is not None:
             keys = tuple(map(store_keys.actor_key, result.read))
             shared = self._share(keys, self._version_of(keys), Response(result.status, result.data))
             if self._shared_bytes > SHARED_BYTES_MAX:
                 self._forget_shared()
             self._shared[query] = shared
             self._shared_bytes += REQUEST_BYTES * len(keys) + len(message) + len(result.data)
-            self._offer(frame, item, shared)
+            self._offer(frame, request, shared)
         return True
 
     def _version_of(self, keys: Keys) -> bytes:
@@ -192,27 +194,27 @@ class Reads:
         )
 
     def _pass_on(
-        self, frame: OpenFrame, item: Sequence[Any], stamp: bytes, outcome: Response | CastyError
+        self, frame: OpenFrame, request: ObserveRequest, stamp: bytes, outcome: Response | CastyError
     ) -> None:
         """Takes an answer for which it is not known what it has read. So the answer is a part of its
         version."""
         if isinstance(outcome, Response):
             version = _DIGEST + ids.derive(stamp, outcome)
-            self._offer(frame, item, self._share((store_keys.actor_key(item[1]),), version, outcome))
+            self._offer(frame, request, self._share((store_keys.actor_key(request.address),), version, outcome))
         else:
-            frame.respond(item[0], outcome)
+            frame.respond(request.id, outcome)
 
-    def _offer(self, frame: OpenFrame, item: Sequence[Any], shared: _Shared) -> None:
-        if shared.version == item[-1]:
-            self._wait(frame, item, shared.keys)
+    def _offer(self, frame: OpenFrame, request: ObserveRequest, shared: _Shared) -> None:
+        if shared.version == request.known_version:
+            self._wait(frame, request, shared.keys)
         else:
-            frame.respond(item[0], shared.response)
+            frame.respond(request.id, shared.response)
 
-    def _wait(self, frame: OpenFrame, item: Sequence[Any], keys: Keys) -> None:
+    def _wait(self, frame: OpenFrame, request: ObserveRequest, keys: Keys) -> None:
         if frame.may_wait:
-            self._observers.add(keys, frame, item)
+            self._observers.add(keys, frame, request)
         else:
-            frame.respond(item[0], Response(UNCHANGED))
+            frame.respond(request.id, Response(UNCHANGED))
 
     def _forget_shared(self) -> None:
         self._shared.clear()
