@@ -25,7 +25,8 @@ from casty.cli.arguments import parse
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError
 from casty.monitoring.report import OUTBOX_SECONDS
 from casty.monitoring.values import value_text
-from casty.replicated.server.admin_service import ITEMS_MAX, ReplicaService
+from casty.replicated.admin.inspection import ITEMS_MAX
+from casty.replicated.server.admin_service import ReplicaService
 from casty.testing import Cluster
 from casty.values.packing import extension, pack
 from casty.values.registry import TypeRegistry

@@ -37,6 +37,7 @@ from casty.network.tls import Certificates
 from casty.network.x509 import Caller, read_pem
 from casty.raft.types import ClusterId, NodeId
 from casty.replicated.protocol.requests import FAILED, NIL, OK
+from casty.replicated.server.admin_service import HANDLERS
 from casty.wire.messages import Peers
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
@@ -53,7 +54,6 @@ SERVICES = {
     "$log": ("log/calls/log_service.py", "LogService"),
     "$probes": ("cli/node/services.py", "Probes"),
     "$raft": ("cli/node/services.py", "Introspection"),
-    "$replicas": ("replicated/server/admin_service.py", "ReplicaService"),
 }
 ADMINISTRATIVE = {
     "$probes": ("spawn",),
@@ -131,7 +131,8 @@ def test_the_table_has_every_frame_and_every_operation() -> None:
             if isinstance(found, ast.Constant)
         }
         assert ops == OPERATIONS[actor].keys(), actor
-    assert SERVICES.keys() == OPERATIONS.keys()
+    assert HANDLERS.keys() == OPERATIONS["$replicas"].keys()
+    assert SERVICES.keys() | {"$replicas"} == OPERATIONS.keys()
     assert set(CALLS) == {(a, op) for a, ops in OPERATIONS.items() for op in ops if ops[op] is ADMINISTRATOR}
     assert len(RAFT) == 9
 

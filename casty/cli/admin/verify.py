@@ -14,11 +14,11 @@ from casty.errors import UnusableStorageError
 from casty.log.apply.snapshot_format import read_chunks, read_contents
 from casty.monitoring.report import counted
 from casty.raft.types import Millis
+from casty.replicated.admin.inspection import outbox_status
 from casty.replicated.execution.idempotency import First
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.lease_messages import PREFIX
-from casty.replicated.server.admin_service import outbox_status
 from casty.replicated.store.change_index import Switch
 from casty.replicated.store.keys import (
     ACTORS,

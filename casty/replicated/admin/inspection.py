@@ -1,39 +1,58 @@
-"""Read-only listings of the store, shared by `casty actors` and the web page (spec REPLICA-12). Pure.
+"""Read-only reports on the store, shared by `casty actors` and the web page (spec REPLICA-12). Pure.
 
 Values stay encoded, so no application code runs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice, starmap
 from typing import Any, Final
 
 from casty.base.sorted_map import SortedMap, end_of
 from casty.raft.types import Millis
 from casty.replicated.api.table import split_row
-from casty.replicated.jobs.queue_view import OpenJob, StoredQueue
+from casty.replicated.jobs.queue_view import OpenJob, StoredQueue, figures_of_jobs
 from casty.replicated.protocol import job_messages
+from casty.replicated.protocol.lease_messages import PREFIX as LEASES
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import (
     ACTORS,
     DEAD,
     JOBS,
+    OUTBOX,
     TIMERS,
     Channel,
     DeadLetterRecord,
     OutboxMessage,
     TimerRecord,
 )
+from casty.replicated.store.pauses import Pauses
 from casty.replicated.store.state_machine import STAMP_BYTES
+from casty.values.packing import unpack
 
 VALUE_BYTES_MAX: Final = 16_384
 """Listings report only the size of a larger value."""
 
 DEAD_MARK: Final = "d"
 """The prefix of a dead letter's id, which distinguishes it from the repeating timer that produced it."""
+
+PAGE_SIZE = 1000
+"""The number of keys in one page, which is read in one step of the scheduler."""
+
+ITEMS_MAX: Final = 100
+"""The maximum length of each list in a report."""
+
+CHANNELS_MAX: Final = 10_000
+"""The maximum number of channels that are searched for the oldest messages."""
+
+QUEUE_TIMERS: Final = TIMERS + job_messages.PREFIX.encode()
+"""The key prefix of the timers that job queues use internally."""
+
+type Report = dict[str, Any]
+"""The reply to a read-only operation of `$replicas`."""
 
 type Item = dict[str, Any]
 """A timer, message, dead letter or job, with the fields of spec REPLICA-12."""
@@ -190,3 +209,120 @@ def timer_item(timer: TimerRecord) -> Item:
 
 def value_or_size(value: bytes, limit: int = VALUE_BYTES_MAX) -> bytes | int:
     return value if len(value) <= limit else len(value)
+
+
+def outbox_status(data: SortedMap, now: Millis) -> Report:
+    """How many messages, timers and dead letters are stored, and the seconds since the oldest message was
+    sent that is not held."""
+    parts = chain.from_iterable(starmap(data.parts, Pauses.of(data).free_ranges(OUTBOX)))
+    oldest = min((min(values) for _, values in parts if values), default=None)
+    return {
+        "waiting": data.count(OUTBOX),
+        "age": 0.0 if oldest is None else max(0, now - store_keys.time_of(oldest)) / 1000,
+        "timers": data.count(TIMERS) - data.count(QUEUE_TIMERS),
+        "dead": data.count(DEAD),
+    }
+
+
+def lease_report(data: SortedMap, prefix: str) -> Report:
+    """Count the leases whose name starts with `prefix`, and describe the first ones."""
+    head = store_keys.actor_key(LEASES)
+    leases: list[Item] = []
+    for key, record in islice(data.with_prefix(head + prefix.encode()), ITEMS_MAX):
+        state: dict[str, Any] = store_keys.attributes_of(record)
+        fields = {name: unpack(state[name]) for name in ("holder", "token", "millis")}
+        leases.append({"name": key[len(head) :].decode(), **fields})
+    return {"leases": leases, "count": data.count(head + prefix.encode())}
+
+
+def key_page(data: SortedMap, name: str, prefix: str, after: str | None) -> Report:
+    """Return a page of an actor type's keys that start with `prefix` and sort after `after`."""
+    head = store_keys.actor_key(f"{name}/")
+    first = head + prefix.encode()
+    start = first if after is None else max(first, head + after.encode() + b"\0")
+    keys = [key[len(head) :].decode() for key, _ in islice(data.items(start, end_of(first)), PAGE_SIZE)]
+    has_empty_key = after is None and not prefix and data.get(store_keys.actor_key(name)) is not None
+    return {"keys": ["", *keys] if has_empty_key else keys}
+
+
+def actor_report(data: SortedMap, address: str, now: Millis) -> Report:
+    """Describe an actor's state, timers, jobs and dead letters. The version is None if it has no state."""
+    if not store_keys.is_address(address):
+        return {"version": None}
+    record = data.get(store_keys.actor_key(address))
+    letters = dead_letters(data, address)
+    # An actor whose first message failed has a dead letter, but no record.
+    if record is None and not letters.count():
+        return {"version": None}
+    actor_timers = timers(data, address)
+    jobs = actor_jobs(data, address, now)
+    return {
+        "version": store_keys.id_of(store_keys.version_of(record)) if record else None,
+        "attributes": _attributes(data, address, record) if record else {},
+        "timers": list(actor_timers.page(ITEMS_MAX)),
+        "timer_count": actor_timers.count(),
+        "jobs": list(jobs.page(ITEMS_MAX)),
+        "job_count": jobs.count(),
+        "letters": list(letters.page(ITEMS_MAX)),
+        "letter_count": letters.count(),
+    }
+
+
+def _attributes(data: SortedMap, address: str, record: bytes) -> Report:
+    attributes: Report = {}
+    for name, stored in store_keys.attributes_of(record).items():
+        if isinstance(stored, bytes):
+            attributes[name] = value_or_size(stored, 64 * VALUE_BYTES_MAX)
+        else:
+            rows = table_rows(data, address, stored)
+            attributes[name] = {"size": rows.count(), "rows": list(rows.page(ITEMS_MAX))}
+    return attributes
+
+
+def outbox_report(
+    data: SortedMap, timer_problems: Mapping[bytes, str], channel_problems: Mapping[bytes, str]
+) -> Report:
+    """List waiting messages, blocked timers and dead letters.
+
+    The mappings give the reason why the leader cannot deliver a timer or a channel, by its key in the store.
+    """
+    letters = list(all_dead_letters(data).page(ITEMS_MAX))
+    waiting = sorted(
+        [*_blocked_timers(data, timer_problems), *_channels(data, channel_problems)],
+        key=lambda item: (not item["problem"], item["time"]),
+    )
+    return {"channels": waiting[:ITEMS_MAX], "letters": letters}
+
+
+def job_report(data: SortedMap, name: str | None, now: Millis) -> Report:
+    """Return the statistics of every job class, and the oldest jobs of the class called `name`."""
+    answer: Report = {"classes": figures_of_jobs(data, now), "jobs": [], "letters": []}
+    for queue in StoredQueue.all_in(data):
+        if queue.name == name:
+            answer["jobs"] = [job_item(job, now) for job in queue.oldest()]
+            answer["letters"] = list(dead_letters(data, queue.address).page(ITEMS_MAX))
+    return answer
+
+
+def _blocked_timers(data: SortedMap, problems: Mapping[bytes, str]) -> list[Item]:
+    """The timers that cannot run."""
+    first = islice(problems.items(), ITEMS_MAX)
+    found = [(TimerRecord.find(key, data.get), problem) for key, problem in first]
+    return [timer_item(each) | {"timer": True, "size": 1, "problem": why} for each, why in found if each]
+
+
+def _channels(data: SortedMap, problems: Mapping[bytes, str]) -> list[Item]:
+    """The first message of each channel. Those with a problem come first, then the oldest."""
+    pauses = Pauses.of(data)
+    prefixes, start = dict.fromkeys(islice(problems, ITEMS_MAX)), OUTBOX
+    while len(prefixes) < CHANNELS_MAX and (key := data.first(OUTBOX, start)) is not None:
+        prefixes[key if key in problems else key[:-STAMP_BYTES]] = None
+        start = end_of(key[:-STAMP_BYTES])
+    firsts = [(prefix, key, data.get(key) or b"") for prefix in prefixes if (key := data.first(prefix))]
+    firsts.sort(key=lambda first: (first[0] not in problems, store_keys.time_of(first[2])))
+    return [
+        message_item(key, OutboxMessage.decode(value))
+        | {"timer": False, "size": data.count(prefix), "problem": problems.get(prefix, "")}
+        | {"held": pauses.holds(store_keys.address_in(key))}
+        for prefix, key, value in firsts[:ITEMS_MAX]
+    ]

@@ -11,8 +11,8 @@ from uuid import uuid4
 import pytest
 
 from casty import ActorFailedError, DistributedActorSystem, Table
+from casty.replicated.admin import inspection
 from casty.replicated.execution.invocation import TransactionRef
-from casty.replicated.server import admin_service
 from tests.replicated.inside import stored
 from tests.replicated.scripts import NOTES, Context, Script, Scripted, World, do, note, read
 
@@ -180,7 +180,7 @@ async def test_sent_messages_arrive_once_and_in_order(world: World) -> None:
 
 async def test_keys_come_in_order_page_by_page(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-60], REPLICA-11."""
-    monkeypatch.setattr(admin_service, "PAGE_SIZE", 2)
+    monkeypatch.setattr(inspection, "PAGE_SIZE", 2)
 
     def setup(system: DistributedActorSystem) -> None:
         system.replicate("it", Scripted)
