@@ -1,4 +1,4 @@
-"""The public interface of a cluster node: seven mixins, one for each subject.
+"""The public interface of a cluster node: one mixin for each subject.
 
 The mixins have no state. They check their arguments, and call the `Parts` of the node.
 """
@@ -330,6 +330,45 @@ class LogReplicationMixin(ClusterSystem):
         self._parts.types.admit_commands(callback, *_parameter_types(callback))
         self._parts.raft_host.peers.note_commands()
 
+    async def read_barrier(self, *, timeout: float = 5.0) -> None:
+        """Waits until this member has applied everything that was committed before this call.
+
+        A read of the local state after it is linearizable: it never misses a command whose
+        `append_command` had returned, on whatever node. This costs one round trip, but no entry in the log.
+        Calls that overlap share it.
+
+        Raises NotExecutedError if no leader has answered within `timeout` seconds, ReentrancyError in a
+        callback, and otherwise the errors of `wait_ready`.
+        """
+        await self._parts.barriers.wait(checked_seconds("timeout", timeout))
+
+    async def append_command(self, command: object, *, timeout: float | None = 5.0) -> bool:
+        """Appends a command to the replicated log. Waits until it is committed and applied here.
+
+        Returns False if the command was certainly not appended: this node is not the leader, has
+        `member=False`, or is starting. Try the leader, or try again later. Other tasks run before False is
+        returned, so a loop of retries does not block them. Commands of one caller commit in call order.
+
+        Two errors leave the command in the log, or may do so. CommitUncertainError: it may still be committed,
+        because this node lost leadership, the disk failed, the node has shut down, or `timeout` seconds have
+        passed (None means no limit). ApplyError: it is committed, but the callback raised.
+
+        After any other error the command was certainly not appended:
+
+        - OverloadedError if too many commands wait to be committed or applied, and DiskFullError;
+        - NotExecutedError if some member has replicated actors, but no apply callback;
+        - SerializationError if some member could not read the command, and MessageTooLargeError if it does not
+          fit a frame;
+        - ReentrancyError in the apply callback or a snapshot callback, because the call would wait for it;
+        - RuntimeError if this node has replicated actors, but no apply callback;
+        - the common errors (see `DistributedActorSystem`).
+        """
+        return await self._parts.raft_host.proposals.append(command, checked_timeout(timeout))
+
+
+class ReplicatedActorsMixin(ClusterSystem):
+    """Replicated actors and the features built on them: jobs, change feeds, leases and singletons."""
+
     def replicate(
         self, name: str, actor: type[ReplicatedActor[Any]], /, *, changes: bool = False, **kwargs: Any
     ) -> None:
@@ -405,41 +444,6 @@ class LogReplicationMixin(ClusterSystem):
         """
         self._parts.node.require_not_over("retire()")
         self._parts.replicas.retire(own_name("class of replicated actors", name))
-
-    async def read_barrier(self, *, timeout: float = 5.0) -> None:
-        """Waits until this member has applied everything that was committed before this call.
-
-        A read of the local state after it is linearizable: it never misses a command whose
-        `append_command` had returned, on whatever node. This costs one round trip, but no entry in the log.
-        Calls that overlap share it.
-
-        Raises NotExecutedError if no leader has answered within `timeout` seconds, ReentrancyError in a
-        callback, and otherwise the errors of `wait_ready`.
-        """
-        await self._parts.barriers.wait(checked_seconds("timeout", timeout))
-
-    async def append_command(self, command: object, *, timeout: float | None = 5.0) -> bool:
-        """Appends a command to the replicated log. Waits until it is committed and applied here.
-
-        Returns False if the command was certainly not appended: this node is not the leader, has
-        `member=False`, or is starting. Try the leader, or try again later. Other tasks run before False is
-        returned, so a loop of retries does not block them. Commands of one caller commit in call order.
-
-        Two errors leave the command in the log, or may do so. CommitUncertainError: it may still be committed,
-        because this node lost leadership, the disk failed, the node has shut down, or `timeout` seconds have
-        passed (None means no limit). ApplyError: it is committed, but the callback raised.
-
-        After any other error the command was certainly not appended:
-
-        - OverloadedError if too many commands wait to be committed or applied, and DiskFullError;
-        - NotExecutedError if some member has replicated actors, but no apply callback;
-        - SerializationError if some member could not read the command, and MessageTooLargeError if it does not
-          fit a frame;
-        - ReentrancyError in the apply callback or a snapshot callback, because the call would wait for it;
-        - RuntimeError if this node has replicated actors, but no apply callback;
-        - the common errors (see `DistributedActorSystem`).
-        """
-        return await self._parts.raft_host.proposals.append(command, checked_timeout(timeout))
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None

@@ -23,6 +23,7 @@ from casty.cluster.mixins import (
     MessagingMixin,
     PeerMixin,
     PersistenceMixin,
+    ReplicatedActorsMixin,
     SnapshotMixin,
 )
 from casty.cluster.parts import Parts
@@ -52,6 +53,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     MembershipMixin,
     PersistenceMixin,
     LogReplicationMixin,
+    ReplicatedActorsMixin,
     SnapshotMixin,
 ):
     """An actor system that is one node of a cluster.

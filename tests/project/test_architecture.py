@@ -171,7 +171,7 @@ def _mixins() -> list[ast.ClassDef]:
 
 def test_the_mixins_are_an_interface_without_state() -> None:
     """architecture.md: the parts own the state of a node."""
-    assert len(_mixins()) == 7
+    assert len(_mixins()) == 8
     for mixin in _mixins():
         for node in ast.walk(mixin):
             if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store | ast.Del):

@@ -263,7 +263,7 @@ class ActorClient:
                 return version, Response(response.status, data)
 
     async def keys(self, name: str, prefix: str, seconds: float) -> AsyncGenerator[str]:
-        """See `LogReplicationMixin.keys`."""
+        """See `ReplicatedActorsMixin.keys`."""
         request: dict[str, Any] = {"op": "keys", "name": name, "prefix": prefix, "after": None}
 
         async def next_page() -> list[str]:

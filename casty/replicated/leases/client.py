@@ -174,7 +174,7 @@ class LeaseClient:
 
     @contextlib.asynccontextmanager
     async def hold(self, name: str, duration: float, timeout: float | None) -> AsyncGenerator[Lease]:
-        """See `LogReplicationMixin.lease`."""
+        """See `ReplicatedActorsMixin.lease`."""
         await self.endpoint.require_running("lease()")
         holders: list[str] = []
         try:

@@ -134,7 +134,7 @@ class Engine:
             self._node.loop.call_soon(self.namesakes.store)  # after the names that the program registers next
 
     def retire(self, name: str) -> None:
-        """See `LogReplicationMixin.retire`."""
+        """See `ReplicatedActorsMixin.retire`."""
         self._require_free(name)
         self.deploys.retire(name)
 
