@@ -10,7 +10,7 @@ from typing import Final
 from casty.base.futures import resolve
 from casty.base.timer import Timer
 from casty.errors import ActorUnavailableError, CastyError, CommitUncertainError, NotExecutedError
-from casty.log.members.peers import RaftPeers
+from casty.log.members.identity import ClusterIdentity
 from casty.network.connection import Connection
 from casty.network.endpoint import Endpoint
 from casty.network.node import Node
@@ -130,22 +130,22 @@ class LeaderRoute(ABC):
 class NodeRoute(LeaderRoute):
     """The leader as a node reaches it. It may be this node."""
 
-    def __init__(self, node: Node, remote: RemoteMessaging, peers: RaftPeers) -> None:
+    def __init__(self, node: Node, remote: RemoteMessaging, cluster: ClusterIdentity) -> None:
         super().__init__(node)
         self._remote = remote
-        self._peers = peers
-        peers.on_leader(lambda: self.follow(peers.leader_id))
+        self._cluster = cluster
+        cluster.on_leader(lambda: self.follow(cluster.leader_id))
 
     @property
     def home(self) -> ClusterId | None:
-        return self._peers.home
+        return self._cluster.home
 
     def require(self) -> NodeId:
         me = self._endpoint.identity.node_id
-        return me if self._peers.leader_id == me else super().require()
+        return me if self._cluster.leader_id == me else super().require()
 
     def connection(self) -> Connection:
-        leader = self._peers.leader_id
+        leader = self._cluster.leader_id
         connection = None if leader is None else self._remote.connection_to(leader)
         if connection is None:
             raise NotExecutedError(

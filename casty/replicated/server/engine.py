@@ -128,7 +128,7 @@ class Engine:
         if changes:
             self._indexes.declared.add(name)
         self._host.applier.activate()
-        self._host.peers.note_commands()
+        self._host.announcer.note_commands()
         if self._node.is_started:
             self._node.loop.call_soon(self.check.tick)  # several classes together
             self._node.loop.call_soon(self.namesakes.store)  # after the names that the program registers next

@@ -136,7 +136,7 @@ async def test_a_member_that_lost_data_is_refused(tmp_path: Path, caplog: pytest
     async with node(persistence_dir=tmp_path) as n1, peer_of(n1, "n2", greet=False) as peer:
         await peer.greet(member=True)
         server = ServerId(NodeId("n2"), StoreId(peer.store_id))
-        n1._parts.raft_host.peers.exclude(LostData(server, peer.boot_id, Index(7), Term(3)))
+        n1._parts.raft_host.stale_data.exclude(LostData(server, peer.boot_id, Index(7), Term(3)))
         assert await peer.refused() == "STALE_DATA"
         (line,) = logged(caplog, level=logging.ERROR)
         assert "node n2 is an older copy: it acknowledged entry 7 to the leader of term 3" in line

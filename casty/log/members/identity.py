@@ -1,0 +1,251 @@
+"""`ClusterIdentity` tracks which cluster this node belongs to, who its members are, and who leads it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from casty.base import _protocol as p
+from casty.base.logs import logger_of
+from casty.errors import ProtocolError
+from casty.log.loop import RaftLoop
+from casty.log.members.health import wall_clock
+from casty.log.members.poison_messages import Crashes
+from casty.log.members.schema_gossip import SchemaGossip
+from casty.log.members.stale_data_guard import StaleDataGuard
+from casty.network.cluster_binding import ClusterBinding
+from casty.network.connection import Connection
+from casty.network.handshake import cluster_mismatch
+from casty.network.mesh import Mesh, MeshObserver
+from casty.network.node import Node
+from casty.network.roles import MEMBER
+from casty.raft.events import Discovered
+from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId
+from casty.wire.messages import Hello, Peers
+
+logger = logger_of(__name__)
+
+
+class ClusterIdentity(MeshObserver):
+    """This node's view of its cluster. The mesh consults it during handshakes, as its `ClusterView`."""
+
+    def __init__(
+        self,
+        node: Node,
+        mesh: Mesh,
+        loop: RaftLoop,
+        stale_data: StaleDataGuard,
+        schemas: SchemaGossip,
+        crashes: Crashes,
+    ) -> None:
+        self.binding = ClusterBinding()
+        self._node = node
+        self._mesh = mesh
+        self._loop = loop
+        self._stale_data = stale_data
+        self._schemas = schemas
+        self._crashes = crashes
+        self._leader_observers: list[Callable[[], None]] = []
+        self._reported_leader: NodeId | None = None
+        """The leader according to other nodes, for a node that does not get the log."""
+        mesh.subscribe(self)
+        node.on_tick(self._tick)
+
+    @property
+    def configuration(self) -> Configuration | None:
+        """The cluster's id and servers, as far as this node knows them."""
+        return self._loop.raft.configuration if self._loop.raft is not None else None
+
+    @property
+    def cluster_id(self) -> ClusterId | None:
+        """None until this node has entries or a snapshot."""
+        return self.configuration.cluster_id if self.configuration is not None else None
+
+    @property
+    def home(self) -> ClusterId | None:
+        """The cluster that gets this node's commands: that of its log, else the one that it is a client of."""
+        return self.cluster_id or self.binding.cluster_id
+
+    @property
+    def member_ids(self) -> list[NodeId]:
+        """The node ids in the configuration, sorted."""
+        return sorted({server.node_id for server in self.configuration.servers}) if self.configuration else []
+
+    @property
+    def gets_log(self) -> bool:
+        """Whether the cluster replicates its log to this node, as far as it knows. It does not before the node
+        is added, and after it was removed."""
+        return self.configuration is not None and self._node.server in self.configuration.servers
+
+    @property
+    def followed(self) -> NodeId | None:
+        """The leader that this node follows, or this node if it leads."""
+        leader = self._loop.raft.leader if self._loop.raft is not None else None
+        return leader.node_id if leader is not None else None
+
+    @property
+    def leader_id(self) -> NodeId | None:
+        """The leader's node id, as far as this node knows.
+
+        A node that does not get the log hears of it from others. They may report a leader that has just died,
+        so it must be one that can be asked now.
+        """
+        if self.gets_log or self._reported_leader is None:
+            return self.followed
+        routes, home = self._mesh.routes, self.home
+        connection = routes.to(self._reported_leader, "actor")
+        if connection is None or connection.server is None or connection.role < MEMBER:
+            return None
+        if (connection.cluster_id or routes.clusters().get(connection.server)) != home:
+            return None
+        is_unsure = self.cluster_id is None and not self.binding.is_confirmed
+        return None if is_unsure and self._mesh.address_book.is_reaching_seeds else self._reported_leader
+
+    def on_leader(self, observer: Callable[[], None]) -> None:
+        """Calls the function when this node knows another leader, or none."""
+        self._leader_observers.append(observer)
+
+    def notify_leader_observers(self) -> None:
+        """Tells light clients and local observers that the leader has changed."""
+        self._mesh.clients.announce()
+        for observer in self._leader_observers:
+            observer()
+
+    def end(self) -> None:
+        """Forgets the leader, because Raft has ended on this node."""
+        self._reported_leader = None
+
+    def complete(self, hello: Hello) -> Hello:
+        """This node's hello, with the optional fields about its cluster and its clock."""
+        if not hello.member:
+            return hello._replace(client_of=self.home)
+        ancestors = self.configuration.ancestors if self.configuration is not None else b""
+        options = self._node.options
+        return hello._replace(
+            ancestors=ancestors,
+            volatile=options.directory is None,
+            clock=wall_clock(),
+            crashes=self._crashes.recent(),
+            frame_max=options.max_frame_size if options.max_frame_size < p.FRAME_BYTES_MAX else None,
+        )
+
+    @property
+    def revision(self) -> int | None:
+        """The durable revision of this node's data directory; None without a directory (spec HELLO-10)."""
+        return self._stale_data.revision
+
+    @property
+    def readable_commands(self) -> bytes | None:
+        """The commands that this node can read; None if it takes no part in Raft (spec PEER-16)."""
+        return self._schemas.readable_commands
+
+    def rejection_of_data(self, hello: Hello) -> str | None:
+        """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
+        return self._stale_data.rejection_of_data(hello)
+
+    def is_preferred(self, hello: Hello, incumbent: Connection) -> bool:
+        """Whether the cluster needs the sender more than a connected process with its node id (spec
+        HELLO-12)."""
+        raft = self._loop.raft
+        if raft is None or incumbent.server is None or not hello.member:
+            return False
+        server = ServerId(hello.node_id, StoreId(hello.store_id))
+        if server == incumbent.server:
+            return False  # a restart or a copy: a ping decides (spec HELLO-7)
+        announced = self._mesh.routes.clusters().get(incumbent.server)
+        return raft.need_for(server, hello.cluster_id) > raft.need_for(incumbent.server, announced)
+
+    def check_cluster(self, connection: Connection, hello: Hello) -> None:
+        """Raises ProtocolError if this node is a client of another cluster than the sender (spec CLIENT-1).
+
+        A member without a log refuses no cluster, because any may add it. But it sends commands only to one.
+        """
+        before, dial, seeds = self.home, connection.dial, self._mesh.address_book.seeds
+        theirs, is_client = (
+            hello.cluster_id if hello.member else hello.client_of,
+            not self._node.identity.member,
+        )
+        is_stranger = dial is None and not connection.is_open and hello.address not in map(str, seeds)
+        if is_client and before is None and theirs is not None and seeds and is_stranger:
+            text = f"node {hello.node_id} has a cluster, and its peer waits for that of its own seeds"
+            raise ProtocolError("CLUSTER_MISMATCH", "CLIENT-1", text)
+        if self.cluster_id is None and hello.member and theirs is not None:
+            seed = dial.address if dial is not None and dial.address in seeds else None
+            # A member also dials back the strangers that a client refuses.
+            is_dialled = (dial if is_client else seed) is not None
+            self.binding.meet(hello, seed, is_dialled=is_dialled, has_leader=self.leader_id is not None)
+            if self.home != before:
+                self._change_home(before, connection)
+        if is_client and (error := cluster_mismatch(hello.node_id, theirs, self.home, "CLIENT-1")):
+            raise error
+
+    def _change_home(self, before: ClusterId | None, via: Connection) -> None:
+        """Leaves the nodes of all other clusters, and tells the other clients."""
+        home, self._reported_leader = self.home, None
+        assert home is not None, "this node has met a member"
+        if before is not None:
+            text = "%s follows the cluster %s at %s, which replaces %s. Its open commands are uncertain"
+            fields = {"peer": via.peer}
+            logger.warning(text, self._node.known_as, home.hex(), via.place, before.hex(), extra=fields)
+        if self._node.identity.member:
+            return
+        if before is not None:
+            self._mesh.address_book.forget_peers()
+        frame = self._node.wire.encode(Peers(self._node.identity.node_id, (), client_of=home))
+        for connection in self._mesh.routes.all():
+            hello = connection.hello
+            if connection is via or not connection.is_open or hello is None:
+                continue
+            if (connection.cluster_id if hello.member else hello.client_of) not in (None, home):
+                connection.retire()
+            elif not hello.member:
+                connection.send(frame)
+
+    def peer_up(self, connection: Connection) -> None:
+        if connection.hello is not None and connection.hello.member:
+            self._discover()
+
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
+        hello = connection.hello
+        assert hello is not None, "the connection is open"
+        if message.client_of is not None:
+            connection.hello = hello._replace(client_of=message.client_of)
+            self.check_cluster(connection, connection.hello)
+        if message.cluster_id is not None and connection.cluster_id is None:
+            self.check_cluster(connection, hello._replace(cluster_id=message.cluster_id))
+            connection.cluster_id = message.cluster_id
+            self._discover()
+        if (
+            connection.cluster_id in (None, self.home)
+            and message.client_of is None
+            and message.clock is None
+            and not message.leaving
+        ):
+            self._note_leader(connection.node_id, message.leader)
+
+    def _note_leader(self, sender: NodeId, leader: NodeId | None) -> None:
+        """Notes the leader that a member names. If it names none, it does not lead itself."""
+        if leader != self._reported_leader and (leader is not None or sender == self._reported_leader):
+            self._reported_leader = leader
+            if not self.gets_log:
+                self.notify_leader_observers()
+
+    def _tick(self) -> None:
+        if (configuration := self.configuration) is not None:
+            self._mesh.keep(configuration.servers)
+        self._close_other_clusters()
+        self._discover()
+
+    def _discover(self) -> None:
+        """Tells the core which servers are connected (spec FORM-4)."""
+        if self._node.identity.member:
+            others = self._mesh.address_book.discovered(self._node.loop.time())
+            self._loop.post(Discovered(others | {self._node.server}, self._mesh.routes.clusters()))
+
+    def _close_other_clusters(self) -> None:
+        """Closes the connections with nodes that have joined another cluster (spec MEMBERS-15)."""
+        clusters = self._mesh.routes.clusters()  # an id that came on one connection counts for all
+        for connection in self._mesh.routes.all():
+            theirs = clusters.get(connection.server) if connection.server is not None else None
+            mismatch = cluster_mismatch(connection.node_id, theirs, self.cluster_id, "MEMBERS-15")
+            if mismatch is not None and connection.is_open:
+                self._mesh.close_with_error(connection, mismatch)

@@ -1,0 +1,64 @@
+"""`SchemaGossip` learns which commands the other members can read (spec PEER-16)."""
+
+from __future__ import annotations
+
+from zlib import crc32
+
+from casty.errors import ProtocolError
+from casty.log.disk.writer import LogStorage
+from casty.log.members.schemas import Compatibility
+from casty.network.connection import Connection
+from casty.network.mesh import Mesh, MeshObserver
+from casty.network.node import Node
+from casty.raft.types import NodeId
+from casty.wire.member_schema import OF_VERSION_0_2, OF_VERSION_0_3, Schema
+from casty.wire.messages import Peers
+
+
+class SchemaGossip(MeshObserver):
+    """Keeps `Compatibility` up to date, and refuses members that run an incompatible version."""
+
+    def __init__(self, node: Node, mesh: Mesh, log_storage: LogStorage, compatibility: Compatibility) -> None:
+        self._node = node
+        self._mesh = mesh
+        self._log_storage = log_storage
+        self._compatibility = compatibility
+        mesh.subscribe(self)
+        node.on_tick(self._tick)
+
+    def _tick(self) -> None:
+        self._compatibility.keep([connection.server for connection in self._mesh.routes.all()])
+
+    @property
+    def readable_commands(self) -> bytes | None:
+        """The commands that this node can read; None if it takes no part in Raft (spec PEER-16)."""
+        is_member = self._log_storage.storage is not None and self._node.identity.member
+        return self._compatibility.readable if is_member else None
+
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
+        """Notes the commands that a member can read. Its first PEER_LIST may name none (spec PEER-16)."""
+        if connection.server is None or connection.hello is None or not connection.hello.member:
+            return
+        commands = message.commands
+        if commands is not None or not connection.has_listed:
+            connection.has_listed = True
+            schema = None if commands is None else _schema_in(commands, connection.node_id)
+            self._compatibility.learn(connection.server, schema, crc32(commands or b""))
+
+
+def _schema_in(commands: bytes, sender: NodeId) -> Schema:
+    """Raises ProtocolError if the schema is invalid, or that of a member whose log has other commands."""
+    try:
+        schema = Schema.decode(commands)
+    except ValueError as error:
+        raise ProtocolError("BAD_PAYLOAD", "PEER-16", f"PEER_LIST.commands: {error}") from None
+    if schema.machines & OF_VERSION_0_2:
+        text = f"node {sender} runs Casty 0.2, and cannot share a log with later versions"
+        raise ProtocolError("VERSION_MISMATCH", "PEER-16", text)
+    if OF_VERSION_0_3 in schema.machines:
+        text = (
+            f"node {sender} runs Casty 0.3, and cannot work with later versions: "
+            "stop all nodes, upgrade them, and restart them with their data"
+        )
+        raise ProtocolError("VERSION_MISMATCH", "PEER-16", text)
+    return schema

@@ -1,0 +1,94 @@
+"""`StaleDataGuard` keeps out members that restarted from an older copy of their data (spec HELLO-11)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from casty.base.logs import logger_of
+from casty.errors import ProtocolError
+from casty.log.disk.writer import LogStorage
+from casty.log.loop import RaftLoop
+from casty.log.members.stale_data import RollbackDetector
+from casty.network.connection import Connection
+from casty.network.mesh import Mesh, MeshObserver
+from casty.network.node import Node
+from casty.raft.events import LostData
+from casty.raft.types import PeerRevision, ServerId, StoreId, Write
+from casty.wire.messages import Hello, Peers
+
+logger = logger_of(__name__)
+
+
+class StaleDataGuard(MeshObserver):
+    """Feeds the revisions that peers report to a `RollbackDetector`, and persists them."""
+
+    def __init__(self, node: Node, mesh: Mesh, loop: RaftLoop, log_storage: LogStorage) -> None:
+        self._node = node
+        self._mesh = mesh
+        self._loop = loop
+        self._log_storage = log_storage
+        self.detector = RollbackDetector()
+        mesh.subscribe(self)
+        node.on_tick(self._tick)
+
+    def start(self, known: Iterable[PeerRevision]) -> None:
+        """Restores the revisions that this node saved before its restart."""
+        self.detector = RollbackDetector(known)
+
+    def _tick(self) -> None:
+        raft = self._loop.raft
+        if raft is not None and raft.configuration is not None:
+            self.detector.keep(raft.configuration.servers)
+
+    def peer_up(self, connection: Connection) -> None:
+        if connection.hello is not None:
+            self._note_revision(connection, connection.hello.revision)
+        self.save_revisions()
+
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
+        self._note_revision(connection, message.revision)
+
+    def _note_revision(self, connection: Connection, revision: int | None) -> None:
+        """Notes the revision of a member's data directory, from its hello or a later PEER_LIST (spec HELLO-11,
+        PEER-11)."""
+        hello, server = connection.hello, connection.server
+        if hello is None or server is None or revision is None:
+            return
+        if hello.member and self._node.identity.member:
+            address = self._mesh.address_book.address_of(server.node_id)
+            self.detector.note(server, revision, hello.boot_id, hello.boots, str(address or ""))
+
+    @property
+    def revision(self) -> int | None:
+        """The durable revision of this node's data directory; None without a directory (spec HELLO-10)."""
+        store = self._log_storage.storage
+        return store.revision if store is not None and self._log_storage.writer is not None else None
+
+    def rejection_of_data(self, hello: Hello) -> str | None:
+        """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
+        if not (hello.member and self._node.identity.member):
+            return None
+        server = ServerId(hello.node_id, StoreId(hello.store_id))
+        return self.detector.rejection(server, hello.boot_id, hello.revision, hello.boots)
+
+    def with_revisions(self, write: Write) -> Write:
+        """The write, with the revisions that peers have reported since the last one."""
+        peers = self.detector.to_write() if self._log_storage.writer is not None else None
+        return write if peers is None else write._replace(peers=peers)
+
+    def save_revisions(self) -> None:
+        """Writes the revisions that peers reported, if one has changed (spec HELLO-11).
+
+        This does not happen at each report. A write raises this node's own revision, which it reports to its
+        peers; they would write that in turn, and so on without end.
+        """
+        if (write := self.with_revisions(Write(0))).peers is not None:
+            self._log_storage.write(write)
+
+    def exclude(self, lost: LostData) -> None:
+        """Refuses the current boot of a member that has lost entries it had acknowledged (LEADER-10)."""
+        why = self.detector.lose(lost)
+        logger.error("%s", why, extra={"peer": lost.server.node_id})
+        for connection in self._mesh.routes.of(lost.server.node_id):
+            if connection.server == lost.server and connection.boot_id == lost.boot_id:
+                self._mesh.close_with_error(connection, ProtocolError("STALE_DATA", "LEADER-10", why))

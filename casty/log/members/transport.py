@@ -1,0 +1,89 @@
+"""`RaftTransport` sends the Raft core's messages and tells the core which members are reachable."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import cast
+
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.errors import MessageTooLargeError
+from casty.log.loop import RaftLoop
+from casty.network.connection import Connection
+from casty.network.mesh import Mesh, MeshObserver
+from casty.network.node import Node
+from casty.raft.events import Connected, Disconnected, Outgoing
+from casty.raft.messages import Refusal
+from casty.raft.types import NodeId
+from casty.wire.messages import ErrorFrame
+
+logger = logger_of(__name__)
+
+
+class RaftTransport(MeshObserver):
+    """Maps the servers that the core addresses to connections of the mesh."""
+
+    def __init__(self, node: Node, mesh: Mesh, loop: RaftLoop) -> None:
+        self._node = node
+        self._mesh = mesh
+        self._loop = loop
+        self._log = LimitedLogger(logger, node.log_limiter)
+        self._request_routes: dict[NodeId, Connection] = {}
+        """The connection for requests to each node, as last reported to the core."""
+        mesh.subscribe(self)
+
+    def send(self, messages: Iterable[Outgoing]) -> None:
+        """Sends requests on this node's connection to their target, and replies on the connection of their
+        request (PEER-6)."""
+        routes, wire = self._mesh.routes, self._node.wire
+        frames: dict[Connection, list[bytes]] = {}
+        for to, message, via in messages:
+            connection = cast("Connection", via) if via is not None else routes.to(to.node_id, "raft")
+            if (
+                connection is None
+                or not connection.is_open
+                or connection.server != to
+                or (connection.out.is_paused and connection.out.is_congested)
+            ):
+                continue  # Raft tolerates lost messages, and sends them again
+            try:
+                if isinstance(message, Refusal):
+                    if message.code == "NOT_A_MEMBER" and not connection.is_new(message.code):
+                        continue  # once on each connection (spec ERROR-4)
+                    frame = wire.encode(ErrorFrame(message.code, message.rule, message.text))
+                else:
+                    frame = wire.encode_raft(self._node.identity.node_id, message)
+            except MessageTooLargeError as error:  # the limit was higher when the command was appended
+                text = f"node {connection.node_id} cannot be brought up to date: {error}: raise max_frame_size"
+                self._log.error(text, key=("unsendable", connection.node_id), peer=connection.peer)
+                continue
+            frames.setdefault(connection, []).append(frame)
+        for connection, joined in frames.items():
+            connection.send(b"".join(joined), flush=True)
+
+    def peer_up(self, connection: Connection) -> None:
+        self._update_route(connection.node_id)
+
+    def route_opened(self, connection: Connection, lane: str) -> None:
+        if lane == "raft":
+            self._update_route(connection.node_id)
+
+    def route_lost(self, node_id: NodeId) -> None:
+        self._update_route(node_id)
+
+    def _update_route(self, node_id: NodeId) -> None:
+        """Tells the core if the connection for requests to that node has changed (spec LEADER-7)."""
+        connection, before = self._mesh.routes.to(node_id, "raft"), self._request_routes.get(node_id)
+        if connection is before:
+            return
+        if (
+            connection is not None
+            and connection.server is not None
+            and connection.hello is not None
+            and connection.hello.member
+        ):
+            self._request_routes[node_id] = connection
+            self._loop.post(Connected(connection.server, connection.hello.boot_id))
+        elif before is not None and before.server is not None:
+            del self._request_routes[node_id]
+            self._loop.post(Disconnected(before.server))
