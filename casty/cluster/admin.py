@@ -278,9 +278,9 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
         "version": __version__,
         **host.disks.status(),
         "memory": replicas.leader.limit.status() | {"refusing": replicas.leader.limit.refusing},
-        "refusing": host.disks.refusing if host.proposals.leads else "",
+        "refusing": (host.disks.refusing or "") if host.proposals.leads else "",
         "failure": str(node.failure.error) if node.failure.error is not None else None,
-        "impaired": host.health.impairment,
+        "impaired": host.health.impairment or "",
         "skew": host.health.skew,
         "log_ahead": replicas.clock.ahead_seconds,
         "stale": mesh.refusals.stale,
@@ -321,7 +321,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
             "erasure": replicas.file_erasure.status(),
             "stuck": host.health.stuck_seconds,
             "writing": writer.busy_seconds if writer is not None else 0.0,
-            "damage": host.log_storage.damage,
+            "damage": host.log_storage.damage or "",
             "replaces": node.options.raft.replace_lost_disks,
         }
     return answer

@@ -57,12 +57,12 @@ class Probe:
         if not self._commits and running_loop() is node.loop:
             self._note_commit()  # so that it is ready as soon as `wait_ready` has returned
         reason = self._obstacle()
-        return NodeHealth(True, not reason, reason)
+        return NodeHealth(True, reason is None, reason or "")
 
-    def _obstacle(self) -> str:
+    def _obstacle(self) -> str | None:
         host, raft = self._host, self._host.raft
         if raft is None:
-            return ""  # it takes no part in Raft
+            return None  # it takes no part in Raft
         if raft.configuration is None or raft.me not in raft.configuration.servers:
             return "it is no member of a cluster"
         if host.health.impairment:
@@ -72,4 +72,4 @@ class Probe:
         applied = host.applier.last_applied if host.applier.is_active else host.applier.in_store.value
         if applied < self._commits[0]:
             return f"it catches up: {raft.leader_commit - applied:,} entries are not applied yet"
-        return self._check.obstacle
+        return self._check.obstacle or None

@@ -68,6 +68,7 @@ def test_a_damaged_segment_is_named_with_its_file_and_offset(
     store.scrub(FAST, unexpected, pause_seconds=0.001)
     assert errors.wait(20)
     assert [damaged.name in line for line in caplog.messages if "corrupt at offset" in line] == [True]
+    assert store.damage is not None
     assert store.damage.startswith(f"{damaged}: corrupt at offset ")
     store.write([append(16, *commands(1))])
 

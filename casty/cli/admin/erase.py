@@ -62,8 +62,8 @@ async def erase(system: DistributedActorSystem, arguments: argparse.Namespace) -
     return 0
 
 
-def _obstacle(report: Report, member: Listed, index: int) -> str:
-    """Why the member may still have data from before the index; empty if it has none."""
+def _obstacle(report: Report, member: Listed, index: int) -> str | None:
+    """Why the member may still have data from before the index; None if it has none."""
     status, state = report.nodes.get(member.node_id) or {}, report.state(member)
     if state is State.LOST:
         return "it runs with another directory; delete the old one, and replace the member"
@@ -72,7 +72,7 @@ def _obstacle(report: Report, member: Listed, index: int) -> str:
     if "erasure" not in status:
         return "its version cannot erase"
     if status["erasure"]["index"] >= index:
-        return ""
+        return None
     return status["erasure"]["obstacle"] or f"it {State.BEHIND if state is State.OK else state}"
 
 

@@ -235,11 +235,11 @@ class Applier:
     def _copy_store(self) -> StoreCopy:
         return StoreCopy(self.in_store.value, self._store.snapshot())
 
-    def _snapshot_refusal(self) -> str:
-        """Why no snapshot can be taken now; empty if one can."""
+    def _snapshot_refusal(self) -> str | None:
+        """Why no snapshot can be taken now; None if one can."""
         if self.callbacks.apply is not None and not self.callbacks.has_snapshots:
             return "the apply callback needs set_snapshot_callbacks(create, restore)"
-        return self.missing or ""
+        return self.missing
 
     def _fail(self, why: str, cause: BaseException | None) -> None:
         """Ends Raft on this node, because later commands must not be applied to a wrong state."""

@@ -88,7 +88,7 @@ class Snapshotter:
         calls: CallbackCalls,
         schedule: SnapshotSchedule,
         save: Callable[[Index, SnapshotData], Awaitable[bool]],
-        refusal: Callable[[], str],
+        refusal: Callable[[], str | None],
         wake: Callable[[], None],
     ) -> None:
         self.failure = ""

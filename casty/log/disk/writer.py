@@ -312,9 +312,9 @@ class LogStorage:
             self._durable(write.token)
 
     @property
-    def damage(self) -> str:
-        """What the scrubber has found in the log; empty if nothing."""
-        return self.storage.damage if isinstance(self.storage, FileStorage) else ""
+    def damage(self) -> str | None:
+        """What the scrubber has found in the log; None if nothing."""
+        return self.storage.damage if isinstance(self.storage, FileStorage) else None
 
     def require_open(self) -> Storage:
         """The storage. Raises StorageError if it is closed."""

@@ -221,8 +221,8 @@ class DiskWatch(MeshObserver):
         return full if len(here) - len(full) < majority(len(voters)) else []
 
     @property
-    def refusing(self) -> str:
-        """Why a leader must refuse even the smallest command; empty if it need not."""
+    def refusing(self) -> str | None:
+        """Why a leader must refuse even the smallest command; None if it need not."""
         return _reason(self._full_voters(COST * ENTRY_BYTES))
 
     def has_room(self, size: int) -> bool:
@@ -263,5 +263,5 @@ class DiskWatch(MeshObserver):
             raise error
 
 
-def _reason(full: list[str]) -> str:
-    return f"too little disk space is left on {', '.join(full)}" if full else ""
+def _reason(full: list[str]) -> str | None:
+    return f"too little disk space is left on {', '.join(full)}" if full else None

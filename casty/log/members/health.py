@@ -84,12 +84,12 @@ class Health(MeshObserver):
         node.on_tick(self._tick)
 
     @property
-    def impairment(self) -> str:
-        """Why this member cannot apply the log; empty if it can.
+    def impairment(self) -> str | None:
+        """Why this member cannot apply the log; None if it can.
 
         A member without any state only keeps the log, as the user wants it.
         """
-        return (self._applier.is_active and self._applier.missing) or ""
+        return self._applier.missing if self._applier.is_active else None
 
     def note_check(self, code: int | None, *, is_ready: bool) -> None:
         """The others learn a change at once, because they choose the leader by it."""

@@ -18,7 +18,7 @@ def missing(tools: frozenset[str]) -> str:
 
 
 @cache
-def _strace() -> str:
+def _strace() -> str | None:
     """strace with fault injection, for slow and failing disks."""
     if shutil.which("strace") is None:
         return "strace is not installed"
@@ -29,7 +29,7 @@ def _strace() -> str:
 
 
 @cache
-def _tmpfs() -> str:
+def _tmpfs() -> str | None:
     """A small file system in a separate user and mount namespace."""
     if not sys.platform.startswith("linux") or shutil.which("unshare") is None:
         return "unshare is not installed"
@@ -40,21 +40,21 @@ def _tmpfs() -> str:
 
 
 @cache
-def _proc() -> str:
+def _proc() -> str | None:
     """The memory and descriptors of a process from /proc."""
-    return "" if sys.platform.startswith("linux") else "there is no /proc here"
+    return None if sys.platform.startswith("linux") else "there is no /proc here"
 
 
 @cache
-def _quickack() -> str:
+def _quickack() -> str | None:
     """Control over delayed TCP acknowledgements."""
-    return "" if hasattr(socket, "TCP_QUICKACK") else "TCP_QUICKACK, an option of Linux, is missing"
+    return None if hasattr(socket, "TCP_QUICKACK") else "TCP_QUICKACK, an option of Linux, is missing"
 
 
 @cache
-def _prlimit() -> str:
+def _prlimit() -> str | None:
     """Resource limits for one process."""
-    return "" if shutil.which("prlimit") is not None else "prlimit is not installed"
+    return None if shutil.which("prlimit") is not None else "prlimit is not installed"
 
 
 @cache
@@ -65,8 +65,8 @@ def faketime() -> str:
     return str(found[0]) if found else ""
 
 
-def _faketime() -> str:
-    return "" if faketime() else "libfaketime is not installed"
+def _faketime() -> str | None:
+    return None if faketime() else "libfaketime is not installed"
 
 
 UNSHARE: Final = ("unshare", "-Urnmpf", "--mount-proc", "--kill-child")
@@ -80,7 +80,7 @@ def ip_program() -> str:
 
 
 @cache
-def _namespaces() -> str:
+def _namespaces() -> str | None:
     """A sandbox for a case of the profile `store`, with virtual links and routing rules."""
     if not sys.platform.startswith("linux"):
         return "it needs the namespaces of Linux: run it in a virtual machine"
@@ -99,7 +99,7 @@ def _namespaces() -> str:
 
 
 @cache
-def _seccomp() -> str:
+def _seccomp() -> str | None:
     """Notifications of a seccomp filter, for power cuts."""
     program = Path(__file__).parents[2] / "store" / "seccomp.py"
     return _tried(
@@ -110,7 +110,7 @@ def _seccomp() -> str:
 
 _INSTALL_FILTER: Final = "import runpy, sys; sys.tracebacklimit = 0; runpy.run_path(sys.argv[1])['install']()"
 
-_CHECKS: Final[dict[str, Callable[[], str]]] = {
+_CHECKS: Final[dict[str, Callable[[], str | None]]] = {
     "namespaces": _namespaces,
     "seccomp": _seccomp,
     "faketime": _faketime,
@@ -122,9 +122,11 @@ _CHECKS: Final[dict[str, Callable[[], str]]] = {
 }
 
 
-def _tried(command: list[str], otherwise: str) -> str:
+def _tried(command: list[str], otherwise: str) -> str | None:
     try:
         done = subprocess.run(command, capture_output=True, timeout=20, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"{otherwise}: {error}"
-    return "" if done.returncode == 0 else f"{otherwise}: {done.stderr.decode(errors='replace').strip()[:120]}"
+    return (
+        None if done.returncode == 0 else f"{otherwise}: {done.stderr.decode(errors='replace').strip()[:120]}"
+    )
