@@ -151,12 +151,12 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
         "replicated.api.jobs",
         "replicated.api.changes",
         "network.tls",
-        "cluster.system",
-        "cluster.embedded",
         "client.client",
         "client.blocking",
+        "cluster.system",
+        "cluster.embedded",
     )
-    """The modules that define the public names, those that load fast first."""
+    """The modules that define the public names, in search order. The server is last, so clients skip it."""
 
     def __getattr__(name):
         """Imports a public name when it is first used, so that `casty node` handles signals early."""

@@ -25,7 +25,6 @@ from casty.base.logs import logger_of
 from casty.base.text import text_of
 from casty.client.leader import ClientLeader
 from casty.cluster.arguments import checked_duration, checked_keys, checked_replicated, checked_tls, own_name
-from casty.cluster.parts import ref_parts
 from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import SystemStoppedError
 from casty.network.address import Address, parse_address
@@ -38,7 +37,7 @@ from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef
 from casty.replicated.api.changes import Change
 from casty.replicated.api.jobs import Handler, JobOf
 from casty.replicated.changes.client import read_changes
-from casty.replicated.client.refs import ActorClient, ForeignRef
+from casty.replicated.client.refs import ActorClient, ForeignRef, ref_parts
 from casty.replicated.client.route import Route
 from casty.replicated.client.trusted_types import TrustedActors
 from casty.replicated.execution.builtin_types import new_registry

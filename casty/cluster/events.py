@@ -19,7 +19,8 @@ from casty.events import (
 )
 from casty.log.host import RaftHost
 from casty.network.connection import Connection
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
+from casty.network.observer import MeshObserver
 from casty.wire.messages import Peers
 
 logger = logger_of(__name__)

@@ -11,9 +11,13 @@ from __future__ import annotations
 
 from typing import Final
 
+from casty.errors import MessageTooLargeError
 from casty.raft.types import Entry, EntryKind, Index
 
 MARK: Final = b"\xc1"
+
+COMMAND_OVERHEAD = 1024
+"""Bytes that an AppendEntries request with one entry needs besides the command."""
 
 _RECOVERED: Final = MARK + MARK
 _VALUE_START: Final = len(_RECOVERED) + 8
@@ -39,3 +43,10 @@ def value_of(index: Index, entry: Entry) -> tuple[Index, bytes]:
     if data[:2] != _RECOVERED:
         return index, data
     return Index(int.from_bytes(data[len(_RECOVERED) : _VALUE_START])), data[_VALUE_START:]
+
+
+def check_size(size: int, frame_max: int) -> None:
+    """Raises MessageTooLargeError for a command of `size` bytes that would not fit a frame."""
+    limit = frame_max - COMMAND_OVERHEAD
+    if size > limit:
+        raise MessageTooLargeError(f"the command has {size:,} bytes; the limit is {limit:,}")

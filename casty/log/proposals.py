@@ -15,13 +15,13 @@ from casty.errors import (
     CastyError,
     CommitUncertainError,
     DiskFullError,
-    MessageTooLargeError,
     NotExecutedError,
     OverloadedError,
     ReentrancyError,
 )
 from casty.log.apply.applier import Applier
 from casty.log.apply.backlog import Proposal
+from casty.log.entries import COMMAND_OVERHEAD, check_size
 from casty.log.loop import RaftLoop
 from casty.log.members.disk_quota import DiskWatch
 from casty.log.members.health import Health
@@ -31,18 +31,8 @@ from casty.raft.events import Proposed, Ready, Role
 from casty.raft.types import EntryKind
 from casty.values.value_codec import ValueCodec
 
-COMMAND_OVERHEAD = 1024
-"""Bytes that an AppendEntries request with one entry needs besides the command."""
-
 type Done = Callable[[CastyError | None], None]
 """Gets None when the command is applied, or else why it is not."""
-
-
-def check_size(size: int, frame_max: int) -> None:
-    """Raises MessageTooLargeError for a command of `size` bytes that would not fit a frame."""
-    limit = frame_max - COMMAND_OVERHEAD
-    if size > limit:
-        raise MessageTooLargeError(f"the command has {size:,} bytes; the limit is {limit:,}")
 
 
 class Proposals:

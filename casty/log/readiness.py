@@ -13,8 +13,9 @@ from casty.errors import CastyError, HandshakeError
 from casty.log.apply.applier import Applier
 from casty.log.loop import RaftLoop
 from casty.network.connection import Connection
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.network.options import JOIN_ONLY
 from casty.raft.events import BarrierLifted, BarrierSet, Passed
 from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest

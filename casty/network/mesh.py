@@ -53,6 +53,7 @@ from casty.network.handshake import (
 from casty.network.light_clients import FRAME_TYPES, LightClients
 from casty.network.listener import Listener
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.network.options import JOIN_ONLY, is_loopback, random_from
 from casty.network.pings import Pings
 from casty.network.roles import MEMBER, OPERATIONS
@@ -88,34 +89,6 @@ KEEPS_CONNECTION = frozenset({"BAD_PAYLOAD"})
 
 type Handler = Callable[[Connection, Any], None]
 """Takes a decoded frame."""
-
-
-class MeshObserver:
-    """Gets the events of `Mesh`. Every method does nothing unless it is overridden."""
-
-    def peer_up(self, connection: Connection) -> None:
-        """This connection is open: the peer's hello was accepted."""
-
-    def route_opened(self, connection: Connection, lane: str) -> None:
-        """This node's own frames to that peer now go on this connection, in that lane."""
-
-    def route_lost(self, node_id: NodeId) -> None:
-        """This node's own frames to that peer no longer go on the connection they went on."""
-
-    def connection_ended(self, connection: Connection) -> None:
-        """The connection has ended. Its hello may or may not have been accepted."""
-
-    def dial_failed(self) -> None:
-        """An attempt to dial a node has failed."""
-
-    def dial_refused(self, dial: Dial) -> None:
-        """The dialled host refused the connection, or closed it without a hello or an ERROR."""
-
-    def refused(self) -> None:
-        """A peer refused this node, or this node a peer; `refusals` has the reason."""
-
-    def peers_listed(self, connection: Connection, message: Peers) -> None:
-        """A peer has sent its list of peers, and perhaps the revision of its data directory."""
 
 
 class Mesh:

@@ -19,7 +19,7 @@ from casty.base.logs import logger_of
 from casty.base.text import shown
 from casty.errors import ActorUnavailableError, CastyError, NodeUnreachableError, SystemStoppedError
 from casty.network.connection import Connection
-from casty.network.mesh import MeshObserver
+from casty.network.observer import MeshObserver
 from casty.raft.types import NodeId
 from casty.remote.messaging import RemoteMessaging
 from casty.remote.watches import ACTOR

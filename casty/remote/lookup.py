@@ -15,8 +15,9 @@ from casty.base.logs import logger_of
 from casty.base.open_requests import OpenRequests
 from casty.errors import ActorNotFoundError, CastyError, SystemStoppedError
 from casty.network.connection import Connection
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.raft.types import NodeId
 from casty.runtime.message_types import class_name

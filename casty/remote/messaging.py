@@ -34,8 +34,9 @@ from casty.errors import (
     SystemStoppedError,
 )
 from casty.network.connection import Connection
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER, OF_MEMBERS
 from casty.raft.types import NodeId
 from casty.remote.ask_errors import application_error, code_of, error_of, named

@@ -15,8 +15,9 @@ from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.errors import SerializationError
 from casty.network.connection import Connection
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.runtime.tracing import Tracing
 from casty.wire.messages import SenderContext
 

@@ -10,12 +10,9 @@ from typing import Final
 from casty.base.futures import resolve
 from casty.base.timer import Timer
 from casty.errors import ActorUnavailableError, CastyError, CommitUncertainError, NotExecutedError
-from casty.log.members.identity import ClusterIdentity
 from casty.network.connection import Connection
 from casty.network.endpoint import Endpoint
-from casty.network.node import Node
 from casty.raft.types import ClusterId, NodeId
-from casty.remote.messaging import RemoteMessaging
 
 PAUSE_SECONDS = 0.05
 """A call waits so long before its next attempt, unless another leader becomes known. That is short beside an
@@ -125,36 +122,6 @@ class LeaderRoute(ABC):
             if asked != leader and not scope.expired():
                 scope.reschedule(self._endpoint.loop.time())
         self._resume()
-
-
-class NodeRoute(LeaderRoute):
-    """The leader as a node reaches it. It may be this node."""
-
-    def __init__(self, node: Node, remote: RemoteMessaging, cluster: ClusterIdentity) -> None:
-        super().__init__(node)
-        self._remote = remote
-        self._cluster = cluster
-        cluster.on_leader(lambda: self.follow(cluster.leader_id))
-
-    @property
-    def home(self) -> ClusterId | None:
-        return self._cluster.home
-
-    def require(self) -> NodeId:
-        me = self._endpoint.identity.node_id
-        return me if self._cluster.leader_id == me else super().require()
-
-    def connection(self) -> Connection:
-        leader = self._cluster.leader_id
-        connection = None if leader is None else self._remote.connection_to(leader)
-        if connection is None:
-            raise NotExecutedError(
-                "no leader is known" if leader is None else f"the leader, {leader}, is not connected"
-            )
-        return connection
-
-    def _ask(self, leader: NodeId, actor: str, message: object) -> Awaitable[object]:
-        return self._remote.ref(leader, actor).ask(message, timeout=None)
 
 
 def _overdue(seconds: float, reason: str) -> NotExecutedError:

@@ -1,4 +1,4 @@
-"""`$log`, an actor on every member: the leader's one gives other nodes a read index (spec READ-1).
+"""The protocol of `$log`, the actor through which the leader gives other nodes a read index (spec READ-1).
 
 Also the codes by which members answer a request that has failed.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from casty.actor import Context
 from casty.base.text import shown
 from casty.errors import (
     CastyError,
@@ -19,8 +18,6 @@ from casty.errors import (
     ProtocolError,
     SerializationError,
 )
-from casty.log.host import RaftHost
-from casty.remote.service import Service
 from casty.values.packing import is_map
 
 ACTOR: Final = "$log"
@@ -62,26 +59,3 @@ def checked(answer: object) -> dict[str, Any]:
             raise ERRORS[code](text)
         case _:
             raise ProtocolError("BAD_MESSAGE", "READ-1", f"a member has answered {shown(answer)}")
-
-
-class LogService(Service):
-    """Works on many requests at the same time."""
-
-    def __init__(self, host: RaftHost) -> None:
-        super().__init__()
-        self._host = host
-
-    async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
-        self.reply_later(ctx, self._answer(msg))
-
-    async def _answer(self, message: dict[str, Any]) -> dict[str, Any]:
-        try:
-            match message:
-                case {"op": "read"}:
-                    return {"index": await self._host.read_index()}
-                case _:
-                    what = f"{ACTOR} takes only the op read, not {shown(message.get('op'))}"
-                    advice = "a caller with Casty 0.2 needs the version of the members"
-                    raise SerializationError(f"{what}; {advice}")
-        except CastyError as error:
-            return refusal_of(error)

@@ -7,17 +7,20 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from typing import Any
 
+from casty.actor import Context
 from casty.base.containers import OrderedSet
 from casty.base.deadlines import OverdueError
 from casty.base.futures import settle
 from casty.base.text import shown
-from casty.errors import CastyError, NotExecutedError, ProtocolError
+from casty.errors import CastyError, NotExecutedError, ProtocolError, SerializationError
 from casty.log.calls.leader_route import LeaderRoute
-from casty.log.calls.log_service import ACTOR, checked
+from casty.log.calls.log_service import ACTOR, checked, refusal_of
 from casty.log.host import RaftHost
 from casty.network.node import Node
 from casty.raft.types import Index
+from casty.remote.service import Service
 
 type Waiters = OrderedSet[asyncio.Future[None]]
 
@@ -104,3 +107,26 @@ def _end_after(applied: asyncio.Future[None], waiters: Waiters) -> None:
 def _end(waiters: Waiters, error: BaseException | None) -> None:
     for waiter in waiters:
         settle(waiter, error)
+
+
+class LogService(Service):
+    """The `$log` actor, which answers concurrent requests for a read index (spec READ-1)."""
+
+    def __init__(self, host: RaftHost) -> None:
+        super().__init__()
+        self._host = host
+
+    async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+        self.reply_later(ctx, self._answer(msg))
+
+    async def _answer(self, message: dict[str, Any]) -> dict[str, Any]:
+        try:
+            match message:
+                case {"op": "read"}:
+                    return {"index": await self._host.read_index()}
+                case _:
+                    what = f"{ACTOR} takes only the op read, not {shown(message.get('op'))}"
+                    advice = "a caller with Casty 0.2 needs the version of the members"
+                    raise SerializationError(f"{what}; {advice}")
+        except CastyError as error:
+            return refusal_of(error)

@@ -17,8 +17,9 @@ from casty.log.apply.applier import Applier
 from casty.log.loop import RaftLoop
 from casty.network.connection import Connection
 from casty.network.endpoint import TICK_SECONDS
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.raft.types import Index, Millis, ServerId
 from casty.wire.messages import Peers
 

@@ -15,8 +15,9 @@ from casty.log.members.stale_data_guard import StaleDataGuard
 from casty.network.cluster_binding import ClusterBinding
 from casty.network.connection import Connection
 from casty.network.handshake import cluster_mismatch
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.raft.events import Discovered
 from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId

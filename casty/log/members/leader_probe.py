@@ -10,7 +10,8 @@ from __future__ import annotations
 from casty.log.loop import RaftLoop
 from casty.network.address_book import Dial
 from casty.network.connection import Connection
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
+from casty.network.observer import MeshObserver
 from casty.raft.events import LeaderDown
 
 

@@ -20,8 +20,9 @@ from casty.base import platform
 from casty.base.disk import Disk
 from casty.base.logs import logger_of
 from casty.network.connection import Connection
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 
 logger = logger_of(__name__)
 

@@ -8,8 +8,9 @@ from casty.errors import ProtocolError
 from casty.log.disk.writer import LogStorage
 from casty.log.members.schemas import Compatibility
 from casty.network.connection import Connection
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.raft.types import NodeId
 from casty.wire.member_schema import OF_VERSION_0_2, OF_VERSION_0_3, Schema
 from casty.wire.messages import Peers

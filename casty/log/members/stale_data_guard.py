@@ -10,8 +10,9 @@ from casty.log.disk.writer import LogStorage
 from casty.log.loop import RaftLoop
 from casty.log.members.stale_data import RollbackDetector
 from casty.network.connection import Connection
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.raft.events import LostData
 from casty.raft.types import PeerRevision, ServerId, StoreId, Write
 from casty.wire.messages import Hello, Peers

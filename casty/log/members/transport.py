@@ -10,8 +10,9 @@ from casty.base.logs import logger_of
 from casty.errors import MessageTooLargeError
 from casty.log.loop import RaftLoop
 from casty.network.connection import Connection
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.raft.events import Connected, Disconnected, Outgoing
 from casty.raft.messages import Refusal
 from casty.raft.types import NodeId

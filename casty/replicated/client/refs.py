@@ -25,13 +25,15 @@ from casty.errors import (
     NotExecutedError,
     NotSentError,
     OverloadedError,
+    SerializationError,
     StorageError,
 )
 from casty.log.calls.log_service import checked
-from casty.log.proposals import check_size
+from casty.log.entries import check_size
 from casty.network.admission import Gate
 from casty.network.endpoint import Endpoint
 from casty.network.node import Node
+from casty.network.options import EVERY_MEMBER
 from casty.replicated.api.actor import ReplicatedRef, is_query
 from casty.replicated.client.name_collisions import AskedNamesakes
 from casty.replicated.client.pending_sends import SEND_SECONDS, Sends
@@ -340,3 +342,14 @@ def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
             return ActorStoppedError(text).with_effect("no")  # an open call ends as uncertain
         case _:
             return error
+
+
+def ref_parts(value: object) -> tuple[str, str] | None:
+    """The node id and address of a ref; None for any other value."""
+    if not isinstance(value, ActorRef):
+        return None
+    if isinstance(value, ReplicatedRef):
+        return EVERY_MEMBER, value.address
+    if value.node_id is None:
+        raise SerializationError(f"{value!r} belongs to a system without a cluster; no other node can reach it")
+    return value.node_id, value.address

@@ -12,8 +12,9 @@ from casty.base import platform
 from casty.base.exceptions import safe_exception, text_of
 from casty.base.text import packable
 from casty.errors import ApplicationError, MessageTooLargeError, NotPermittedError, SerializationError
+from casty.log.entries import check_size
 from casty.log.members.poison_messages import Crashes
-from casty.log.proposals import COMMAND_OVERHEAD, check_size
+from casty.log.proposals import COMMAND_OVERHEAD
 from casty.network.node import Node
 from casty.replicated.api.actor import is_query
 from casty.replicated.api.jobs import Internal

@@ -28,7 +28,7 @@ from casty.errors import (
     NotExecutedError,
     SerializationError,
 )
-from casty.log.proposals import check_size
+from casty.log.entries import check_size
 from casty.network.endpoint import Endpoint
 from casty.remote.ask_errors import application_error
 from casty.replicated.api.jobs import Handler, Job, JobContext

@@ -15,8 +15,8 @@ from casty.base.text import in_units
 from casty.errors import StoreFullError
 from casty.log.host import RaftHost
 from casty.network.connection import Connection
-from casty.network.mesh import MeshObserver
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.raft.types import ServerId
 from casty.replicated.store.state_machine import Store
 from casty.wire.messages import Peers

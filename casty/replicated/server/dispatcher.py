@@ -8,8 +8,9 @@ from functools import partial
 from casty.base.containers import OrderedSet
 from casty.errors import CastyError, OverloadedError, SerializationError
 from casty.network.connection import Connection
-from casty.network.mesh import Mesh, MeshObserver
+from casty.network.mesh import Mesh
 from casty.network.node import Node
+from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.network.x509 import Caller as Certified
 from casty.replicated.leader.client_writes import Messages

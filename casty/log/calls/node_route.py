@@ -1,0 +1,43 @@
+"""`NodeRoute` reaches the leader from a node of the cluster, through the mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+
+from casty.errors import NotExecutedError
+from casty.log.calls.leader_route import LeaderRoute
+from casty.log.members.identity import ClusterIdentity
+from casty.network.connection import Connection
+from casty.network.node import Node
+from casty.raft.types import ClusterId, NodeId
+from casty.remote.messaging import RemoteMessaging
+
+
+class NodeRoute(LeaderRoute):
+    """The leader as a node reaches it. It may be this node."""
+
+    def __init__(self, node: Node, remote: RemoteMessaging, cluster: ClusterIdentity) -> None:
+        super().__init__(node)
+        self._remote = remote
+        self._cluster = cluster
+        cluster.on_leader(lambda: self.follow(cluster.leader_id))
+
+    @property
+    def home(self) -> ClusterId | None:
+        return self._cluster.home
+
+    def require(self) -> NodeId:
+        me = self._endpoint.identity.node_id
+        return me if self._cluster.leader_id == me else super().require()
+
+    def connection(self) -> Connection:
+        leader = self._cluster.leader_id
+        connection = None if leader is None else self._remote.connection_to(leader)
+        if connection is None:
+            raise NotExecutedError(
+                "no leader is known" if leader is None else f"the leader, {leader}, is not connected"
+            )
+        return connection
+
+    def _ask(self, leader: NodeId, actor: str, message: object) -> Awaitable[object]:
+        return self._remote.ref(leader, actor).ask(message, timeout=None)
