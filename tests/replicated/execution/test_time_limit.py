@@ -246,8 +246,8 @@ async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path)
         ]
         for message in messages:
             text = (
-                rf"type '{type(message).__name__}' for buggy/a has taken more than 0.2 s, at .*test_limits.py:"
-                ".*transaction_timeout=0 while debugging"
+                rf"type '{type(message).__name__}' for buggy/a has taken more than 0.2 s, at "
+                ".*test_time_limit.py:.*transaction_timeout=0 while debugging"
             )
             with pytest.raises(ActorFailedError, match=text) as caught:
                 await buggy.ask(message, timeout=BOUND)
@@ -257,7 +257,7 @@ async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path)
         with pytest.raises(ActorFailedError, match=r"TimeLimitExceeded.*Buggy.receive"):
             await buggy.ask(Look("large"), timeout=BOUND)
         assert [key async for key in client.keys("buggy")] == []
-        assert re.search(r"ERROR .*'Act' for buggy/a has taken .*test_limits.py:\d+, spin", member.log)
+        assert re.search(r"ERROR .*'Act' for buggy/a has taken .*test_time_limit.py:\d+, spin", member.log)
 
 
 @pytest.mark.extended
