@@ -31,10 +31,10 @@ from casty import (
     ReplicatedContext,
     Request,
 )
-from casty.cluster.system import parts_of
 from casty.otel import Spans
 from casty.testing import Cluster
 from tests.project.test_docs import blocks, namespace
+from tests.replicated.inside import store_of
 from tests.support import DOCS
 
 
@@ -214,7 +214,7 @@ async def test_members_with_and_without_spans_have_one_state(cluster: Cluster, t
             await cluster.restart(name)
             await account.ask(Pay())
             await asyncio.sleep(1)
-            stores = [parts_of(each).replicas.store for each in cluster.systems.values()]
+            stores = [store_of(each) for each in cluster.systems.values()]
             first, second, third = (list(store.data.items(b"", b"\xff")) for store in stores)
             assert first == second == third
             assert any(b"traceparent" in value for _, value in first)

@@ -17,6 +17,7 @@ from casty.network import mesh as mesh_module
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo, Odd
 from tests.cluster.harness import client, cluster, node, until
+from tests.network.inside import address_book_of, routes_of
 from tests.support.peers import Listener, peer_of
 
 # Which lines.
@@ -69,9 +70,7 @@ def lines(caplog: pytest.LogCaptureFixture, *words: str) -> list[str]:
 
 
 async def failures(system: DistributedActorSystem, count: int) -> None:
-    await until(
-        lambda: any(tried.failures >= count for tried in system._parts.mesh.address_book._attempts.values())
-    )
+    await until(lambda: any(tried.failures >= count for tried in address_book_of(system)._attempts.values()))
 
 
 @pytest.mark.extended
@@ -85,7 +84,7 @@ async def test_a_seed_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixtu
             assert len(lines(caplog, f"{listener.address} cannot be reached: ")) == 1
             await listener.listen()
             peer = await listener.greeted()
-            await until(lambda: a._parts.mesh.routes.dialled)
+            await until(lambda: routes_of(a).dialled)
             await listener.deafen()
             peer.close()
             await until(lambda: len(lines(caplog, f"{listener.address} cannot be reached: ")) == 2)
@@ -171,7 +170,7 @@ async def test_actors_with_the_same_name_are_logged_once(caplog: pytest.LogCaptu
     async with client(node_id="a") as a, client(a, node_id="b") as b, client(a, node_id="c") as c:
         for each in (a, b):
             await each.spawn(Echo, name="echo")
-        await until(lambda: len(c._parts.mesh.routes.dialled) == 2)
+        await until(lambda: len(routes_of(c).dialled) == 2)
         for _ in range(3):
             await c.lookup("echo")
     assert len(lines(caplog, "several nodes have an actor named 'echo': a, b")) == 1

@@ -24,7 +24,6 @@ from casty import (
     ReplicatedContext,
 )
 from casty.cli.admin.status import look, shown
-from casty.cluster.system import parts_of
 from casty.metrics import Collector
 from casty.monitoring.report import UNATTENDED_SECONDS
 from casty.replicated.jobs import queue_view
@@ -33,6 +32,7 @@ from casty.testing import Cluster
 from tests.cli.page import COMMAND
 from tests.cli.test_actors import EVIL, casty
 from tests.monitoring.test_metrics import scrape
+from tests.replicated.inside import store_of
 from tests.support import DOCS
 
 pytestmark = pytest.mark.extended
@@ -247,7 +247,7 @@ async def test_a_failed_job_is_sent_again_with_its_id_or_dropped(cluster: Cluste
     assert ids[2:] == [first["job_id"]]
     after = await jobs(system, "Mail")
     assert [after[key] for key in ("jobs", "letters", "dead", "attempts", "failures")] == [[], [], 0, 3, 2]
-    assert parts_of(cluster.systems[await cluster.leader()]).replicas.store.data.count(b"j") == 0
+    assert store_of(cluster.systems[await cluster.leader()]).data.count(b"j") == 0
     for name in (first["id"], first["id"][1:], "nonsense"):
         with pytest.raises(ChangeRefusedError, match="no open job has the id"):
             await casty(system, f"casty actors jobs --cancel {name}")

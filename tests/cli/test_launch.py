@@ -22,6 +22,7 @@ from casty.cli.node.services import CAPABILITIES
 from casty.cli.node.settings import SETTINGS, Settings, settings_from
 from casty.errors import StorageError
 from tests.cluster.harness import BOUND, client, until
+from tests.network.inside import address_book_of
 from tests.network.test_tls import authority
 from tests.processes.nodes import ALONE, NodeProcess, node
 
@@ -210,7 +211,7 @@ async def test_a_node_uses_tls_with_the_given_certificate(tmp_path: Path) -> Non
             await until(lambda: "there" in here.peers)
             assert await (await here.lookup("$echo", timeout=BOUND)).ask("x") == "x"
             async with client(there.listen, node_id="liar", cluster="casty", tls=ca.issue("here")) as liar:
-                attempts = liar._parts.mesh.address_book._attempts.values()
+                attempts = address_book_of(liar)._attempts.values()
                 await until(lambda: any(tried.failures for tried in attempts))
                 assert not liar.peers
             there.signal(signal.SIGTERM)

@@ -20,6 +20,7 @@ from casty.cli.node.run import run_node
 from casty.cli.node.settings import SETTINGS, Settings, settings_from
 from casty.raft import configuration
 from tests.cluster.harness import node
+from tests.network.inside import node_of
 
 NOBODY = 65534
 
@@ -230,7 +231,7 @@ def test_impossible_cluster_options_are_refused(options: dict[str, Any], words: 
 def test_the_core_and_the_wire_have_the_same_members_max() -> None:
     """The limit members_max is defined twice, because the core imports nothing."""
     assert configuration.MEMBERS_MAX == MEMBERS_MAX
-    assert node(size=MEMBERS_MAX, cluster="é" * 127 + "c")._parts.node.options.raft.expected_size == MEMBERS_MAX
+    assert node_of(node(size=MEMBERS_MAX, cluster="é" * 127 + "c")).options.raft.expected_size == MEMBERS_MAX
 
 
 def test_valid_values_of_every_kind(tmp_path: Path) -> None:

@@ -25,7 +25,6 @@ from casty import (
     ReplicatedContext,
 )
 from casty.cli.admin.status import look, shown
-from casty.cluster.system import parts_of
 from casty.errors import ActorNotFoundError, ChangeRefusedError, SerializationError, StoreFullError
 from casty.monitoring import metrics
 from casty.replicated.admin import repairs
@@ -34,7 +33,8 @@ from casty.replicated.leases.client import Lease
 from casty.testing import Cluster
 from tests.cli.page import COMMAND
 from tests.cli.test_actors import Hold, Pay, casty, outbox, start_events, tell
-from tests.replicated.inside import calls_of, now, stored, until
+from tests.cluster.inside import node_parts
+from tests.replicated.inside import calls_of, now, store_of, stored, until
 from tests.replicated.scripts import ADD, COUNT, NOTES, STOP, Scripted, do, note
 from tests.support import DOCS
 
@@ -241,7 +241,7 @@ async def test_a_pause_holds_timers_and_messages_through_a_failover(
         await ask(system, address, note("client"))
     other = ["sent", "timer", "client"] if name else ["client"]
     assert [await ask(system, each, NOTES) for each in addresses] == [["client"], ["client"], other]
-    report, parts = await look(system), parts_of(await leader_of(cluster))
+    report, parts = await look(system), node_parts(await leader_of(cluster))
     assert f"casty actors resume {name}".strip() in shown(report, "")
     assert "attention" not in shown(report, "")
     assert "its receiver is paused" in await casty(system, "casty actors outbox")
@@ -298,7 +298,7 @@ async def test_no_worker_takes_a_held_job(cluster: Cluster, system: DistributedA
         await ask(system, address, count)
     await fail_over(cluster)
     await asyncio.sleep(30)
-    store = parts_of(await leader_of(cluster)).replicas.store
+    store = store_of(await leader_of(cluster))
     stamp = store.stamp
     await asyncio.sleep(40)
     assert store.stamp == stamp

@@ -18,6 +18,8 @@ from casty.errors import CommitUncertainError, StorageError
 from casty.raft.types import Index
 from casty.values.relocation import Moves
 from tests.cluster.harness import cluster, leader_of, until
+from tests.log.inside import core_of, raft_host_of
+from tests.network.inside import node_of
 from tests.support.peers import Peer, peer_of
 
 
@@ -52,7 +54,7 @@ async def test_several_requests_are_in_the_log_at_the_same_time() -> None:
             peer.say(p.ASK_REQ, "$kv", {"id": number, "message": {"op": "incr", "key": "n", "value": 1}})
         sums = [(await peer.answer(number)).payload["value"]["value"] for number in range(200)]
         assert sorted(sums) == list(range(1, 201))
-        raft = leader._parts.raft_host.raft
+        raft = raft_host_of(leader).raft
         assert raft is not None
         entries = raft.log.between(Index(1), raft.log.last_index)
         assert sum(b"incr" in entry.data for entry in entries) == 200
@@ -94,7 +96,7 @@ async def test_the_outcome_of_an_uncertain_request_is_unknown(monkeypatch: pytes
             async def fails(*_: object, error: Exception = error, **__: object) -> bool:
                 raise error
 
-            monkeypatch.setattr(leader._parts.raft_host.proposals, "append", fails)
+            monkeypatch.setattr(raft_host_of(leader).proposals, "append", fails)
             answer = await kv(peer, op="put", key="k", value=1)
             assert (answer["ok"], answer["code"], answer["definite"]) == (False, code, False)
             monkeypatch.undo()
@@ -128,10 +130,10 @@ async def test_raft_reports_the_state_of_the_node() -> None:
     async with served() as (leader, peer):
         await kv(peer, op="put", key="b", value=1)
         await kv(peer, op="put", key="a", value=b"x")
-        me = ["n1", leader._parts.node.server.store_id]
+        me = ["n1", node_of(leader).server.store_id]
         status = await raft(peer, op="status")
-        assert leader._parts.raft_host.raft is not None
-        assert leader._parts.raft_host.raft.configuration is not None
+        configuration = core_of(leader).configuration
+        assert configuration is not None
         assert status == {
             "node_id": "n1",
             "store_id": me[1],
@@ -147,25 +149,21 @@ async def test_raft_reports_the_state_of_the_node() -> None:
             "last_log_term": status["term"],
             "snapshot_index": 0,
             "snapshot_term": 0,
-            "cluster_id": leader._parts.raft_host.raft.configuration.cluster_id,
+            "cluster_id": configuration.cluster_id,
         }
         rows = await raft(peer, **{"op": "log", "from": 0, "to": 99})
         assert [row[:2] for row in rows] == [[index, status["term"]] for index in (1, 2, 3)]
-        entry = leader._parts.raft_host.raft.log.entry(leader._parts.raft_host.raft.log.last_index)
+        entry = core_of(leader).log.entry(core_of(leader).log.last_index)
         assert rows[2][2] == hashlib.sha256(b"command\0" + entry.data).hexdigest()
         packed = msgpack.packb([["a", b"x"], ["b", 1]])
         digest = await raft(peer, op="digest")
         assert digest == {"last_applied": 3, "sha256": hashlib.sha256(packed).hexdigest()}
         assert await raft(peer, op="snapshot") == {"ok": True}
-        await until(
-            lambda: (
-                leader._parts.raft_host.raft is not None and leader._parts.raft_host.raft.log.base_index == 3
-            )
-        )
+        await until(lambda: raft_host_of(leader).raft is not None and core_of(leader).log.base_index == 3)
         assert await raft(peer, op="snapshot") == {"ok": False}
         assert await raft(peer, **{"op": "log", "from": 1, "to": 3}) == []
         answer = await peer.ask("$raft", {"op": "fly"})
         assert (answer["code"], answer["error_type"]) == ("ACTOR_FAILED", "ValueError")
-        leader._parts.raft_host.loop.raft = None
+        raft_host_of(leader).loop.raft = None
         assert (await raft(peer, op="status")) == {"node_id": "n1", "standing": "none", "role": "none"}
         assert await raft(peer, **{"op": "log", "from": 1, "to": 3}) == []

@@ -10,13 +10,13 @@ import pytest
 
 import casty
 from casty import Client, DistributedActorSystem
-from casty.client.client import parts_of
-from casty.cluster.system import parts_of as parts_of_node
 from casty.network.endpoint import Endpoint
 from casty.replicated.execution.executor import Executor
 from casty.testing import Cluster
 from casty.wire.messages import MessageCodec, Requests, Responses
 from tests.client.actors import Add, Counter, Do, Get, Read, seeds_of, setup
+from tests.client.inside import client_parts
+from tests.network.inside import mesh_of
 from tests.replicated.inside import calls_of
 
 pytestmark = pytest.mark.extended
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.extended
 
 def connections(cluster: Cluster) -> dict[str, int]:
     """How many light clients each member has, if it has any."""
-    counts = {name: len(parts_of_node(each).mesh.clients.connections) for name, each in cluster.systems.items()}
+    counts = {name: len(mesh_of(each).clients.connections) for name, each in cluster.systems.items()}
     return {name: count for name, count in counts.items() if count}
 
 
@@ -38,9 +38,9 @@ async def test_clients_have_one_connection_and_are_no_peers(cluster: Cluster, fo
     clients = [casty.connect([seeds_of(cluster)[follower]], name=name) for name in ("a", "a", leader, follower)]
     assert connections(cluster) == {}
     assert sorted(await asyncio.gather(*(add(each) for each in clients))) == [1, 2, 3, 4]
-    first = [parts_of(each).leader.connection() for each in clients]
+    first = [client_parts(each).leader.connection() for each in clients]
     await asyncio.sleep(100)
-    assert [parts_of(each).leader.connection() for each in clients] == first
+    assert [client_parts(each).leader.connection() for each in clients] == first
     assert (connections(cluster), {each.leader_id for each in clients}) == ({leader: 4}, {leader})
     assert {name: set(each.peers) for name, each in cluster.systems.items()} == peers
     await asyncio.gather(*(each.close() for each in clients))
@@ -156,7 +156,7 @@ async def test_concurrent_calls_share_frames_and_need_no_tasks(
     leader = cluster.systems[await cluster.leader()]
     encoded = calls_of(monkeypatch, MessageCodec, "encode")
     index, calls = leader.commit_index, asyncio.gather(*map(call, range(64)))
-    tasks = [calls_of(monkeypatch, cls, "create_task") for cls in (Endpoint, type(parts_of(client).loop))]
+    tasks = [calls_of(monkeypatch, cls, "create_task") for cls in (Endpoint, type(client_parts(client).loop))]
     await calls
     frames = [type(message) for _, message in encoded]
     assert 1 <= frames.count(Requests) <= 2 and 1 <= frames.count(Responses) <= 4
@@ -176,7 +176,10 @@ async def test_a_client_that_does_not_read_holds_up_no_other(
 ) -> None:
     """[ACTOR-64] SESSION-8, MSG-10: the leader begins few of its requests, and more when it reads again."""
     await add(client)
-    runs, transport = calls_of(monkeypatch, Executor, "run"), parts_of(client).leader.connection()._transport
+    runs, transport = (
+        calls_of(monkeypatch, Executor, "run"),
+        client_parts(client).leader.connection()._transport,
+    )
     assert transport is not None
     transport.pause_reading()
     refs = [client.ref(f"counter/{number}", Counter) for number in range(800)]

@@ -17,6 +17,7 @@ from casty.cluster.mixins import LogReplicationMixin
 from casty.network.connection import Connection
 from casty.raft.types import NodeId
 from tests import support
+from tests.network.inside import identity_of, node_of, routes_of
 
 CLUSTER = f"test {os.getpid()}"
 """Another one for each process, because a node may dial a port that a node of another test has by now."""
@@ -46,7 +47,7 @@ def node(*seeds: object, size: int = 3, host: str = "127.0.0.1", **options: Any)
 
 def set_core_options(system: DistributedActorSystem, **changes: Any) -> None:
     """Changes options of the core that users cannot set. Call it before the start."""
-    options = system._parts.node.options
+    options = node_of(system).options
     vars(options)["raft"] = replace(options.raft, **changes)
 
 
@@ -94,12 +95,12 @@ async def pair(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, Di
 
 def dialled(here: DistributedActorSystem, there: str, lane: str = "actor") -> Connection:
     """The connection that one node dialled to the other."""
-    return here._parts.mesh.routes.dialled[NodeId(there), lane]
+    return routes_of(here).dialled[NodeId(there), lane]
 
 
 def accepted(here: DistributedActorSystem, there: str, lane: str = "actor") -> Connection:
     """The connection that one node accepted of the other."""
-    return here._parts.mesh.routes.accepted[NodeId(there), lane]
+    return routes_of(here).accepted[NodeId(there), lane]
 
 
 async def until(condition: Callable[[], object], what: str = "") -> None:
@@ -124,13 +125,13 @@ async def meshed(*nodes: DistributedActorSystem) -> None:
     def reached(here: DistributedActorSystem) -> set[str]:
         return {
             who
-            for (who, lane), connection in here._parts.mesh.routes.dialled.items()
+            for (who, lane), connection in routes_of(here).dialled.items()
             if lane == "actor" and connection.is_open
         }
 
-    names = {each._parts.node.identity.node_id for each in nodes}
+    names = {identity_of(each).node_id for each in nodes}
     await until(
-        lambda: all(names <= reached(each) | {each._parts.node.identity.node_id} for each in nodes),
+        lambda: all(names <= reached(each) | {identity_of(each).node_id} for each in nodes),
         f"all of {sorted(names)} connected",
     )
 

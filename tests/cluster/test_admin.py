@@ -27,6 +27,7 @@ from tests.cluster.harness import (
     until,
     within,
 )
+from tests.network.inside import identity_of
 
 pytestmark = pytest.mark.extended
 
@@ -37,7 +38,7 @@ def voters(system: Any) -> list[str]:
 
 def has_vote(system: Any) -> bool:
     """Whether this very server votes, and not another one with its node id."""
-    store_id = system._parts.node.identity.store_id
+    store_id = identity_of(system).store_id
     return any(member.role == "voter" and member.store_id == store_id for member in system.members)
 
 
@@ -88,13 +89,13 @@ async def test_the_leader_can_remove_itself() -> None:
     """MEMBERS-10: another voter leads, and the removed node goes on without the log."""
     async with cluster() as nodes:
         leader = await append(nodes, 1)
-        name = leader._parts.node.identity.node_id
+        name = identity_of(leader).node_id
         await within(leader.change_members(remove=[name]))
         rest = others(nodes, leader)
         await until(lambda: any(each.is_leader for each in rest))
         await append(rest, 2)
         assert not leader.is_leader
-        assert voters(rest[0]) == [each._parts.node.identity.node_id for each in rest]
+        assert voters(rest[0]) == [identity_of(each).node_id for each in rest]
 
 
 async def test_a_member_that_lost_its_disk_is_added_again(tmp_path: Path) -> None:
@@ -102,7 +103,7 @@ async def test_a_member_that_lost_its_disk_is_added_again(tmp_path: Path) -> Non
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await append(nodes, 1)
         lost = others(nodes, leader)[0]
-        name = lost._parts.node.identity.node_id
+        name = identity_of(lost).node_id
         await lost.shutdown()
         shutil.rmtree(tmp_path / name)
         back = node(leader, node_id=name, persistence_dir=tmp_path / name)
@@ -111,7 +112,7 @@ async def test_a_member_that_lost_its_disk_is_added_again(tmp_path: Path) -> Non
             await until(lambda: machine.commands == [1])
             listed = next(member for member in leader.members if member.node_id == name)
             assert not listed.is_connected
-            assert listed.store_id != back._parts.node.identity.store_id
+            assert listed.store_id != identity_of(back).store_id
             await within(back.change_members([name]))
             await until(lambda: has_vote(back))
 
@@ -145,7 +146,7 @@ async def test_members_without_disks_are_replaced_by_themselves() -> None:
         await append(nodes, 1)
         for place in (0, 1):
             old, rest = nodes[place], [each for each in nodes if each is not nodes[place]]
-            name = old._parts.node.identity.node_id
+            name = identity_of(old).node_id
             await old.shutdown()
             nodes[place] = new = await started.enter_async_context(node(rest[0], node_id=name))
             await within(new.wait_ready())

@@ -23,6 +23,8 @@ from casty import (
 )
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, client, cluster, node, pair, until, within
+from tests.log.inside import raft_host_of
+from tests.network.inside import node_of
 
 type Call = Callable[[DistributedActorSystem], Awaitable[Any]]
 
@@ -95,7 +97,7 @@ async def test_calls_during_the_start_wait_or_return_false(call: str, tmp_path: 
     system.set_snapshot_callbacks(lambda: b"", print)
     serving = asyncio.create_task(system.serve())
     await asyncio.sleep(0)
-    assert system._parts.raft_host.raft is None
+    assert raft_host_of(system).raft is None
     done = await within(RAFT[call](system))
     assert done is (None if call == "wait_ready" else False)
     with pytest.raises(ActorNotFoundError):
@@ -169,7 +171,7 @@ async def test_after_a_disk_error_every_call_raises_it(call: str) -> None:
     with pytest.raises(StorageError, match="on fire"):  # noqa: PT012 (the block is what raises)
         async with node(size=1, node_id="n1") as system:
             await system.wait_ready(BOUND)
-            system._parts.node.failure.happen(StorageError("on fire"))
+            node_of(system).failure.happen(StorageError("on fire"))
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(BOUND)
             with pytest.raises(StorageError, match="on fire"):
@@ -239,7 +241,7 @@ async def test_a_start_in_the_wrong_loop_changes_nothing() -> None:
     await system.spawn(Echo, name="here")
     error = in_a_thread(lambda: asyncio.run(system.serve()))
     assert isinstance(error, RuntimeError)
-    assert not system._parts.node.is_started
+    assert not node_of(system).is_started
     async with system:
         await system.wait_ready(BOUND)
 
@@ -371,7 +373,7 @@ async def test_objects_that_cannot_be_called_are_refused(wrong: Any) -> None:
     for given in ((wrong, print), (bytes, wrong)):
         with pytest.raises(TypeError, match="must be a function or another callable"):
             system.set_snapshot_callbacks(*given)
-    assert not system._parts.raft_host.applier.is_active
+    assert not raft_host_of(system).applier.is_active
     system.set_apply_callback(print)
     with pytest.raises(TypeError):
         system.set_apply_callback(wrong)

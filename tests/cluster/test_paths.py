@@ -17,6 +17,7 @@ from casty.cli.node.settings import settings_from
 from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
 from tests.cluster.harness import until
+from tests.network.inside import node_of
 from tests.network.test_tls import authority
 from tests.support import ROOT
 
@@ -166,6 +167,6 @@ def test_an_absolute_path_needs_no_working_directory(tmp_path: Path, monkeypatch
     gone.mkdir()
     monkeypatch.chdir(gone)
     gone.rmdir()
-    assert DistributedActorSystem("127.0.0.1", 0)._parts.node.options.directory is None
+    assert node_of(DistributedActorSystem("127.0.0.1", 0)).options.directory is None
     store = tmp_path / "store"
-    assert DistributedActorSystem("127.0.0.1", 0, persistence_dir=store)._parts.node.options.directory == store
+    assert node_of(DistributedActorSystem("127.0.0.1", 0, persistence_dir=store)).options.directory == store

@@ -15,6 +15,7 @@ import pytest
 
 from casty import Actor, ActorSystem, Context, DistributedActorSystem
 from tests.cluster.harness import BOUND, meshed, until, within
+from tests.network.inside import node_of
 
 
 @dataclass
@@ -79,7 +80,7 @@ async def test_serve_blocks_until_shutdown() -> None:
     await system.spawn(MyService, name="my-service")
 
     async def end() -> None:
-        await until(lambda: system._parts.node._tasks)
+        await until(lambda: node_of(system)._tasks)
         assert not ended
         await system.shutdown()
 

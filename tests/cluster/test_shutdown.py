@@ -26,6 +26,8 @@ from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
 from tests.cluster.actors import Counter, Echo, Mute, Total, spawned
 from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, pair, until, within
+from tests.network.inside import mesh_of, node_of
+from tests.remote.inside import messaging_of
 from tests.support.peers import Listener, clogged, peer_of
 
 pytestmark = pytest.mark.event_loops
@@ -67,7 +69,7 @@ async def test_open_asks_and_lookups_and_commands_end_with_the_node() -> None:
         await other.spawn(Mute, name="mute")
         asking = asyncio.create_task((await leader.lookup("mute")).ask(1, timeout=None))
         looking = asyncio.create_task(leader.lookup("nowhere", timeout=BOUND))
-        await until(lambda: leader._parts.remote.asks and leader._parts.remote.lookups.open)
+        await until(lambda: messaging_of(leader).asks and messaging_of(leader).lookups.open)
         applying = asyncio.Event()
 
         async def never(command: object) -> None:
@@ -116,7 +118,7 @@ async def test_an_actor_may_shut_its_system_down() -> None:
     system = client(node_id="a")
     ender = await system.spawn(Ender)
     serving = asyncio.create_task(system.serve())
-    await until(lambda: system._parts.node.is_started and system._parts.node._tasks)
+    await until(lambda: node_of(system).is_started and node_of(system)._tasks)
     assert await ender.ask("end") == "done"
     await within(serving)
     async with client(node_id="b") as block:
@@ -173,7 +175,7 @@ async def test_the_same_order_when_the_body_raises_or_serve_is_cancelled() -> No
     system = client()
     await system.spawn(Last)
     serving = asyncio.create_task(system.serve())
-    await until(lambda: system._parts.node._tasks)
+    await until(lambda: node_of(system)._tasks)
     serving.cancel()
     with pytest.raises(asyncio.CancelledError):
         await serving
@@ -230,7 +232,7 @@ async def test_no_node_is_dialled_after_the_end() -> None:
         await asyncio.sleep(0.15)
         assert listener.count == count
         assert _unfinished() == []
-        assert a._parts.mesh._dial_timer._handle is None
+        assert mesh_of(a)._dial_timer._handle is None
 
 
 def _unfinished() -> list[asyncio.Task[Any]]:

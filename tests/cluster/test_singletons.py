@@ -21,6 +21,8 @@ from casty import (
 from casty.testing import Cluster, Probe
 from casty.types import DeadLetter, Lease
 from tests.cluster.harness import BOUND, client, cluster, meshed, node, others, until, within
+from tests.network.inside import node_of
+from tests.replicated.inside import engine_of, lease_client_of
 from tests.support import logged
 
 pytestmark = pytest.mark.extended
@@ -57,8 +59,8 @@ async def test_one_node_runs_the_actor_and_all_reach_it() -> None:
         assert found.node_id == where
         assert await found.ask("who", timeout=BOUND) in answers
         assert len(set(refs)) == 3, "each follows the actor by the table of its own node"
-        values = nodes[0]._parts.node.wire.values
-        assert outside._parts.node.wire.values.decode(values.encode(refs[0])) == found
+        values = node_of(nodes[0]).wire.values
+        assert node_of(outside).wire.values.decode(values.encode(refs[0])) == found
 
 
 async def test_the_next_node_runs_it_at_once_after_a_shutdown() -> None:
@@ -150,7 +152,7 @@ async def test_an_ask_ends_with_its_node() -> None:
     async def fail() -> None:
         async with node(size=1) as alone:
             ref = await alone.singleton("scheduler", Scheduler)
-            alone._parts.node.failure.happen(StorageError("the disk is gone"))
+            node_of(alone).failure.happen(StorageError("the disk is gone"))
             with pytest.raises(ActorStoppedError, match="the disk is gone"):
                 await ref.ask("who", timeout=None)
 
@@ -219,12 +221,12 @@ async def test_the_actor_is_stopped_before_the_lease_ends(
         await alone.wait_ready(BOUND)
         ref = await alone.singleton("stubborn", make, duration=1.0)
         go_on = await ref.ask("work", timeout=BOUND)
-        (renewer,) = alone._parts.leases._renewers
+        (renewer,) = lease_client_of(alone)._renewers
         renewer.lose("the test says so")
         if resists:
             await until(lambda: [line for line in logged(caplog) if "cannot be stopped" in line])
             assert not leases[0].is_held
-            assert alone._parts.replicas.leases.grants["$singleton/stubborn"].token == leases[0].token
+            assert engine_of(alone).leases.grants["$singleton/stubborn"].token == leases[0].token
             go_on.set()
         else:
             await until(lambda: seen == ["cancelled", True])

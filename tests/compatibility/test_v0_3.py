@@ -15,7 +15,6 @@ import casty
 from casty import DistributedActorSystem
 from casty.cli.admin.backup import log_of_restore
 from casty.cli.main import main
-from casty.cluster.system import parts_of
 from casty.log.apply.snapshot_format import read_chunks, read_contents
 from casty.log.disk.restore import begin_new_cluster
 from casty.raft.types import NodeId
@@ -24,6 +23,7 @@ from casty.replicated.store.state_machine import Store
 from casty.storage import snapshots
 from casty.testing import check_backup
 from tests.compatibility.shop import BACKUP_TIME, TEA, Cart, Charge, Get, Ship, Size, cli, setup
+from tests.replicated.inside import store_of
 
 BACKUP = Path(__file__).with_name("v0_3.backup")
 
@@ -200,7 +200,7 @@ async def test_a_feed_with_repeated_tombstones_continues(virtual_time: None) -> 
 async def test_old_tombstones_expire_without_disturbing_a_new_one(virtual_time: None) -> None:
     """CHANGES-1: the six tombstones written by 0.3 have no pointers."""
     async with restored(after=7 * 86_400 - BACKUP_TIME - 10) as system:
-        store = parts_of(system).replicas.store
+        store = store_of(system)
         _, cursor = await read_feed(system, None)
         await system.ref("feed/back").ask("stop")
         assert store.data.count(CHANGES) == 8
@@ -213,6 +213,6 @@ async def test_old_tombstones_expire_without_disturbing_a_new_one(virtual_time: 
 
 async def test_sessions_stay_open_until_they_have_been_idle_for_an_hour(virtual_time: None) -> None:
     async with restored(after=3500) as system:
-        assert parts_of(system).replicas.store.data.count(SESSIONS) == 2
+        assert store_of(system).data.count(SESSIONS) == 2
         await asyncio.sleep(120)
-        assert parts_of(system).replicas.store.data.count(SESSIONS) == 0
+        assert store_of(system).data.count(SESSIONS) == 0

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from casty import DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext
-from casty.cluster.system import parts_of
 from casty.raft.node import Raft
 from casty.testing import Cluster
 from casty.types import LogPosition
+from tests.log.inside import raft_host_of
 
 
 @dataclass(frozen=True)
@@ -86,6 +86,6 @@ async def commit(cluster: Cluster, command: object, timeout: float = 5.0) -> Non
 
 def raft_of(system: DistributedActorSystem) -> Raft:
     """The consensus core of a member that has started."""
-    raft = parts_of(system).raft_host.raft
+    raft = raft_host_of(system).raft
     assert raft is not None
     return raft

@@ -31,6 +31,8 @@ from tests.cluster.harness import (
     within,
 )
 from tests.log.harness import raft_of
+from tests.log.inside import raft_host_of
+from tests.values.inside import types_of
 
 
 @dataclass(frozen=True)
@@ -69,7 +71,7 @@ async def test_false_means_certainly_not_appended() -> None:
     starting = node(size=1, node_id="n")
     serving = asyncio.create_task(starting.serve())
     await asyncio.sleep(0)
-    assert starting._parts.raft_host.raft is None
+    assert raft_host_of(starting).raft is None
     assert await starting.append_command("x") is False
     await starting.shutdown()
     await asyncio.gather(serving, return_exceptions=True)
@@ -110,7 +112,7 @@ async def test_a_cancelled_append_leaves_no_open_call() -> None:
         with pytest.raises(asyncio.CancelledError):
             await appending
         assert await alone.append_command("y")
-        assert not alone._parts.raft_host.proposals._appending
+        assert not raft_host_of(alone).proposals._appending
 
 
 @pytest.mark.extended
@@ -173,7 +175,7 @@ async def test_a_command_that_a_node_cannot_read_ends_raft_there() -> None:
         async with cluster() as nodes:
             leader = await leader_of(nodes)
             other = others(nodes, leader)[0]
-            other._parts.types._trusted = ()
+            types_of(other)._trusted = ()
             other.set_apply_callback(lambda command: None)
             leader.register_type(Point)
             assert await leader.append_command(Point(1))

@@ -27,6 +27,8 @@ from tests.cluster.harness import (
     within,
 )
 from tests.log.harness import raft_of
+from tests.log.inside import raft_host_of
+from tests.network.inside import mesh_of, node_of
 from tests.support import settle
 
 
@@ -140,11 +142,11 @@ async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
         connection.hold()
         assert await leader.append_command("second", timeout=BOUND)  # with the other follower's help
         waiting = asyncio.create_task(late.wait_ready(BOUND))
-        await until(lambda: late._parts.raft_host.readiness.waiters)
+        await until(lambda: raft_host_of(late).readiness.waiters)
         request = connection._decoder.next_frame()  # the first that waits: it left before the call
         assert request is not None
         assert request.type == p.APPEND_ENTRIES_REQ
-        late._parts.mesh.frame_received(connection, request)
+        mesh_of(late).frame_received(connection, request)
         await settle()
         assert late.commit_index < leader.commit_index
         assert not waiting.done()
@@ -174,7 +176,7 @@ async def test_the_wait_continues_with_a_new_leader() -> None:
         for each in left:
             accepted(each, str(leader.node_id), "raft").hold()
         waiting = [asyncio.create_task(each.wait_ready()) for each in left]
-        await until(lambda: all(each._parts.raft_host.readiness.waiters for each in left))
+        await until(lambda: all(raft_host_of(each).readiness.waiters for each in left))
         assert not any(task.done() for task in waiting)
         await leader.shutdown()
         await within(asyncio.gather(*waiting))
@@ -269,12 +271,12 @@ async def test_an_ended_wait_leaves_nothing_open() -> None:
         leaving.cancel()
         with pytest.raises(asyncio.CancelledError):
             await leaving
-        assert not follower._parts.raft_host.readiness.waiters
-        assert len(follower._parts.mesh.pings) == 0
+        assert not raft_host_of(follower).readiness.waiters
+        assert len(mesh_of(follower).pings) == 0
         raft = raft_of(follower)
         await until(lambda: not raft._state.barriers)
-        assert not follower._parts.raft_host.applier._callback.applied._waiting
-        assert not follower._parts.raft_host.applier.in_store._waiting
+        assert not raft_host_of(follower).applier._callback.applied._waiting
+        assert not raft_host_of(follower).applier.in_store._waiting
 
 
 async def test_the_call_waits_for_the_start_of_the_node(tmp_path: Path) -> None:
@@ -282,7 +284,7 @@ async def test_the_call_waits_for_the_start_of_the_node(tmp_path: Path) -> None:
     starting = node(size=1, node_id="n1", persistence_dir=tmp_path / "d")
     serving = asyncio.create_task(starting.serve())
     await asyncio.sleep(0)
-    assert starting._parts.raft_host.raft is None
+    assert raft_host_of(starting).raft is None
     await starting.wait_ready(BOUND)
     assert starting.is_leader
     second = node(size=1, node_id="n1", persistence_dir=tmp_path / "d")
@@ -309,8 +311,8 @@ async def test_a_failing_state_machine_ends_the_wait() -> None:
             appending = asyncio.create_task(alone.append_command("x", timeout=None))
             await until(lambda: alone.commit_index == 2)
             waiting = asyncio.create_task(alone.wait_ready())
-            await until(lambda: alone._parts.raft_host.applier._callback.applied._waiting)
-            alone._parts.node.failure.happen(StorageError("no sense"))
+            await until(lambda: raft_host_of(alone).applier._callback.applied._waiting)
+            node_of(alone).failure.happen(StorageError("no sense"))
             try:
                 await asyncio.sleep(BOUND)
             finally:
@@ -330,9 +332,9 @@ async def test_the_pong_of_a_regular_ping_is_not_an_answer() -> None:
         connection = accepted(follower, str(leader.node_id), "raft")
         connection.heard_at -= 60
         connection.hold()
-        follower._parts.node.tick()
+        node_of(follower).tick()
         waiting = asyncio.create_task(follower.wait_ready(BOUND))
-        waiters = follower._parts.raft_host.readiness.waiters
+        waiters = raft_host_of(follower).readiness.waiters
         await until(lambda: any(each.pings for each in waiters))
         (waiter,) = waiters
         assert set(waiter.pings.values()).isdisjoint({0})

@@ -25,6 +25,7 @@ from tests.cluster.harness import (
     within,
 )
 from tests.log.harness import raft_of
+from tests.network.inside import identity_of, node_of
 
 pytestmark = pytest.mark.extended
 
@@ -35,11 +36,11 @@ async def test_a_restarted_cluster_has_lost_nothing(tmp_path: Path) -> None:
         leader = await leader_of(nodes)
         assert await asyncio.gather(*(leader.append_command(n) for n in range(20))) == [True] * 20
         assert leader.persistence_dir == tmp_path / str(leader.node_id)
-        before = {each._parts.node.server for each in nodes}
+        before = {node_of(each).server for each in nodes}
         term = raft_of(leader).status().term
     async with cluster(each=lambda n: {**durable(tmp_path)(n), "node_id": None}) as nodes:
         machines = [Recorder(each) for each in nodes]
-        assert {each._parts.node.server for each in nodes} == before
+        assert {node_of(each).server for each in nodes} == before
         leader = await append(nodes, "again")
         await until(lambda: all(machine.commands == [*range(20), "again"] for machine in machines))
         assert raft_of(leader).status().term > term
@@ -73,7 +74,7 @@ async def test_a_follower_that_lacks_dropped_entries_gets_the_snapshot_in_chunks
         carts = {each.node_id: Cart(each) for each in nodes}
         leader = await append(nodes, {"key": "a", "value": "x"})
         away = others(nodes, leader)[0]
-        name = away._parts.node.identity.node_id
+        name = identity_of(away).node_id
         await away.shutdown()
         for number in range(10):
             assert await leader.append_command({"key": f"k{number}", "value": "y" * 30_000})
@@ -107,7 +108,7 @@ async def test_an_entry_that_no_longer_fits_a_frame_does_not_end_the_leader(
             again.append(await stack.enter_async_context(one))
         await until(lambda: "cannot be brought up to date" in caplog.text)
         await append(again, "y")
-        assert [one._parts.node.failure.error for one in again] == [None] * 3
+        assert [node_of(one).failure.error for one in again] == [None] * 3
 
 
 async def test_snapshot_every_compacts_the_log_by_itself(tmp_path: Path) -> None:

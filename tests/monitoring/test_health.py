@@ -7,13 +7,14 @@ import asyncio
 import pytest
 
 from casty import DistributedActorSystem
-from casty.cluster.system import parts_of
 from casty.errors import StorageError
 from casty.metrics import Collector
 from casty.testing import Cluster
 from casty.types import LogPosition, NodeHealth
 from tests.log.harness import Values, commit
+from tests.log.inside import raft_host_of
 from tests.monitoring.test_metrics import scrape
+from tests.network.inside import node_of
 
 
 class Slow(Values):
@@ -101,7 +102,7 @@ async def test_after_a_restart_of_all_a_member_waits_for_the_first_commit(cluste
 async def test_an_impaired_member_is_live_but_not_ready(cluster: Cluster) -> None:
     async def impair(system: DistributedActorSystem) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(type(parts_of(system).raft_host.health), "impairment", "it needs a callback")
+            patch.setattr(type(raft_host_of(system).health), "impairment", "it needs a callback")
             assert system.health() == NodeHealth(True, False, "it is impaired: it needs a callback")
             assert (await scrape_here(system))["node_impaired"] == 1
 
@@ -119,8 +120,8 @@ async def test_a_node_that_is_removed_leaves_or_has_failed_is_not_ready(cluster:
         assert not system.health().is_live
 
     async def fail(system: DistributedActorSystem) -> NodeHealth:
-        parts_of(system).node.failure.error = StorageError("no disk")
-        health, parts_of(system).node.failure.error = system.health(), None
+        node_of(system).failure.error = StorageError("no disk")
+        health, node_of(system).failure.error = system.health(), None
         return health
 
     test = await start(cluster)

@@ -31,6 +31,7 @@ from casty.network.address import Address, parse_address
 from casty.types import NodeHealth
 from tests.cli.test_jobs import Ship, enqueue, setup
 from tests.cluster.harness import cluster, durable, leader_of, node, others, within
+from tests.network.inside import node_of
 from tests.processes import nodes as processes
 from tests.replicated import scripts
 from tests.support.browser import page_at
@@ -78,7 +79,7 @@ async def test_the_port_answers_only_for_its_own_names() -> None:
             head = f"GET /status HTTP/1.1\r\nAccept: */*\r\nhOST: {host}\r\n\r\n".encode()
             assert (await request(port, head)).split()[1] == (b"200" if host in own else b"421"), host
             assert (await request(for_all, head)).split()[1] == b"200"
-        assert system._parts.node.refused == {"host": len(foreign)}
+        assert node_of(system).refused == {"host": len(foreign)}
         twice = b"GET /status HTTP/1.1\r\nHost: localhost\r\nHost: localhost\r\n\r\n"
         assert (await request(port, twice)).split()[1] == b"400"
 

@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from casty.cluster.system import parts_of
 from casty.replicated.execution import actor_stats
 from casty.testing import Cluster
 from tests.cli.test_actors import casty
+from tests.replicated.inside import engine_of
 from tests.replicated.scripts import ADD, COUNT, Do, Scripted, do, setup
 
 
@@ -54,7 +54,7 @@ async def test_the_busiest_are_those_of_the_last_minute(
     lines = (await casty(system, "casty actors top")).splitlines()
     assert lines[0] == "The busiest actors on n1, in the last minute:"
     assert lines[2].split() == ["it/hot", "60"]
-    busiest = parts_of(cluster.systems["n1"]).replicas.telemetry.busiest
+    busiest = engine_of(cluster.systems["n1"]).telemetry.busiest
     assert not busiest.counts
     assert sum(len(kept) for _, kept in busiest._ticks) <= 15
     await asyncio.sleep(61)

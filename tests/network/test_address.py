@@ -8,6 +8,7 @@ from casty import DistributedActorSystem
 from casty.network.address import Address, parse_address
 from casty.network.options import checked_node_id, default_node_id, is_loopback
 from casty.raft.options import Options
+from tests.network.inside import node_of
 
 
 @pytest.mark.parametrize(
@@ -97,4 +98,4 @@ def test_batches_and_chunks_fit_the_smallest_frame() -> None:
 
 
 def _options(frame_bytes_max: int) -> Options:
-    return DistributedActorSystem("", 0, max_frame_size=frame_bytes_max)._parts.node.options.raft
+    return node_of(DistributedActorSystem("", 0, max_frame_size=frame_bytes_max)).options.raft

@@ -27,8 +27,10 @@ from casty.values.packing import weight_of
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
+from tests.network.inside import mesh_of, node_of
 from tests.network.test_roles import context, leader
 from tests.network.test_tls import Authority
+from tests.remote.inside import messaging_of
 from tests.replicated.inside import RawClient
 from tests.support.peers import Peer, frame, peer_of
 
@@ -64,7 +66,7 @@ def setup(system: DistributedActorSystem) -> None:
 
 
 def refused(system: DistributedActorSystem) -> dict[str, int]:
-    return +system._parts.node.refused
+    return +node_of(system).refused
 
 
 async def request(peer: Peer, kind: str, *items: object) -> list[str]:
@@ -158,7 +160,7 @@ async def test_open_asks_and_watches_have_shares(ca: Authority, monkeypatch: pyt
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     async with leader(ca) as n1, peer_of(n1, "web", tls=other) as web:
         await n1.spawn(Silent, name="silent")
-        pools = n1._parts.mesh.gate._pools
+        pools = mesh_of(n1).gate._pools
         async with peer_of(n1, "greedy", tls=greedy) as peer, peer_of(n1, "twin", tls=greedy) as twin:
             peer.send(*[frame(p.ASK_REQ, "silent", {"id": n, "message": "answer"}) for n in range(8)])
             await peer.answer(7)
@@ -184,12 +186,12 @@ async def test_messages_that_a_member_passes_on_have_a_share(monkeypatch: pytest
     n1 = node(size=1, node_id="n1")
     n1.replicate("notes", Notes)
     letters: list[DeadLetter] = []
-    monkeypatch.setattr(type(n1._parts.node.dead_letters), "add", staticmethod(letters.append))
+    monkeypatch.setattr(type(node_of(n1).dead_letters), "add", staticmethod(letters.append))
     async with n1, peer_of(n1) as peer:
         await n1.wait_ready()
         peer.send(*[frame(p.ACTOR_MSG, "notes", number) for number in range(8)])
         await until(lambda: refused(n1) == {"overloaded": 3})
-        await until(lambda: not n1._parts.mesh.gate._pools[0].used)
+        await until(lambda: not mesh_of(n1).gate._pools[0].used)
         assert [letter.message for letter in letters] == [5, 6, 7]
         peer.say(p.ACTOR_MSG, "notes", 8)
         assert (await peer.ask("notes", 9))["value"] == "0123489"
@@ -208,7 +210,7 @@ async def test_observers_do_not_use_the_share_of_requests(monkeypatch: pytest.Mo
             peer.say(p.REQUESTS, "", {"requests": msgpack.packb(["observe", b"", 0, observers])})
             assert await request(peer, "observe", *observers) == ["overloaded"] * 10
             assert await request(peer, "open", *[[n] for n in range(10)]) == [OK] * 10
-        await until(lambda: not any(pool.used for pool in n1._parts.mesh.gate._pools))
+        await until(lambda: not any(pool.used for pool in mesh_of(n1).gate._pools))
         assert refused(n1) == {"observers": 1}
 
 
@@ -224,12 +226,12 @@ async def test_the_party_with_the_largest_buffers_loses_a_connection(
     async with leader(ca) as n1, peer_of(n1, tls=other, **LIGHT) as web, AsyncExitStack() as stack:
         await n1.spawn(Echo, name="echo")
         web.send(largest[:-1])
-        connections = set(n1._parts.mesh.gate.clients)
+        connections = set(mesh_of(n1).gate.clients)
         for _ in range(4):
             peer = await stack.enter_async_context(peer_of(n1, tls=greedy, **LIGHT))
             peer.stop_reading()
             peer.send(large if is_reply else large[:-1])
-            connections.update(n1._parts.mesh.gate.clients)
+            connections.update(mesh_of(n1).gate.clients)
         await until(lambda: refused(n1).get("buffers") and any(each.lost for each in connections))
         assert not any(each.buffered_bytes for each in connections if each.lost)
         web.send(largest[-1:])
@@ -315,7 +317,7 @@ async def test_no_heavy_value_of_a_client_is_decoded(monkeypatch: pytest.MonkeyP
         peer.say(p.ACTOR_MSG, "echo", HEAVY)
         peer.say(p.PING, "", {"id": 1, "pong": False, "more": HEAVY})
         assert await peer.error() == ("BAD_PAYLOAD", "CLIENT-6")
-        await until(lambda: n1._parts.remote.reaches(NodeId("peer")))
+        await until(lambda: messaging_of(n1).reaches(NodeId("peer")))
         asking = asyncio.create_task(n1.ref("it", node="peer").ask(1))
         said = await peer.next_of(p.ASK_REQ)
         peer.say(p.ASK_RES, "", {"id": said.payload["id"], "value": HEAVY})
@@ -357,7 +359,7 @@ async def test_heavy_frames_of_many_connections_leave_time_for_others(monkeypatc
             events.append(message.message[0])
             asyncio.get_running_loop().call_soon(events.append, "other work")
 
-        monkeypatch.setitem(a._parts.mesh._handlers, p.ACTOR_MSG, handle)
+        monkeypatch.setitem(mesh_of(a)._handlers, p.ACTOR_MSG, handle)
         peers = [await stack.enter_async_context(peer_of(a, f"p{number}")) for number in range(3)]
         for number, peer in enumerate(peers):
             peer.send(*[frame(p.ACTOR_MSG, "it", [2 * number + each] * 5000) for each in range(2)])
@@ -383,7 +385,7 @@ async def test_small_frames_of_many_connections_share_the_time_of_an_iteration(
                 pass
 
         monkeypatch.setattr(admission, "TURN_SECONDS", 0.002)
-        monkeypatch.setitem(n1._parts.mesh._handlers, p.ACTOR_MSG, handle)
+        monkeypatch.setitem(mesh_of(n1)._handlers, p.ACTOR_MSG, handle)
         peers = [await stack.enter_async_context(peer_of(n1, f"greedy:{n}", tls=greedy)) for n in range(8)]
         peers.append(await stack.enter_async_context(peer_of(n1, "web", tls=other)))
         for number, peer in enumerate(peers):

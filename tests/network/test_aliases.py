@@ -6,6 +6,7 @@ import pytest
 
 from casty.raft.types import NodeId
 from tests.cluster.harness import client, dialled, meshed, until
+from tests.network.inside import address_book_of
 from tests.network.test_dialling import resolve
 from tests.support.peers import Listener, peer_of
 
@@ -19,7 +20,7 @@ async def test_another_name_of_a_connected_node_gets_no_hello(monkeypatch: pytes
         await meshed(a, b)
         route = dialled(b, "a")
         async with peer_of(b, "evil", address=f"alias.test:{a.listen.port}"):
-            await until(lambda: b._parts.mesh.address_book.address_of(NodeId("evil")) is None)
+            await until(lambda: address_book_of(b).address_of(NodeId("evil")) is None)
         assert route.is_open
 
 
@@ -31,6 +32,6 @@ async def test_an_answer_of_another_node_replaces_no_route() -> None:
         async with peer_of(a, "evil", address=proxy.address):
             second = await proxy.next()
             second.send(real.hello(address=seed.address))
-            await until(lambda: a._parts.mesh.address_book.address_of(NodeId("evil")) is None)
+            await until(lambda: address_book_of(a).address_of(NodeId("evil")) is None)
             await second.refused()
         assert route.is_open

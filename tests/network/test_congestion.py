@@ -13,6 +13,9 @@ from casty.network import send_queue
 from casty.types import DeadLetter
 from tests.cluster.actors import Echo, Keeper, Mute, spawned
 from tests.cluster.harness import accepted, client, cluster, dialled, others, pair, until, within
+from tests.log.inside import raft_host_of
+from tests.network.inside import mesh_of, node_of, routes_of
+from tests.remote.inside import messaging_of
 from tests.support.peers import Listener, clogged, dialling, peer_of
 from tests.support.steady_loop import block
 
@@ -131,7 +134,7 @@ async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatc
 async def test_a_node_that_was_blocked_after_its_ping_reads_before_it_judges() -> None:
     """PEER-9: uvloop runs its timers before it reads."""
     async with pair() as (a, b):
-        connection, mesh = dialled(b, str(a.node_id)), b._parts.mesh
+        connection, mesh = dialled(b, str(a.node_id)), mesh_of(b)
         connection.heard_at = connection.pinged_at = mesh._next_tick = asyncio.get_running_loop().time() - 10
         mesh._tick()
         assert connection.is_open
@@ -152,7 +155,7 @@ async def test_a_sender_that_is_cancelled_while_it_waits_has_sent_nothing() -> N
         assert len((await peer.next()).payload) == 15 << 20
         assert [(await peer.next()).payload for _ in range(2)] == ["first", "fourth"]
         await within(asyncio.gather(tasks[0], tasks[3]))
-        assert len(a._parts.remote.asks) == 0
+        assert len(messaging_of(a).asks) == 0
 
 
 async def test_many_small_messages_wait_and_none_is_lost() -> None:
@@ -177,15 +180,15 @@ async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection()
     ):
         ref = a.ref("x", node="peer")
         waiting = [asyncio.create_task(ref.send(number)) for number in range(3)]
-        await until(lambda: len(a._parts.remote.reach_waiters) == 3)
-        look_again = a._parts.remote._look_again
+        await until(lambda: len(messaging_of(a).reach_waiters) == 3)
+        look_again = messaging_of(a)._look_again
 
         def newcomer() -> None:
             look_again()
-            waiting.append(asyncio.Task(ref.send(3), loop=a._parts.node.loop, eager_start=True))
+            waiting.append(asyncio.Task(ref.send(3), loop=node_of(a).loop, eager_start=True))
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(type(a._parts.remote), "_look_again", lambda self: newcomer())
+            patch.setattr(type(messaging_of(a)), "_look_again", lambda self: newcomer())
             peer = await listener.greeted()
             await until(lambda: len(waiting) > 3)
         assert [(await peer.next()).payload for _ in range(4)] == list(range(4))
@@ -224,7 +227,7 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected(
             await until(lambda: len(mute.asked) == 40)
             for ctx in mute.asked:
                 ctx.reply(bytes(1 << 20))
-            await until(lambda: not a._parts.mesh.routes.accepted)
+            await until(lambda: not routes_of(a).accepted)
     assert "does not read" in caplog.text
 
 
@@ -235,7 +238,7 @@ async def test_asks_do_not_delay_raft() -> None:
         leader = next(node for node in nodes if node.is_leader)
         other = others(nodes, leader)[0]
         await leader.spawn(Echo, name="echo")
-        raft = leader._parts.raft_host.raft
+        raft = raft_host_of(leader).raft
         assert raft is not None
         term = raft.status().term
         ref = await other.lookup("echo")

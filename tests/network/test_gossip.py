@@ -11,6 +11,7 @@ from casty.base import _protocol as p
 from casty.raft.types import ServerId, StoreId
 from tests.cluster.actors import Echo
 from tests.cluster.harness import client, cluster, dialled, free_port, meshed, until, within
+from tests.network.inside import address_book_of, identity_of, mesh_of, node_of
 from tests.support.peers import Listener, peer_of
 
 
@@ -18,33 +19,31 @@ async def test_an_outdated_peer_list_does_not_disturb_an_open_connection() -> No
     """PEER-4: a peer list that names another node at that address is ignored."""
     async with Listener() as listener, client(node_id="a") as a, client(a, node_id="b") as b:
         await meshed(a, b)
-        connection = dialled(a, b._parts.node.identity.node_id)
+        connection = dialled(a, identity_of(b).node_id)
         async with peer_of(a, "gossip", address=listener.address, boot_id=listener.boot_id) as peer:
             ghosts = [["ghost", str(b.listen)], ["gossip2", str(b.listen)], ["me", str(a.listen)]]
             peer.say(p.PEER_LIST, "gossip", {"peers": ghosts})
             await peer.ask("nobody", 1)
             await listener.greeted("gossip")
-            assert dialled(a, b._parts.node.identity.node_id) is connection
-            assert not [
-                who for who, _ in a._parts.mesh.address_book.known() if who in ("ghost", "gossip2", "me")
-            ]
+            assert dialled(a, identity_of(b).node_id) is connection
+            assert not [who for who, _ in address_book_of(a).known() if who in ("ghost", "gossip2", "me")]
     async with client(node_id="a") as a:
         port = free_port()
         async with client(a, node_id="old", port=port) as old:
             await meshed(a, old)
         async with client(a, node_id="new", port=port) as new:
             await meshed(a, new)
-            connection = dialled(a, new._parts.node.identity.node_id)
-            assert "old" in dict(a._parts.mesh.address_book.known())
-            a._parts.mesh._dial_due()
-            a._parts.mesh._dial_due()
+            connection = dialled(a, identity_of(new).node_id)
+            assert "old" in dict(address_book_of(a).known())
+            mesh_of(a)._dial_due()
+            mesh_of(a)._dial_due()
             assert await within(_echo(a, new)) == "hi"
-            assert dialled(a, new._parts.node.identity.node_id) is connection
+            assert dialled(a, identity_of(new).node_id) is connection
 
 
 async def _echo(here: DistributedActorSystem, there: DistributedActorSystem) -> Any:
     await there.spawn(Echo, name="echo")
-    return await here.ref("echo", node=there._parts.node.identity.node_id).ask("hi")
+    return await here.ref("echo", node=identity_of(there).node_id).ask("hi")
 
 
 async def test_malformed_addresses_in_gossip_are_ignored() -> None:
@@ -67,8 +66,8 @@ async def test_malformed_addresses_in_gossip_are_ignored() -> None:
         ]
         peer.say(p.PEER_LIST, "x", {"peers": [*wrong, ["good", listener.address]]})
         await listener.greeted("good")
-        assert {who for who, _ in a._parts.mesh.address_book.known()} == {"x", "c", "d", "good"}
-        await until(lambda: all(not tried.under_way for tried in a._parts.mesh.address_book._attempts.values()))
+        assert {who for who, _ in address_book_of(a).known()} == {"x", "c", "d", "good"}
+        await until(lambda: all(not tried.under_way for tried in address_book_of(a)._attempts.values()))
         assert await peer.ask("nobody", 1)
 
 
@@ -79,7 +78,7 @@ async def test_a_node_that_has_gone_is_not_passed_on() -> None:
             here.say(p.PEER_LIST, "here", {"peers": [["heard", "127.0.0.1:9"]]})
             await here.ask("nobody", 1)
         await until(lambda: "gone" not in a.peers)
-        assert {"gone", "heard"} <= set(dict(a._parts.mesh.address_book.known()))
+        assert {"gone", "heard"} <= set(dict(address_book_of(a).known()))
         async with peer_of(a, "new", greet=False) as new:
             new.send(new.hello())
             await new.next()
@@ -93,7 +92,7 @@ async def test_a_peer_list_is_cut_to_fit_a_frame() -> None:
             told = [[f"node{batch}-{n}", f"{'h' * 240}{batch}-{n}:9"] for n in range(128)]
             peer.say(p.PEER_LIST, "x", {"peers": told})
         await peer.ask("nobody", 1)
-        book = a._parts.mesh.address_book
+        book = address_book_of(a)
         book.keep(ServerId(who, StoreId(bytes(16))) for who, _ in book.known())
         assert sum(len(str(address)) for _, address in book.known()) > 64 << 10
         async with peer_of(a, "y", greet=False) as other:
@@ -107,8 +106,8 @@ async def test_a_peer_list_is_cut_to_fit_a_frame() -> None:
 async def test_the_members_of_the_cluster_are_never_forgotten() -> None:
     """PEER-2: however long they are away."""
     async with cluster(2) as (one, two):
-        one._parts.node.tick()
+        node_of(one).tick()
         await two.shutdown()
         await until(lambda: not one.peers)
-        one._parts.mesh.address_book._forget(one._parts.node.loop.time() + 1e6)
-        assert set(dict(one._parts.mesh.address_book.known())) == {"n2"}
+        address_book_of(one)._forget(node_of(one).loop.time() + 1e6)
+        assert set(dict(address_book_of(one).known())) == {"n2"}

@@ -11,6 +11,7 @@ from casty.base import _protocol as p
 from casty.network import address_book as book_module
 from casty.network import mesh as mesh_module
 from tests.cluster.harness import client, node, until
+from tests.network.inside import node_of, routes_of
 from tests.support.peers import Listener, Peer, frame, peer_of
 
 
@@ -92,10 +93,10 @@ async def test_at_most_64_connections_wait_for_a_hello() -> None:
             await stranger.greet()
         async with peer_of(a) as peer:
             assert await peer.ask("nobody", 1)
-        assert a._parts.node.refused == {"handshakes": 1}
+        assert node_of(a).refused == {"handshakes": 1}
         for stranger in strangers:
             stranger.close()
-        await until(lambda: not a._parts.mesh.routes.all())
+        await until(lambda: not routes_of(a).all())
 
 
 async def test_a_pong_within_one_tick_of_the_clock_shows_that_a_process_is_alive(
@@ -104,8 +105,8 @@ async def test_a_pong_within_one_tick_of_the_clock_shows_that_a_process_is_alive
     """HELLO-7: the clock of uvloop counts milliseconds, and an answer may be faster."""
     monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.25)
     async with client(node_id="a") as a, peer_of(a) as first, peer_of(a, greet=False) as second:
-        clock = a._parts.node.loop.time
-        monkeypatch.setattr(a._parts.node.loop, "time", lambda: (clock() // 0.25 + 1) * 0.25)
+        clock = node_of(a).loop.time
+        monkeypatch.setattr(node_of(a).loop, "time", lambda: (clock() // 0.25 + 1) * 0.25)
         second.send(second.hello())
         answering = asyncio.create_task(first.next())  # it answers pings
         try:

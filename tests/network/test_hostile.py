@@ -17,6 +17,8 @@ from casty.base import _protocol as p
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo, Point
 from tests.cluster.harness import cluster, within
+from tests.log.inside import core_of
+from tests.network.inside import node_of
 from tests.support.peers import Peer, frame, peer_of
 
 pytestmark = pytest.mark.event_loops
@@ -28,13 +30,12 @@ async def served(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, 
     async with cluster(1, **options) as (system,):
         await system.spawn(Echo, name="echo")
         async with peer_of(system, "good") as good:
-            assert system._parts.raft_host.raft is not None
-            term = system._parts.raft_host.raft.status().term
+            term = core_of(system).status().term
             yield system, good
             assert (await good.ask("echo", "well", 99))["value"] == "well"
             assert await system.append_command("well")
-            assert system._parts.node.failure.error is None
-            assert system._parts.raft_host.raft.status().term == term
+            assert node_of(system).failure.error is None
+            assert core_of(system).status().term == term
 
 
 @pytest.mark.parametrize("seed", range(12))

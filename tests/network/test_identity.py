@@ -8,6 +8,7 @@ import pytest
 
 from casty.base import _protocol as p
 from tests.cluster.harness import accepted, client, node, until
+from tests.network.inside import routes_of
 from tests.support.peers import frame, peer_of
 
 
@@ -23,7 +24,7 @@ async def test_a_new_process_gets_the_node_id_of_a_silent_one(
         assert (await newcomer.next()).payload == {"id": 3, "found": False}
         assert await silent.refused() is None
         assert accepted(a, "peer").hello is not None
-        assert not a._parts.mesh.routes.in_id_conflict
+        assert not routes_of(a).in_id_conflict
 
 
 @pytest.mark.extended
@@ -32,7 +33,7 @@ async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.Mon
     monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.5)
     async with client(node_id="a") as a, peer_of(a), peer_of(a, greet=False) as one:
         one.send(one.hello())
-        await until(lambda: len(a._parts.mesh.routes.in_id_conflict) == 1)
+        await until(lambda: len(routes_of(a).in_id_conflict) == 1)
         async with peer_of(a, greet=False) as two:
             two.send(two.hello())
             await one.next()
@@ -41,7 +42,7 @@ async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.Mon
             assert await two.refused() == "NODE_ID_IN_USE"
             boots = {
                 connection.hello.boot_id
-                for connection in a._parts.mesh.routes.accepted.values()
+                for connection in routes_of(a).accepted.values()
                 if connection.hello is not None
             }
             assert boots == {one.boot_id}
@@ -55,7 +56,7 @@ async def test_a_new_process_that_disconnects_replaces_no_incumbent(monkeypatch:
         async with peer_of(a, greet=False) as newcomer:
             newcomer.send(newcomer.hello())
             assert (await incumbent._frame()) is not None  # a ping: the id conflict has begun
-        await until(lambda: not a._parts.mesh.routes.in_id_conflict)
+        await until(lambda: not routes_of(a).in_id_conflict)
         assert await incumbent.ask("nobody", 1)
 
 

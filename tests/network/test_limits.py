@@ -20,6 +20,7 @@ from casty.raft.types import NodeId
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo
 from tests.cluster.harness import client, pair
+from tests.remote.inside import messaging_of
 from tests.support.peers import frame, peer_of
 
 
@@ -76,9 +77,9 @@ async def test_an_actors_name_has_a_limit_and_longer_ones_are_found_nowhere() ->
             b.ref(longest + "x", node="a")
         # Refs that another implementation has sent:
         with pytest.raises(ActorNotFoundError):
-            await b._parts.remote.ref(NodeId("a"), "x" * 65_535).ask(1)
+            await messaging_of(b).ref(NodeId("a"), "x" * 65_535).ask(1)
         with pytest.raises(MessageTooLargeError):
-            await b._parts.remote.ref(NodeId("a"), "x" * 65_536).ask(1)
+            await messaging_of(b).ref(NodeId("a"), "x" * 65_536).ask(1)
         assert await b.ref(longest, node="a").ask(2) == 2
 
 

@@ -18,6 +18,7 @@ from casty.network.address import Address
 from casty.network.connection import Connection
 from casty.network.listener import Listener
 from tests.cluster.harness import client, until, within
+from tests.network.inside import mesh_of, routes_of
 from tests.network.test_tls import authority
 from tests.support.peers import peer_of
 
@@ -49,8 +50,8 @@ async def test_a_name_with_two_addresses_has_one_port() -> None:
                 _, writer = await asyncio.open_connection(place, a.listen.port)
                 writer.close()
                 reached += 1
-        assert a._parts.mesh.listener is not None
-        assert reached == len(a._parts.mesh.listener._sockets) > 0
+        assert mesh_of(a).listener is not None
+        assert reached == len(mesh_of(a).listener._sockets) > 0
 
 
 @pytest.mark.parametrize("left", [0, 1, 2], ids=["none", "IPv4", "both"])
@@ -74,8 +75,7 @@ async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: p
 async def test_the_second_listener_on_a_port_gets_an_error_with_the_address() -> None:
     """Both may bind the port before either listens."""
     one, two = (
-        Listener(_no_connection, client(node_id="a")._parts.mesh.gate, tls=None, tls_seconds=1)
-        for _ in range(2)
+        Listener(_no_connection, mesh_of(client(node_id="a")).gate, tls=None, tls_seconds=1) for _ in range(2)
     )
     address = await one.listen(Address("127.0.0.1", 0))
     await two.listen(address)
@@ -94,8 +94,8 @@ def _no_connection() -> Connection:
 async def test_both_ends_of_a_connection_send_small_frames_at_once() -> None:
     """PEER-10: an answer does not wait for the acknowledgement of the one before it."""
     async with client(node_id="a") as a, client(a, node_id="b") as b:
-        await until(lambda: a._parts.mesh.routes.all() and b._parts.mesh.routes.all())
-        for connection in (*a._parts.mesh.routes.all(), *b._parts.mesh.routes.all()):
+        await until(lambda: routes_of(a).all() and routes_of(b).all())
+        for connection in (*routes_of(a).all(), *routes_of(b).all()):
             assert connection._transport is not None
             end = connection._transport.get_extra_info("socket")
             assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY), connection
@@ -110,13 +110,13 @@ async def test_an_invalid_host_name_is_refused() -> None:
 async def test_a_connection_in_its_tls_handshake_counts_as_pending(tmp_path: Path) -> None:
     """The limit pending_hellos_max: a TLS handshake that never ends counts like a missing hello."""
     async with client(node_id="a", tls=authority(tmp_path).issue("a")) as a:
-        handshakes = a._parts.mesh.gate.handshakes
+        handshakes = mesh_of(a).gate.handshakes
         async with dialled_by(a.listen, PENDING_HELLOS_MAX + 3) as readers:
             for reader in readers[:3]:
                 assert await within(reader.read()) == b""
             assert len(handshakes) == PENDING_HELLOS_MAX
         await until(lambda: not handshakes)
-        assert not a._parts.mesh.routes.all()
+        assert not routes_of(a).all()
 
 
 async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> None:
@@ -124,14 +124,14 @@ async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> Non
     for tls in (None, authority(tmp_path).issue("a")):
         async with client(node_id="a", tls=tls) as a:
             pairs = [await asyncio.open_connection(*a.listen) for _ in range(3)]
-            assert a._parts.mesh.listener is not None
-            await until(lambda: a._parts.mesh.gate.handshakes)
+            assert mesh_of(a).listener is not None
+            await until(lambda: mesh_of(a).gate.handshakes)
             await within(a.shutdown())
             for reader, writer in pairs:
                 with contextlib.suppress(ConnectionError):
                     assert await within(reader.read()) == b""
                 writer.close()
-            assert not a._parts.mesh.listener._joining
+            assert not mesh_of(a).listener._joining
         assert {task for task in asyncio.all_tasks() if task is not asyncio.current_task()} == set()
 
 
@@ -180,7 +180,7 @@ async def test_a_pause_ends_with_its_listener(monkeypatch: pytest.MonkeyPatch) -
     async with client(node_id="a") as a:
         monkeypatch.setattr(socket.socket, "accept", accept)
         async with dialled_by(a.listen, 1):
-            assert a._parts.mesh.listener is not None
-            await until(lambda: a._parts.mesh.listener and a._parts.mesh.listener._retries)
+            assert mesh_of(a).listener is not None
+            await until(lambda: mesh_of(a).listener and mesh_of(a).listener._retries)
             await a.shutdown()
             await asyncio.sleep(0.03)

@@ -13,6 +13,7 @@ import pytest
 from casty.network.address import Address
 from tests.cluster.actors import Echo
 from tests.cluster.harness import client, free_port, meshed, until, within
+from tests.network.inside import address_book_of, identity_of, routes_of
 from tests.support import logged
 from tests.support.peers import Listener, peer_of
 
@@ -60,8 +61,8 @@ async def test_a_node_that_comes_back_on_another_port_is_found_there() -> None:
         for _ in range(2):
             async with client(b, node_id="a") as a:
                 await meshed(a, b)
-                boots.append(a._parts.node.identity.boot_id)
-                ports.append(b.peers[a._parts.node.identity.node_id].port)
+                boots.append(identity_of(a).boot_id)
+                ports.append(b.peers[identity_of(a).node_id].port)
                 assert ports[-1] == a.listen.port
             await until(lambda: not b.peers)
         assert boots[0] != boots[1]
@@ -83,7 +84,7 @@ async def test_a_node_ignores_its_own_address_among_the_seeds(caplog: pytest.Log
             await meshed(a, b)
             await until(lambda: bool(said_of_itself(caplog)))
             assert set(a.peers) == {"b"}
-            assert list(a._parts.mesh.address_book.seeds) == [Address("localhost", port)]
+            assert list(address_book_of(a).seeds) == [Address("localhost", port)]
     assert said_of_itself(caplog) == [f"localhost:{port} is this node's own address"]
 
 
@@ -95,8 +96,8 @@ async def test_a_node_recognises_itself_behind_a_forwarded_port(caplog: pytest.L
         reader, writer = await asyncio.open_connection(*a.listen)
         writer.write(await outside.reader.read(1 << 16))
         outside.send(await reader.read(1 << 16))
-        await until(lambda: Address("127.0.0.1", forwarder.port) in a._parts.mesh.address_book._own)
-        assert a._parts.mesh.address_book.next_due() is None
+        await until(lambda: Address("127.0.0.1", forwarder.port) in address_book_of(a)._own)
+        assert address_book_of(a).next_due() is None
         writer.close()
     assert said_of_itself(caplog) == [f"{forwarder.address} is this node's own address"]
 
@@ -107,12 +108,12 @@ async def test_two_names_for_one_node_give_one_connection() -> None:
         port = a.listen.port
         async with client(f"127.0.0.1:{port}", f"localhost:{port}", node_id="b") as b:
             await meshed(a, b)
-            await until(lambda: all(who == "a" for who in b._parts.mesh.address_book._seeds.values()))
-            await until(lambda: b._parts.mesh.address_book.next_due() is None)
+            await until(lambda: all(who == "a" for who in address_book_of(b)._seeds.values()))
+            await until(lambda: address_book_of(b).next_due() is None)
             await a.spawn(Echo, name="echo")
             assert await b.ref("echo", node="a").ask(1) == 1
-            assert len(b._parts.mesh.routes.dialled) == 1
-            await until(lambda: len(a._parts.mesh.routes.accepted) == 1)
+            assert len(routes_of(b).dialled) == 1
+            await until(lambda: len(routes_of(a).accepted) == 1)
 
 
 @pytest.mark.needs("ipv6")
@@ -121,17 +122,17 @@ async def test_ipv6_addresses_go_in_brackets() -> None:
     async with client(host="[::1]", node_id="a") as a, client(f"[::1]:{a.listen.port}", host="::1") as b:
         assert b.node_id == f"::1:{b.listen.port}"
         await meshed(a, b)
-        assert str(b.peers[a._parts.node.identity.node_id]) == f"[::1]:{a.listen.port}"
+        assert str(b.peers[identity_of(a).node_id]) == f"[::1]:{a.listen.port}"
 
 
 async def test_a_wildcard_host_is_dialled_where_its_connection_came_from() -> None:
     """PEER-4; rule 61: the default node id is not 0.0.0.0, because three such nodes would have one id."""
     async with client(node_id="a") as a, client(a, host="0.0.0.0") as b, client(a, host="") as c:
         await meshed(a, b, c)
-        assert a.peers[b._parts.node.identity.node_id] == Address("127.0.0.1", b.listen.port)
-        assert "0.0.0.0" not in b._parts.node.identity.node_id
-        assert b._parts.node.identity.node_id.endswith(f":{b.listen.port}")
-        assert b._parts.node.identity.node_id != c._parts.node.identity.node_id
+        assert a.peers[identity_of(b).node_id] == Address("127.0.0.1", b.listen.port)
+        assert "0.0.0.0" not in identity_of(b).node_id
+        assert identity_of(b).node_id.endswith(f":{b.listen.port}")
+        assert identity_of(b).node_id != identity_of(c).node_id
 
 
 async def test_other_nodes_dial_the_advertised_address() -> None:
@@ -139,8 +140,8 @@ async def test_other_nodes_dial_the_advertised_address() -> None:
     async with Listener() as listener, client(advertise=listener.address) as a:
         assert a.node_id == listener.address
         async with client(a, node_id="b") as b:
-            await until(lambda: dict(b._parts.mesh.address_book.known()))
-            assert dict(b._parts.mesh.address_book.known()) == {a.node_id: Address("127.0.0.1", listener.port)}
+            await until(lambda: dict(address_book_of(b).known()))
+            assert dict(address_book_of(b).known()) == {a.node_id: Address("127.0.0.1", listener.port)}
         async with peer_of(a, greet=False) as peer:
             hello = await peer.greet()
             assert hello.payload["address"] == listener.address

@@ -27,6 +27,8 @@ from tests.cluster.harness import (
     until,
     within,
 )
+from tests.log.inside import core_of, raft_host_of
+from tests.network.inside import routes_of
 from tests.network.test_dialling import dropping
 from tests.support.peers import Listener, frame, peer_of
 
@@ -40,7 +42,7 @@ def nowhere() -> str:
 async def one_way() -> AsyncIterator[tuple[DistributedActorSystem, DistributedActorSystem]]:
     """Node b has dialled a, which cannot dial b."""
     async with client(node_id="a") as a, client(a, node_id="b", advertise=nowhere()) as b:
-        await until(lambda: (NodeId("b"), "actor") in a._parts.mesh.routes.reverse)
+        await until(lambda: (NodeId("b"), "actor") in routes_of(a).reverse)
         yield a, b
 
 
@@ -55,8 +57,8 @@ async def test_a_node_that_cannot_dial_the_others_can_lead(tmp_path: Path) -> No
             await leader.append_command("one", timeout=0.05)
         await until(
             lambda: (
-                leader._parts.raft_host.raft is not None
-                and leader._parts.raft_host.raft.status().durable_index > leader.commit_index
+                raft_host_of(leader).raft is not None
+                and core_of(leader).status().durable_index > leader.commit_index
             )
         )
         names = str(leader.node_id), str(other.node_id)
@@ -91,7 +93,7 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
     """PEER-13, MSG-2: frames stay on the connection that b dialled while it is open."""
     port = free_port()
     async with client(node_id="a") as a, client(a, node_id="b", advertise=f"127.0.0.1:{port}") as b:
-        await until(lambda: (NodeId("b"), "actor") in a._parts.mesh.routes.reverse)
+        await until(lambda: (NodeId("b"), "actor") in routes_of(a).reverse)
         keeper = await spawned(b, Keeper(), "keeper")
 
         async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -100,7 +102,7 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
 
         async with await asyncio.start_server(forward, "127.0.0.1", port):
             ref, sent = a.ref("keeper", node="b"), 0
-            while ("b", "actor") not in a._parts.mesh.routes.dialled or sent < 100:
+            while ("b", "actor") not in routes_of(a).dialled or sent < 100:
                 await ref.send(sent)
                 sent += 1
                 await asyncio.sleep(0)
@@ -108,7 +110,7 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
                 await ref.send(sent)
                 sent += 1
             assert await keeper.until(sent) == list(range(sent))
-            assert a._parts.mesh.routes.to(NodeId("b"), "actor") is accepted(a, "b")
+            assert routes_of(a).to(NodeId("b"), "actor") is accepted(a, "b")
             await b.shutdown()
 
 
@@ -141,7 +143,7 @@ async def test_the_time_to_dial_begins_again_with_each_connection() -> None:
     port = free_port()
     async with client(node_id="a") as a:
         with dropping("127.0.0.1", port):
-            routes = a._parts.mesh.routes
+            routes = routes_of(a)
             async with peer_of(a, address=f"127.0.0.1:{port}"):
                 await until(lambda: routes.accepted)
                 older = routes.dial_limits[NodeId("peer")]
@@ -157,7 +159,7 @@ async def test_raft_changes_over_as_soon_as_the_node_can_be_dialled() -> None:
     """PEER-13, LEADER-7: the core begins anew on the new connection. Actors stay with the one that is open."""
     async with node(size=2, node_id="a") as a, Listener() as listener:
         hello: dict[str, Any] = {"member": True, "expected_size": 2, "store_id": listener.store_id}
-        routes, peer = a._parts.mesh.routes, NodeId("peer")
+        routes, peer = routes_of(a), NodeId("peer")
         async with peer_of(a, boot_id=listener.boot_id, lane="all", address=nowhere(), **hello):
             await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(routes.reverse))
             more = {"lane": "raft", "address": listener.address, **hello}
@@ -172,12 +174,12 @@ async def test_raft_changes_over_as_soon_as_the_node_can_be_dialled() -> None:
 async def test_a_newer_connection_replaces_the_one_in_use() -> None:
     """PEER-13, PEER-7."""
     async with client(node_id="a") as a, peer_of(a, address=nowhere()) as older:
-        await until(lambda: (NodeId("peer"), "actor") in a._parts.mesh.routes.reverse)
+        await until(lambda: (NodeId("peer"), "actor") in routes_of(a).reverse)
         async with peer_of(a, boot_id=older.boot_id, address=nowhere()) as newer:
             await a.ref("x", node="peer").send(7)
             said = await newer.next()
             assert (said.type, said.name, said.payload) == (p.ACTOR_MSG, "x", 7)
-        await until(lambda: not a._parts.mesh.routes.reverse)
+        await until(lambda: not routes_of(a).reverse)
 
 
 async def test_the_node_that_dialled_reads_while_its_own_frames_wait() -> None:

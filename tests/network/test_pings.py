@@ -6,6 +6,7 @@ import asyncio
 
 from casty.network.connection import Connection
 from tests.cluster.harness import accepted, client, until, within
+from tests.network.inside import node_of
 from tests.support.peers import clogged, peer_of
 
 
@@ -14,7 +15,7 @@ async def test_a_node_that_was_blocked_pings_before_it_disconnects() -> None:
     async with client(node_id="a") as a, peer_of(a) as peer:
         connection = accepted(a, "peer")
         connection.heard_at -= 60
-        a._parts.node.tick()
+        node_of(a).tick()
         assert connection.is_open
         assert connection.pinged_at is not None
         assert await peer.ask("nobody", 1)
@@ -31,13 +32,13 @@ async def test_a_peer_that_reads_a_large_frame_slowly_is_alive() -> None:
     """PEER-9: its pong waits behind the frame."""
     async with clogged() as clog:
         a, connection = clog.node, clog.connection
-        a._parts.node.tick()
+        node_of(a).tick()
         before = connection.out.backlog
         clog.peer.read_again()
         reading = asyncio.create_task(clog.peer.next())
         await until(lambda: connection.out.backlog < before)
         ping_long_ago(connection)  # when nothing moved for a moment
-        a._parts.node.tick()
+        node_of(a).tick()
         assert (connection.is_open, connection.pinged_at) == (True, None)
         assert len((await within(reading)).payload) == 15 << 20
         await within(clog.sending)

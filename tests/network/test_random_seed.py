@@ -15,6 +15,8 @@ from casty.cli.node import run as launch
 from casty.network import address_book as book
 from casty.network.options import random_from
 from tests.cluster.harness import Recorder, node, until
+from tests.log.inside import core_of
+from tests.network.inside import address_book_of, node_of
 from tests.support.peers import Listener
 
 
@@ -48,9 +50,9 @@ async def test_a_cluster_id_never_repeats_for_any_seed() -> None:
         async with alone:
             Recorder(alone)
             await alone.wait_ready()
-            assert alone._parts.raft_host.raft is not None
-            assert alone._parts.raft_host.raft.configuration is not None
-            return alone._parts.raft_host.raft.configuration.cluster_id
+            configuration = core_of(alone).configuration
+            assert configuration is not None
+            return configuration.cluster_id
 
     assert await cluster_id() != await cluster_id()
 
@@ -62,9 +64,9 @@ class Tamed:
         self.timeout_ = 0.0
 
     async def prepare(self, system: DistributedActorSystem) -> None:
-        assert system._parts.raft_host.raft is not None
-        assert system._parts.raft_host.raft.deadline is not None
-        self.timeout_ = system._parts.raft_host.raft.deadline - system._parts.node.loop.time() * 1000
+        deadline = core_of(system).deadline
+        assert deadline is not None
+        self.timeout_ = deadline - node_of(system).loop.time() * 1000
         os.kill(os.getpid(), signal.SIGTERM)
 
 
@@ -101,9 +103,7 @@ async def test_pauses_between_attempts_depend_on_the_seed(monkeypatch: pytest.Mo
         with seeded(7):
             alone = node(absent.address, node_id="n1")
         async with alone:
-            await until(
-                lambda: (alone._parts.mesh.address_book.next_due() or 0) > alone._parts.node.loop.time() + 1000
-            )
-            waits = (alone._parts.mesh.address_book.next_due() or 0) - alone._parts.node.loop.time()
+            await until(lambda: (address_book_of(alone).next_due() or 0) > node_of(alone).loop.time() + 1000)
+            waits = (address_book_of(alone).next_due() or 0) - node_of(alone).loop.time()
     drawn = 1_000_000 * random_from(7, "n1", "attempts").uniform(0.5, 1.0)
     assert drawn - 20 < waits <= drawn

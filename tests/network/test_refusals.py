@@ -12,6 +12,8 @@ from casty.base import _protocol as p
 from casty.network.address import Address
 from casty.network.handshake import TEXT_MAX, Refusals
 from tests.cluster.harness import BOUND, client, node, until, within
+from tests.log.inside import raft_host_of
+from tests.network.inside import mesh_of
 from tests.support.peers import Listener, Peer
 
 A, B, C = Address("a", 1), Address("b", 2), Address("c", 3)
@@ -124,7 +126,7 @@ async def test_the_wait_continues_while_one_seed_has_not_answered() -> None:
     async with Listener() as absent, node(node_id="seed", size=5) as wrong:
         await absent.deafen()
         async with node(wrong, absent.address, node_id="n") as refused:
-            await until(refused._parts.mesh.refusals.reasons)
+            await until(mesh_of(refused).refusals.reasons)
             with pytest.raises(TimeoutError) as raised:
                 await refused.wait_ready(0.01)
     assert str(raised.value).startswith(
@@ -160,11 +162,11 @@ async def test_a_corrected_seed_is_accepted() -> None:
         with pytest.raises(HandshakeError, match="five"):
             await within(waiting)
         await answer(await listener.next(), listener)
-        await until(lambda: not joining._parts.mesh.refusals.reasons())
+        await until(lambda: not mesh_of(joining).refusals.reasons())
         with pytest.raises(TimeoutError, match=r"2 of 3 members are connected \(n, peer\)$"):
             await joining.wait_ready(0.01)
         waiting = asyncio.create_task(joining.wait_ready())
-        await until(lambda: joining._parts.raft_host.readiness.waiters)
+        await until(lambda: raft_host_of(joining).readiness.waiters)
         ended = asyncio.create_task(_shut_down(joining))
         with pytest.raises(SystemStoppedError):
             await within(waiting)
@@ -179,6 +181,6 @@ async def _shut_down(system: DistributedActorSystem) -> None:
 async def test_a_refused_client_cannot_wait_for_readiness() -> None:
     """It takes no part in Raft."""
     async with node(node_id="seed") as seed, client(seed, node_id="c", cluster="other") as refused:
-        await until(refused._parts.mesh.refusals.reasons)
+        await until(mesh_of(refused).refusals.reasons)
         with pytest.raises(RuntimeError, match="member=True"):
             await refused.wait_ready()

@@ -42,9 +42,11 @@ from casty.wire.messages import Peers
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
 from tests.log.harness import Lines, Notes, with_notes
+from tests.log.inside import raft_host_of
+from tests.network.inside import identity_of, mesh_of, node_of, routes_of
 from tests.network.test_tls import DAY, NOW, Authority, authority
 from tests.network.test_tls import replace as renew
-from tests.replicated.inside import RawClient
+from tests.replicated.inside import RawClient, engine_of
 from tests.support import ROOT, logged, syntax_tree
 from tests.support.peers import Peer, frame, peer_of
 
@@ -112,7 +114,7 @@ async def leader(ca: Authority, **options: Any) -> AsyncIterator[DistributedActo
 
 
 def tick(system: DistributedActorSystem) -> None:
-    system._parts.node.tick()
+    node_of(system).tick()
 
 
 def test_the_table_has_every_frame_and_every_operation() -> None:
@@ -162,7 +164,7 @@ async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
         assert (await peer.ask("$cluster", {"op": "status"}))["value"]["role"] == "leader"
         reached: list[object] = []
         for kind in (*RAFT, p.RESPONSES, p.ASK_REQ, p.ACTOR_MSG):
-            monkeypatch.setitem(n1._parts.mesh._handlers, kind, lambda _, message: reached.append(message))
+            monkeypatch.setitem(mesh_of(n1)._handlers, kind, lambda _, message: reached.append(message))
         messages: list[tuple[str, object]] = [(actor, {"op": op}) for actor, op in CALLS]
         messages += [("$actors", {"op": "relay"}), ("$actors", {"op": "spawn"}), ("$log", {"op": "execute"})]
         messages += [("$actors", {"op": op, "node": "n2"}) for op in ("watch", "group")]
@@ -178,7 +180,7 @@ async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
             peer.say(kind, "peer", {"term": 9})
             assert await peer.error() == ("FRAME_NOT_PERMITTED", "HELLO-15")
         assert reached == []
-        assert n1._parts.node.refused == {"role": 2 * len(messages) + len(RAFT) + 1}
+        assert node_of(n1).refused == {"role": 2 * len(messages) + len(RAFT) + 1}
 
 
 async def test_a_client_reports_no_clock_disk_or_cluster(
@@ -186,9 +188,9 @@ async def test_a_client_reports_no_clock_disk_or_cluster(
 ) -> None:
     ca, heard = authority(tmp_path), list[Peers]()
     async with leader(ca) as n1, peer_of(n1, "web", tls=context(ca.issue("web", role="client"))) as peer:
-        monkeypatch.setitem(n1._parts.mesh._handlers, p.PEER_LIST, lambda _, message: heard.append(message))
+        monkeypatch.setitem(mesh_of(n1)._handlers, p.PEER_LIST, lambda _, message: heard.append(message))
         claims = Peers(NodeId("web"), (), 1, ClusterId(bytes(16)), clock=1, impaired=True, room=0, leaving=True)
-        peer.send(n1._parts.node.wire.encode(claims))
+        peer.send(node_of(n1).wire.encode(claims))
         await until(lambda: any(each.leaving for each in heard))
     assert heard[-1] == Peers(NodeId("web"), (), leaving=True)
 
@@ -325,16 +327,16 @@ async def test_only_a_member_speaks_as_one(role: str, ca: Authority, monkeypatch
     """HELLO-14: it cannot take a member's ids, and its gossip is not read."""
     tls = ca.issue("x", role=role)
     async with leader(ca) as n1:
-        mesh = n1._parts.mesh
+        mesh = mesh_of(n1)
         async with peer_of(n1, "n2", tls=context(tls)) as squatter:
             gossip = {"peers": [{"node_id": "n7", "address": "127.0.0.1:7"}], "leader": "n2"}
             squatter.say(p.PEER_LIST, "n2", gossip)
             assert "value" in await squatter.ask("$cluster", {"op": "status"})
             assert mesh.address_book.address_of(NodeId("n7")) is None
-            assert n1._parts.raft_host.peers._reported_leader is None
+            assert raft_host_of(n1).peers._reported_leader is None
             async with peer_of(n1, "n2", tls=context(ca.issue("n2")), member=True) as n2:
                 await squatter.refused()
-                monkeypatch.setattr(type(n1._parts.raft_host.peers), "member_ids", ["n1", "away"])
+                monkeypatch.setattr(type(raft_host_of(n1).peers), "member_ids", ["n1", "away"])
                 hellos: list[tuple[str, dict[str, Any]]] = [
                     ("x", {"member": True}),
                     ("x", {"member": True, "light": True, "requests": 4}),
@@ -345,7 +347,7 @@ async def test_only_a_member_speaks_as_one(role: str, ca: Authority, monkeypatch
                 for node_id, hello in hellos:
                     assert await refusal(n1, tls, node_id, **hello) == "CERTIFICATE_MISMATCH", (node_id, hello)
                 assert [each.role for each in mesh.routes.of(NodeId("n2"))] == [MEMBER]
-                assert n1._parts.node.refused == {"role": len(hellos)}
+                assert node_of(n1).refused == {"role": len(hellos)}
 
 
 @pytest.mark.extended
@@ -354,10 +356,10 @@ async def test_a_client_cannot_take_the_id_of_another_certificate(ca: Authority)
     own, evil = (ca.issue(name, role="client") for name in ("web", "evil"))
     async with leader(ca) as n1, client(n1, node_id="web1", tls=own) as web:
         await meshed(n1, web)
-        me = web._parts.node.identity
+        me = identity_of(web)
         assert await refusal(n1, evil, "web1", store_id=me.store_id) == "NODE_ID_IN_USE"
         assert await refusal(n1, evil, "web1", boot_id=me.boot_id) == "CERTIFICATE_MISMATCH"
-        assert {each.identify().name for each in n1._parts.mesh.routes.of(NodeId("web1"))} == {"web"}
+        assert {each.identify().name for each in routes_of(n1).of(NodeId("web1"))} == {"web"}
 
 
 @pytest.mark.parametrize("role", ["client", "member"])
@@ -371,7 +373,7 @@ async def test_only_a_member_can_call_the_data_stale(role: str, ca: Authority) -
 
     tls = ca.issue("x", role=role).server_context()
     async with await asyncio.start_server(refuse, "127.0.0.1", ssl=tls) as server, leader(ca) as n1:
-        mesh = n1._parts.mesh
+        mesh = mesh_of(n1)
         mesh.learn([("x", f"127.0.0.1:{server.sockets[0].getsockname()[1]}")])
         await until(lambda: any("delete it" in text for text in mesh.refusals.troubles()))
         assert mesh.refusals.stale == ("delete it" if role == "member" else None)
@@ -410,7 +412,7 @@ async def test_connections_end_with_the_trust(tmp_path: Path, monkeypatch: pytes
         tick(n1)
         await outdated.refused()
         assert await is_served(staying)
-        assert n1._parts.node.refused == {"certificate": 2}
+        assert node_of(n1).refused == {"certificate": 2}
 
 
 async def test_a_light_client_leaves_a_member_that_it_no_longer_trusts(tmp_path: Path) -> None:
@@ -420,7 +422,7 @@ async def test_a_light_client_leaves_a_member_that_it_no_longer_trusts(tmp_path:
     async with leader(ca) as n1, casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
         await light.wait_ready()
         trusted.write_bytes(other.file.read_bytes())
-        await until(lambda: not n1._parts.mesh.clients.connections)
+        await until(lambda: not mesh_of(n1).clients.connections)
 
 
 @pytest.mark.parametrize(
@@ -440,14 +442,14 @@ async def test_the_expiry_is_in_the_log_and_in_the_status(
     ):
         await meshed(a, b)
         tick(a)
-        [said], now = logged(caplog), status(a._parts.raft_host, a._parts.replicas)
+        [said], now = logged(caplog), status(raft_host_of(a), engine_of(a))
         assert text in said
         assert text in now["expiring"]
         ends = {"node": NOW + own * DAY, "authority": NOW + signer * DAY}
         assert now["expires"] == {name: int(end.timestamp()) for name, end in ends.items()}
         renew(mine, other.issue("n1"))
         tick(a)
-        assert status(a._parts.raft_host, a._parts.replicas)["expiring"] is None
+        assert status(raft_host_of(a), engine_of(a))["expiring"] is None
 
 
 @pytest.mark.parametrize(

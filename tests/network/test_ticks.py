@@ -8,7 +8,9 @@ import pytest
 
 import casty
 from casty.errors import StorageError, SystemStoppedError
+from tests.client.inside import client_parts
 from tests.cluster.harness import node, within
+from tests.network.inside import node_of
 
 
 def broken() -> None:
@@ -21,7 +23,7 @@ async def test_a_failing_tick_fails_the_node(caplog: pytest.LogCaptureFixture) -
 
     async def serve() -> None:
         async with node(node_id="a", size=1) as system:
-            endpoint = system._parts.node
+            endpoint = node_of(system)
             endpoint.on_tick(broken)
             endpoint.on_tick(lambda: live.append(system.health().is_live))
             endpoint.loop.call_soon(endpoint.tick)
@@ -39,7 +41,7 @@ async def test_failing_periodic_work_closes_the_client(
 ) -> None:
     """[ACTOR-35] Both pending and later calls get the reason."""
     async with casty.connect(["127.0.0.1:9"]) as client:
-        parts = client._parts
+        parts = client_parts(client)
         if work == "tick":
             parts.on_tick(broken)
             parts.loop.call_soon(parts.tick)

@@ -21,6 +21,7 @@ from casty.network.tls import Certificates, certificate_names
 from casty.raft.types import NodeId
 from tests.cluster.actors import Echo
 from tests.cluster.harness import client, meshed, node, until, within
+from tests.network.inside import address_book_of, routes_of
 from tests.support import logged
 from tests.support.peers import peer_of
 
@@ -116,7 +117,7 @@ def trusting(tls: TLS) -> ssl.SSLContext:
 
 async def fails_to_dial(system: DistributedActorSystem, times: int = 1) -> None:
     """Waits until the attempts to dial one address have failed so often."""
-    book = system._parts.mesh.address_book
+    book = address_book_of(system)
     await until(lambda: any(tried.failures >= times for tried in book._attempts.values()))
 
 
@@ -215,7 +216,7 @@ async def test_the_name_of_the_host_can_be_checked(ca: Authority) -> None:
         strict = TLS(mine.cert, mine.key, mine.ca, check_hostname=True)
         async with client(a, node_id="b", tls=strict) as b:
             await fails_to_dial(b)
-            assert not b._parts.mesh.routes.dialled
+            assert not routes_of(b).dialled
 
 
 async def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:
@@ -258,11 +259,11 @@ async def test_certificates_that_become_unusable_are_tried_again(
         async with b:
             await meshed(a, b)
             rewrite(mine, TLS(mine.key, mine.key, mine.ca))  # a key is no certificate
-            for connection in b._parts.mesh.routes.all():
+            for connection in routes_of(b).all():
                 connection.abort()
             await meshed(a, b)  # by the last good one
             rewrite(mine, ca.issue("b"))
-            for connection in b._parts.mesh.routes.all():
+            for connection in routes_of(b).all():
                 connection.abort()
             await meshed(a, b)
 
@@ -276,11 +277,11 @@ async def test_a_renewed_certificate_is_shown_without_a_restart(ca: Authority) -
             renewed = ca.issue("a")
             renew(mine, renewed)
             assert await shown(a, other) == der(renewed)
-            for connection in b._parts.mesh.routes.all():
+            for connection in routes_of(b).all():
                 connection.abort()
             await until(lambda: not b.peers)
             await meshed(a, b)
-            accepted_by_b = b._parts.mesh.routes.accepted[NodeId("a"), "actor"]
+            accepted_by_b = routes_of(b).accepted[NodeId("a"), "actor"]
             assert accepted_by_b._transport is not None
             seen = accepted_by_b._transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
             assert seen == der(renewed)

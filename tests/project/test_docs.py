@@ -31,6 +31,8 @@ from casty.log.apply.skips import name_of
 from casty.raft.types import Index
 from tests.cli.page import SECONDS, settled, with_output
 from tests.cluster.harness import pair
+from tests.log.inside import core_of, raft_host_of
+from tests.network.inside import mesh_of, node_of
 from tests.support import DOCS, ROOT, run
 
 README = (ROOT / "README.md").read_text()
@@ -198,7 +200,7 @@ async def guide_register() -> None:
     async with loopback("", 0, []) as system:
         names["setup"](system)
         order = names["Order"](UUID(int=1), ("tea",), date(2026, 1, 1))
-        assert system._parts.node.wire.values.decode(system._parts.node.wire.values.encode(order)) == order
+        assert node_of(system).wire.values.decode(node_of(system).wire.values.encode(order)) == order
 
 
 async def guide_log() -> None:
@@ -262,11 +264,10 @@ async def guide_skip() -> None:
         async with loopback("", 0, [], persistence_dir=directory) as system:
             await system.wait_ready()
             outcome = asyncio.Future[casty.CastyError | None]()
-            system._parts.raft_host.proposals.propose(b"\xc7", outcome.set_result)  # a value that is cut short
+            raft_host_of(system).proposals.propose(b"\xc7", outcome.set_result)  # a value that is cut short
             assert await outcome is None
-            assert system._parts.raft_host.raft is not None
             index = Index(system.commit_index)
-            entry = name_of(index, system._parts.raft_host.raft.log.entry(index))
+            entry = name_of(index, core_of(system).log.entry(index))
         async with names["without_one_entry"]([], directory, entry) as system:
             await system.wait_ready()
             system.set_apply_callback(applied.append)
@@ -277,7 +278,7 @@ async def guide_skip() -> None:
 async def guide_tls() -> None:
     names = namespace(blocks(GUIDE)["tls"][0])
     system = names["secured"]("127.0.0.1", [])
-    assert system._parts.mesh._tls.cert.name == "n1.pem"
+    assert mesh_of(system)._tls.cert.name == "n1.pem"
 
 
 def in_virtual_time(before: str, name: str, test: str) -> None:

@@ -21,6 +21,7 @@ from casty import (
 from casty.base import _protocol as p
 from tests.cluster.actors import Clumsy, Counter, Echo, Mute, Odd, Quitter, spawned
 from tests.cluster.harness import client, dialled, meshed, pair, until, within
+from tests.remote.inside import messaging_of
 from tests.support.peers import dialling, peer_of
 
 pytestmark = pytest.mark.event_loops
@@ -59,7 +60,7 @@ async def test_each_failure_of_an_ask_has_its_exception_at_once() -> None:
             NodeUnreachableError, match=r"node x is not connected; actor Echo was not asked \(message int\)"
         ):
             await b.ref("Echo", node="x").ask(1)
-        assert len(a._parts.remote.asks) == len(b._parts.remote.asks) == 0
+        assert len(messaging_of(a).asks) == len(messaging_of(b).asks) == 0
 
 
 async def test_the_text_of_an_exception_may_contain_anything(caplog: pytest.LogCaptureFixture) -> None:
@@ -90,7 +91,7 @@ async def test_an_ask_ends_at_its_timeout_and_a_late_answer_is_ignored() -> None
             match=r"^actor mute on node a gave no answer to int in 0\.5 s: sent; node a was last",
         ):
             await ref.ask(1, timeout=0.5)  # the ask must not expire before the actor gets it
-        assert len(b._parts.remote.asks) == 0
+        assert len(messaging_of(b).asks) == 0
         second = asyncio.create_task(ref.ask(2, timeout=None))
         await until(lambda: len(mute.asked) == 2)
         late: Any = mute.asked[0]
@@ -111,7 +112,7 @@ async def test_a_cancelled_ask_leaves_no_open_request() -> None:
         asking.cancel()
         with pytest.raises(asyncio.CancelledError):
             await asking
-        assert len(b._parts.remote.asks) == 0
+        assert len(messaging_of(b).asks) == 0
         mute.asked[0].reply("too late")
         await b.lookup("mute")
 
@@ -187,4 +188,4 @@ async def test_a_thousand_asks_at_once_are_each_answered_once() -> None:
         ref = b.ref("echo", node="a")
         replies = await asyncio.gather(*(ref.ask(number) for number in range(1000)))
         assert replies == list(range(1000))
-        assert len(b._parts.remote.asks) == 0
+        assert len(messaging_of(b).asks) == 0

@@ -13,6 +13,7 @@ from casty.values.packing import pack
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo, Mute
 from tests.cluster.harness import client, pair
+from tests.remote.inside import messaging_of
 from tests.support.peers import peer_of
 
 
@@ -36,10 +37,10 @@ async def test_each_ask_ends_at_its_own_deadline() -> None:
         assert ended == [0.0, 0.02, 0.1, 0.2]
         assert await echo.ask(5, timeout=SECONDS_MAX) == 5
         assert await echo.ask(6, timeout=None) == 6
-        assert len(b._parts.remote.asks) == 1
+        assert len(messaging_of(b).asks) == 1
         long.cancel()
         await asyncio.wait([long])
-        assert len(b._parts.remote.asks) == 0
+        assert len(messaging_of(b).asks) == 0
 
 
 async def test_asks_that_arrive_together_are_answered_in_order() -> None:

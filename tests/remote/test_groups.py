@@ -13,6 +13,8 @@ from casty.remote.service import ActorService
 from casty.remote.watches import ACTOR
 from casty.testing import Probe
 from tests.cluster.harness import BOUND, client, dialled, pair, until, within
+from tests.network.inside import identity_of, node_of, routes_of
+from tests.remote.inside import messaging_of, remote_groups_of
 from tests.support import logged, until_it_waits
 
 
@@ -56,7 +58,7 @@ async def test_the_members_of_a_lost_node_leave_and_come_back() -> None:
     async with pair() as (a, b):
         await b.spawn(Member, name="m")
         await within(a.group("members").wait())
-        b._parts.mesh.routes.to_all("actor")[0].close()
+        routes_of(b).to_all("actor")[0].close()
         dialled(a, "b").abort()
         await until(lambda: not names(a))
         await until(lambda: names(a) == ["m on node b"])
@@ -75,7 +77,7 @@ async def test_a_node_that_shuts_down_has_no_members() -> None:
         await b.spawn(Busy, name="m")
         (member,) = await within(a.group("members").wait())
         answer = await until_it_waits(member.ask("work", timeout=BOUND))
-        await until(lambda: b._parts.node.registry.find("m") is not None)
+        await until(lambda: node_of(b).registry.find("m") is not None)
         ending = asyncio.create_task(b.shutdown())
         await until(lambda: not names(a))
         assert not answer.done()
@@ -125,17 +127,17 @@ async def test_a_node_without_groups_has_no_members(caplog: pytest.LogCaptureFix
             ctx.reply(self.answer)
 
     async with pair() as (a, b):
-        service = b._parts.node.registry.find(ACTOR)
+        service = node_of(b).registry.find(ACTOR)
         assert service is not None
         await b.stop(service.ref)
         group = a.group("members")
         assert not group.refs
-        await until(lambda: not a._parts.remote_groups.followed)
+        await until(lambda: not remote_groups_of(a).followed)
         await b.spawn(Wrong, name=ACTOR)
         for answer in ([1, ["", 5]], [1, ["m"] * 20_000], "members", [1], [0, []]):
             Wrong.answer = answer
             a.group(f"other {answer!r:.20}")
-            await until(lambda: not a._parts.remote_groups.followed)
+            await until(lambda: not remote_groups_of(a).followed)
     assert all("the members of group" in line for line in logged(caplog))
     assert logged(caplog)
 
@@ -144,7 +146,7 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
     """GROUP-1: so that nodes that come and go, or one that asks too much, do not fill the memory."""
     monkeypatch.setattr("casty.remote.service.OPEN_MAX", 100)
     async with client(node_id="a") as a:
-        service = a._parts.node.registry.find(ACTOR)
+        service = node_of(a).registry.find(ACTOR)
         assert service is not None
         actors = cast("ActorService", service.actor)
 
@@ -158,10 +160,10 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
 
         for number in range(4):
             async with client(a, node_id=f"b{number}") as b:
-                await until(lambda: b._parts.remote.reaches(a._parts.node.identity.node_id))
+                await until(lambda: messaging_of(b).reaches(identity_of(a).node_id))
                 await ask(b, 90)
         async with client(a, node_id="b") as b:
-            await until(lambda: b._parts.remote.reaches(a._parts.node.identity.node_id))
+            await until(lambda: messaging_of(b).reaches(identity_of(a).node_id))
             await ask(b, 110)
             request = {"op": "group", "group": "one more", "known": 0, "node": "b"}
             with pytest.raises(ActorFailedError, match="100 asks of \\$actors wait for an answer on node a"):
@@ -201,8 +203,8 @@ async def test_groups_without_members_are_freed_on_both_nodes(virtual_time: None
         await asyncio.sleep(125)
         assert len(asyncio.all_tasks()) <= tasks
         for each in (a, b):
-            assert not each._parts.node.registry.groups.found
-            assert not each._parts.remote.asks.waiting
+            assert not node_of(each).registry.groups.found
+            assert not messaging_of(each).asks.waiting
         await b.spawn(Member)
         await within(a.group("members").wait())
 

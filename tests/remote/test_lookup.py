@@ -12,6 +12,8 @@ from casty.base import _protocol as p
 from casty.remote.lookup import GRACE
 from tests.cluster.actors import Counter, Echo
 from tests.cluster.harness import client, meshed, pair, until, within
+from tests.network.inside import mesh_of, routes_of
+from tests.remote.inside import messaging_of
 from tests.support.peers import Listener
 
 
@@ -38,8 +40,8 @@ async def test_lookup_that_finds_nothing_says_where_it_looked() -> None:
                 await b.lookup(name, timeout=0.05)
         with pytest.raises(ActorNotFoundError, match="which is not valid Unicode"):
             await within(b.lookup("\ud800", timeout=None))
-        assert len(b._parts.remote.lookups.requests) == 0
-        assert not b._parts.remote.lookups.open
+        assert len(messaging_of(b).lookups.requests) == 0
+        assert not messaging_of(b).lookups.open
 
 
 async def test_lookup_without_any_other_node_says_why_no_node_is_connected() -> None:
@@ -48,7 +50,7 @@ async def test_lookup_without_any_other_node_says_why_no_node_is_connected() -> 
         unused.bind(("127.0.0.1", 0))
         seed = f"127.0.0.1:{unused.getsockname()[1]}"
         async with client(seed, node_id="a") as a:
-            await until(lambda: a._parts.mesh.refusals.troubles() != [])
+            await until(lambda: mesh_of(a).refusals.troubles() != [])
             with pytest.raises(ActorNotFoundError, match=rf"is connected, .*; {seed} cannot be reached: Conn"):
                 await a.lookup("x", timeout=0.05)
 
@@ -69,7 +71,7 @@ async def test_lookup_asks_nodes_that_connect_while_it_waits() -> None:
     """Rule 31: users need no loop of their own."""
     async with client(node_id="b") as b:
         looking = asyncio.create_task(b.lookup("x", timeout=20))
-        await until(lambda: b._parts.remote.lookups.open)
+        await until(lambda: messaging_of(b).lookups.open)
         async with client(b, node_id="a") as a:
             await a.spawn(Counter, name="x")
             assert (await within(looking)).node_id == "a"
@@ -81,11 +83,11 @@ async def test_lookup_finds_an_actor_that_is_spawned_while_it_waits() -> None:
         for home in (a, b):
             name = f"of-{home.node_id}"
             looking = asyncio.create_task(b.lookup(name, Counter, timeout=20))
-            await until(lambda: b._parts.remote.lookups.open)
-            await until(lambda: not len(b._parts.remote.lookups.requests))  # all nodes have said no
+            await until(lambda: messaging_of(b).lookups.open)
+            await until(lambda: not len(messaging_of(b).lookups.requests))  # all nodes have said no
             await home.spawn(Counter, name=name)
             assert (await within(looking)).node_id == home.node_id
-            assert len(b._parts.remote.lookups.requests) == 0
+            assert len(messaging_of(b).lookups.requests) == 0
 
 
 @pytest.mark.extended
@@ -102,7 +104,7 @@ async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered(
             begun = asyncio.get_running_loop().time()
             assert (await b.lookup("x", timeout=20)).node_id == "a"
             assert GRACE * 0.9 <= asyncio.get_running_loop().time() - begun < 10
-            assert len(b._parts.remote.lookups.requests) == 0
+            assert len(messaging_of(b).lookups.requests) == 0
             assert (await peer.next()).type == p.LOOKUP_REQ
             monkeypatch.setattr("casty.remote.lookup.GRACE", 20.0)
             assert (await b.lookup("x", timeout=1.0)).node_id == "a"
@@ -113,7 +115,7 @@ async def test_a_node_lost_in_the_middle_of_a_lookup_counts_as_a_no() -> None:
     """Rule 31."""
     async with Listener() as listener, client(listener.address, node_id="b") as b:
         peer = await listener.greeted("slow")
-        await until(lambda: ("slow", "actor") in b._parts.mesh.routes.dialled)
+        await until(lambda: ("slow", "actor") in routes_of(b).dialled)
         looking = asyncio.create_task(b.lookup("x", timeout=20))
         assert (await peer.next()).type == p.LOOKUP_REQ
         await listener.deafen()
@@ -122,7 +124,7 @@ async def test_a_node_lost_in_the_middle_of_a_lookup_counts_as_a_no() -> None:
         async with client(b, node_id="a") as a:
             await a.spawn(Counter, name="x")
             assert (await within(looking)).node_id == "a"
-            assert len(b._parts.remote.lookups.requests) == 0
+            assert len(messaging_of(b).lookups.requests) == 0
 
 
 async def test_a_node_has_no_default_id_before_its_start() -> None:

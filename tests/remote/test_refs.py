@@ -18,6 +18,7 @@ from casty import (
 from casty.types import DeadLetter
 from tests.cluster.actors import Add, Counter, Echo, Host, Introduce, Keeper, Total, spawned
 from tests.cluster.harness import BOUND, client, free_port, meshed, pair, until, within
+from tests.network.inside import node_of
 from tests.support.peers import Listener, peer_of
 
 
@@ -167,4 +168,4 @@ def test_refs_to_one_name_on_very_many_nodes_can_be_in_one_set() -> None:
     here = client(node_id="here")
     refs = {here.ref("counter", node=f"n{number}") for number in range(200)}
     assert len(set(map(hash, refs))) == 200
-    assert here._parts.node.wire.values.decode(here._parts.node.wire.values.encode(refs)) == refs
+    assert node_of(here).wire.values.decode(node_of(here).wire.values.encode(refs)) == refs

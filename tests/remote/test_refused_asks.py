@@ -10,6 +10,7 @@ from casty.errors import SerializationError
 from casty.wire.frames import Frame, encode_frame
 from tests.cluster.actors import Echo
 from tests.cluster.harness import client
+from tests.remote.inside import messaging_of
 from tests.support.peers import peer_of
 from tests.wire.nodes import new_node
 
@@ -69,4 +70,4 @@ async def test_an_ask_nested_too_deep_is_not_sent() -> None:
             assert await echo.ask(nested(255)) == nested(255)
             with pytest.raises(SerializationError, match="nested deeper than 256 levels"):
                 await echo.ask(nested(256))
-            assert len(b._parts.remote.asks) == 0
+            assert len(messaging_of(b).asks) == 0

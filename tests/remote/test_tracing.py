@@ -16,6 +16,7 @@ from casty import Actor, ActorRef, Context
 from casty.wire.messages import SenderContext
 from tests.cluster.actors import Point
 from tests.cluster.harness import client, dialled, meshed, pair
+from tests.network.inside import node_of
 from tests.support import logged
 
 request_id: ContextVar[Any] = ContextVar("request_id")
@@ -74,7 +75,7 @@ async def test_values_that_cannot_travel_are_left_out_and_logged(caplog: pytest.
         mixed.run(other.set, object())  # does not keep the other variable back
         assert await asyncio.create_task(teller.ask("ask"), context=mixed) == (None, "r1")
         assert await told(teller, "x" * 9000, "x" * 9000) == ("unset", "unset")
-        dialled(b, "a").send(b._parts.node.wire.encode(SenderContext(b"\xc1")))
+        dialled(b, "a").send(node_of(b).wire.encode(SenderContext(b"\xc1")))
         assert await told(teller) == ("unset", "unset")
     variables, first, second = logged(caplog)
     assert variables.startswith("the context variable other of a message to node a was left out: ")

@@ -12,8 +12,11 @@ from casty import Client, DistributedActorSystem
 from casty.client.client import parts_of as parts_of_client
 from casty.cluster.system import parts_of
 from casty.replicated.client.transport import OutgoingRequest
+from casty.replicated.leases.client import LeaseClient
 from casty.replicated.protocol.lease_messages import PREFIX
 from casty.replicated.protocol.requests import FAILED, MESSAGE, OPEN, Response
+from casty.replicated.server.engine import Engine
+from casty.replicated.store.state_machine import Store
 from casty.testing import Cluster
 from casty.testing.sim.process import Host
 from casty.testing.virtual_time import ADDRESS
@@ -107,3 +110,15 @@ class RawClient:
     async def take(self, name: str, millis: int, seen: int = 0, store: bytes = b"s", boot: bytes = b"b") -> Any:
         """Takes a lease for the node n9, which never renews it."""
         return await self.lease(name, "take", seen, "n9", 16 * store, 16 * boot, millis)
+
+
+def store_of(system: DistributedActorSystem) -> Store:
+    return parts_of(system).replicas.store
+
+
+def engine_of(system: DistributedActorSystem) -> Engine:
+    return parts_of(system).replicas
+
+
+def lease_client_of(system: DistributedActorSystem) -> LeaseClient:
+    return parts_of(system).leases

@@ -11,6 +11,7 @@ import pytest
 from casty import Actor, ActorFailedError, ActorRef, ActorSystem, Context, Restart, Terminated
 from casty.testing import Probe
 from tests.cluster.harness import BOUND, client, pair, within
+from tests.network.inside import routes_of
 from tests.support import seeds, settle
 from tests.support.actors import Noted
 
@@ -139,7 +140,7 @@ async def test_a_watcher_learns_that_a_node_is_gone(virtual_time: None) -> None:
             there = await a.lookup("probe", timeout=BOUND)
             end = asyncio.create_task(there.terminated())
             await asyncio.sleep(0.01)
-            for connection in list(b._parts.mesh.routes.all()):
+            for connection in list(routes_of(b).all()):
                 connection.close()
             event = await within(end)
             assert (event.reason, event.text) == (
@@ -196,7 +197,7 @@ async def test_repeated_watches_of_a_remote_actor_count_once(reason: str, virtua
         if reason == "stopped":
             await b.stop(local)
         else:
-            for connection in list(b._parts.mesh.routes.all()):
+            for connection in list(routes_of(b).all()):
                 connection.close()
         probe.watch(there)
         assert (await probe.expect_terminated(there)).reason == reason

@@ -17,6 +17,7 @@ from casty.base import _protocol as p
 from casty.network.connection import Connection
 from casty.wire.frames import Frame, FrameDecoder, encode_frame
 from tests.cluster.harness import BOUND, CLUSTER, client, dialled, until
+from tests.network.inside import routes_of
 
 
 def frame(kind: int, name: str = "", payload: object = None) -> bytes:
@@ -246,7 +247,7 @@ async def dialling(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem
     """Node "a" with these options, which has dialled "peer" at the listener."""
     async with Listener() as listener, client(listener.address, node_id="a", **options) as a:
         peer = await listener.greeted()
-        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
+        await until(lambda: ("peer", "actor") in routes_of(a).dialled)
         yield a, peer, listener
 
 

@@ -23,10 +23,10 @@ from casty import (
 )
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.verify import verify
-from casty.cluster.system import parts_of
 from casty.replicated.upgrades.scanner import EXAMPLES_MAX
 from casty.testing import Cluster, check_backup, expect_failure, run
 from casty.testing.cluster import Setup
+from tests.replicated.inside import store_of
 
 
 class Fair(ReplicatedActor[Any]):
@@ -244,13 +244,13 @@ def test_a_job_that_cannot_end_is_reported(backup_of_jobs: Path, setup: Setup, w
 @pytest.mark.usefixtures("failing_actors")
 async def test_a_retired_name_leaves_only_its_jobs(cluster: Cluster) -> None:
     await start_shop(cluster, [lambda system: system.retire("order")])
-    data = parts_of(cluster.systems["n1"]).replicas.store.data
+    data = store_of(cluster.systems["n1"]).data
     assert {key[:1] for key, _ in data.items(b"", b"\xff") if key[1:].startswith(b"order")} == set(
         map(str.encode, "acfjly")
     )
     await cluster.restart("n1")
     await asyncio.sleep(5)
-    data = parts_of(cluster.systems["n1"]).replicas.store.data
+    data = store_of(cluster.systems["n1"]).data
     assert [key for key, _ in data.items(b"", b"\xff") if key[1:].startswith(b"order")] == []
     assert data.count(b"a$jobs/Charge") == 1
 

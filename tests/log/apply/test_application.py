@@ -13,6 +13,7 @@ from casty import ApplyError, DistributedActorSystem, MessageTooLargeError
 from casty.log.proposals import COMMAND_OVERHEAD
 from tests.cluster.harness import Recorder, append, cluster, durable, leader_of, until, within
 from tests.log.harness import raft_of
+from tests.network.inside import node_of
 
 pytestmark = pytest.mark.extended
 
@@ -84,7 +85,7 @@ async def test_all_servers_continue_after_a_callback_has_raised(
         await until(lambda: len({system.last_applied for system in nodes}) == 1)
         assert [account.balance for account in accounts] == [3, 3, 3]
         assert _errors_with(caplog, "the apply callback raised") == len(nodes)
-        assert [system._parts.node.failure.error for system in nodes] == [None, None, None]
+        assert [node_of(system).failure.error for system in nodes] == [None, None, None]
     caplog.clear()
     async with cluster(each=each) as nodes:
         accounts = [Account(system) for system in nodes]

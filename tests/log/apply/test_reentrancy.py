@@ -22,6 +22,8 @@ from casty.log.apply import reentrancy
 from tests.cluster.actors import Mute, spawned
 from tests.cluster.harness import cluster, until, within
 from tests.log.harness import raft_of
+from tests.log.inside import raft_host_of
+from tests.network.inside import node_of
 
 
 class Caller(Actor[str]):
@@ -136,7 +138,7 @@ async def test_a_deadlock_between_a_callback_and_an_actor_is_ended(call: str, er
         async def ask_when_busy() -> None:
             begun.set()
             await caller.is_busy.wait()
-            await until(lambda: len(node._parts.raft_host.applier.calls._open) == 2)
+            await until(lambda: len(raft_host_of(node).applier.calls._open) == 2)
             await ref.ask("nothing", timeout=None)
 
         waits["begin"] = ask_when_busy
@@ -157,9 +159,9 @@ async def test_others_append_while_a_callback_waits_for_an_actor() -> None:
         appending = asyncio.create_task(node.append_command("begin", timeout=None))
         await within(mute.came.wait())
         asking = asyncio.create_task(other.ask("append", timeout=None))
-        await until(lambda: len(node._parts.raft_host.applier.calls._open) == 2)
+        await until(lambda: len(raft_host_of(node).applier.calls._open) == 2)
         for _ in range(3):
-            node._parts.node.tick()
+            node_of(node).tick()
         mute.asked[0].reply(None)
         assert await within(appending)
         assert await within(asking) == "append"

@@ -28,6 +28,7 @@ from tests.cluster.harness import (
 )
 from tests.log.appliers import batch, bench
 from tests.log.harness import raft_of
+from tests.log.inside import raft_host_of
 from tests.values.test_readable import UNREADABLE, Positive
 
 BAD = b"\x92\x01"
@@ -59,7 +60,7 @@ async def test_types_are_checked_before_a_callback_is_set() -> None:
 async def propose(leader: DistributedActorSystem, data: bytes) -> None:
     """Appends what `append_command` refuses: as another implementation may, or an earlier version."""
     outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-    leader._parts.raft_host.proposals.propose(data, outcome.set_result)
+    raft_host_of(leader).proposals.propose(data, outcome.set_result)
     assert await within(outcome) is None
 
 

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from casty import DistributedActorSystem, NotExecutedError
-from casty.cluster.system import parts_of
 from casty.log.apply import backlog
 from casty.testing import Cluster
 from tests.log.harness import Lines, Members, Notes, commit
+from tests.log.inside import raft_host_of
 
 
 async def lines_on(cluster: Cluster, name: str) -> list[object]:
@@ -80,7 +80,7 @@ async def test_snapshots_are_installed_while_the_callback_has_a_backlog(
         await asyncio.sleep(30)
         assert await lines_on(cluster, "n3") == sent
     await write()
-    applier = parts_of(cluster.systems["n3"]).raft_host.applier
+    applier = raft_host_of(cluster.systems["n3"]).applier
     assert (len(applier.unrestored), members["n3"].seen) == (2, [])
     members["n3"].is_held = False
     await cluster.run_on("n3", lambda node: node.read_barrier())

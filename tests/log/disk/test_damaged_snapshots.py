@@ -14,6 +14,8 @@ import pytest
 from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, Cart, cluster, durable, leader_of, node, others, until
 from tests.log.harness import raft_of
+from tests.log.inside import raft_host_of
+from tests.network.inside import identity_of, node_of
 
 
 def flip_last_byte(file: Path) -> None:
@@ -33,11 +35,11 @@ async def test_a_follower_gets_a_new_snapshot_instead_of_a_damaged_one(
         carts = {each: Cart(each) for each in nodes}
         leader = await leader_of(nodes)
         away = others(nodes, leader)[0]
-        name = away._parts.node.identity.node_id
+        name = identity_of(away).node_id
         await away.shutdown()
         await put(leader, "before")
         assert await leader.create_snapshot()
-        directory = tmp_path / leader._parts.node.identity.node_id
+        directory = tmp_path / identity_of(leader).node_id
         await until(lambda: len(list(directory.glob("*.snap"))) == 1)
         for number in range(later):
             await put(leader, number)
@@ -47,7 +49,7 @@ async def test_a_follower_gets_a_new_snapshot_instead_of_a_damaged_one(
         async with back:
             await until(lambda: cart.state and cart.state == carts[leader].state)
         assert [line for line in caplog.messages if "the snapshot up to entry" in line and "damaged" in line]
-        assert leader._parts.node.failure.error is None
+        assert node_of(leader).failure.error is None
 
 
 async def test_the_new_snapshot_may_have_other_bytes(tmp_path: Path) -> None:
@@ -65,7 +67,7 @@ async def test_the_new_snapshot_may_have_other_bytes(tmp_path: Path) -> None:
         raft = raft_of(alone)
         damaged = raft.snapshot
         assert damaged is not None
-        await alone._parts.raft_host._snapshot_loader._replace(damaged, "its bytes are wrong")
+        await raft_host_of(alone)._snapshot_loader._replace(damaged, "its bytes are wrong")
         await until(lambda: raft.snapshot != damaged)
         await put(alone, "after")
     async with cluster(1, each=durable(tmp_path)) as (alone,):

@@ -13,6 +13,7 @@ from casty import CommitUncertainError, StorageError, UnusableStorageError
 from casty.storage.files import FileStorage
 from casty.storage.memory import MemoryStorage
 from tests.cluster.harness import BOUND, Cart, cluster, durable, node, until, within
+from tests.network.inside import node_of
 
 
 class Failing:
@@ -73,7 +74,7 @@ async def test_a_disk_error_does_not_hide_the_error_of_the_block(
         async with node(size=1, persistence_dir=tmp_path / "d") as alone:
             with pytest.raises(asyncio.CancelledError):
                 await asyncio.sleep(BOUND)
-            assert alone._parts.node.failure.error is not None
+            assert node_of(alone).failure.error is not None
             raise LookupError
     task = asyncio.current_task()
     assert task is not None
@@ -81,7 +82,7 @@ async def test_a_disk_error_does_not_hide_the_error_of_the_block(
 
     async def block() -> None:
         async with node(size=1, persistence_dir=tmp_path / "d") as alone:
-            await until(lambda: alone._parts.node.failure.error is not None)
+            await until(lambda: node_of(alone).failure.error is not None)
 
     with pytest.raises(StorageError):
         await block()

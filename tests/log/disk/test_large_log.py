@@ -15,6 +15,7 @@ from casty.base.disk import Sizes
 from casty.raft.options import Options
 from tests.cluster.harness import BOUND, Recorder, cluster, durable, leader_of, node, others, until
 from tests.log.harness import raft_of
+from tests.network.inside import identity_of, node_of
 
 COMMANDS = 150
 DATA = "x" * 200
@@ -46,7 +47,7 @@ async def test_a_follower_that_was_away_gets_old_entries_from_the_disk(tmp_path:
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await leader_of(nodes)
         away = others(nodes, leader)[0]
-        name = away._parts.node.identity.node_id
+        name = identity_of(away).node_id
         await away.shutdown()
         commands = await append(leader)
         assert on_disk(leader) > COMMANDS // 2
@@ -99,10 +100,10 @@ async def test_a_leader_that_cannot_read_its_old_entries_lets_another_lead(tmp_p
             nodes.append(await stack.enter_async_context(in_a_task(each)))
         leader = await leader_of(nodes)
         away, third = others(nodes, leader)
-        name = away._parts.node.identity.node_id
+        name = identity_of(away).node_id
         await away.shutdown()
         commands = await append(leader)
-        damaged = tmp_path / leader._parts.node.identity.node_id / "0000000001.log"
+        damaged = tmp_path / identity_of(leader).node_id / "0000000001.log"
         content = bytearray(damaged.read_bytes())
         content[len(content) // 2] ^= 1
         damaged.write_bytes(content)
@@ -110,4 +111,4 @@ async def test_a_leader_that_cannot_read_its_old_entries_lets_another_lead(tmp_p
         machine = Recorder(back)
         async with back:
             await until(lambda: machine.commands == commands)
-        assert "cannot be read: corrupt at offset" in str(leader._parts.node.failure.error)
+        assert "cannot be read: corrupt at offset" in str(node_of(leader).failure.error)

@@ -24,12 +24,14 @@ from casty import (
     ReplicatedContext,
 )
 from casty.cluster.admin import status
-from casty.cluster.system import parts_of
 from casty.monitoring.report import Report, State, conclusions, table
 from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
 from casty.testing import Cluster
+from tests.cluster.inside import node_parts
 from tests.log.harness import commit
+from tests.log.inside import raft_host_of
+from tests.network.inside import node_of
 
 pytestmark = pytest.mark.extended
 
@@ -86,7 +88,7 @@ class Machines(dict[str, Numbers]):
 
 
 def report(cluster: Cluster) -> Report:
-    parts = {name: parts_of(system) for name, system in cluster.systems.items()}
+    parts = {name: node_parts(system) for name, system in cluster.systems.items()}
     return Report({name: status(each.raft_host, each.replicas) for name, each in parts.items()})
 
 
@@ -200,7 +202,7 @@ async def test_a_refusing_cluster_does_everything_else(
         ):
             with pytest.raises(DiskFullError, match="too little disk space is left on n1, n2, n3"):
                 await call
-    assert parts_of(cluster.systems[leader]).node.refused == {"disk_full": 5}
+    assert node_of(cluster.systems[leader]).refused == {"disk_full": 5}
     await cluster.run_on(follower, hold)
     await system.transfer_leadership(follower)
     assert await alarm.ask(Rings()) == 0
@@ -328,7 +330,7 @@ async def test_a_share_of_the_margin_is_room(cluster: Cluster, shortfall: float,
         await fall_short(cluster, name, shortfall)
 
     async def admitted(system: DistributedActorSystem) -> list[float]:
-        disks = parts_of(system).raft_host.disks
+        disks = raft_host_of(system).disks
         return [share for share in (0.0, 0.5, 1.0) if disks.refusal(10, share) is None]
 
     assert await cluster.run_on(leader, admitted) == shares
@@ -336,7 +338,7 @@ async def test_a_share_of_the_margin_is_room(cluster: Cluster, shortfall: float,
 
 async def fall_short(cluster: Cluster, name: str, share: float) -> None:
     """Lets another program take this share of a node's margin."""
-    disks = parts_of(cluster.systems[name]).raft_host.disks
+    disks = raft_host_of(cluster.systems[name]).disks
     for _ in range(5):  # the margin depends on the size of the disk
         assert disks.space is not None
         margin = min(disks.space.margin, SIZE // 8)

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from casty import ActorFailedError, DistributedActorSystem, ReplicatedActor, ReplicatedContext
-from casty.cluster.system import parts_of
 from casty.testing import Cluster
+from tests.log.inside import raft_host_of
 
 pytestmark = pytest.mark.extended
 
@@ -60,7 +60,7 @@ async def answer(system: DistributedActorSystem, message: object) -> str:
 
 
 def term(cluster: Cluster) -> int:
-    return max(raft.term for node in cluster.systems.values() if (raft := parts_of(node).raft_host.raft))
+    return max(raft.term for node in cluster.systems.values() if (raft := raft_host_of(node).raft))
 
 
 async def test_a_message_moves_the_leadership_to_code_that_can_run_it(cluster: Cluster) -> None:

@@ -12,6 +12,8 @@ from casty.raft.types import HardState, NodeId, ServerId, StoreId, Term, Write
 from casty.storage.files import FileStorage
 from tests.cluster.actors import Echo
 from tests.cluster.harness import append, cluster, meshed, node, others, until, within
+from tests.log.inside import raft_host_of
+from tests.network.inside import identity_of
 
 
 async def test_wait_ready_waits_for_the_cluster_to_form() -> None:
@@ -20,7 +22,7 @@ async def test_wait_ready_waits_for_the_cluster_to_form() -> None:
     async with node(node_id="a") as a:
         with pytest.raises(TimeoutError):
             await a.wait_ready(0.01)
-        assert not a._parts.raft_host.readiness.waiters
+        assert not raft_host_of(a).readiness.waiters
         waiting = asyncio.create_task(a.wait_ready())
         async with node(a, node_id="b"):
             assert not waiting.done()
@@ -73,7 +75,7 @@ async def test_a_node_that_has_voted_for_a_list_announces_its_size(tmp_path: Pat
     store.write([Write(1, HardState(Term(1), None, members))])
     store.close()
     async with node(node_id="n1", persistence_dir=tmp_path / "n1", join_only=True) as n1:
-        assert n1._parts.node.identity.expected_size == 2
+        assert identity_of(n1).expected_size == 2
 
 
 @pytest.mark.extended

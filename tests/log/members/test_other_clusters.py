@@ -9,6 +9,8 @@ import pytest
 from casty.base import _protocol as p
 from casty.errors import ChangeRefusedError
 from tests.cluster.harness import cluster, node, until
+from tests.log.inside import raft_host_of
+from tests.network.inside import mesh_of, routes_of
 from tests.support.peers import peer_of
 
 
@@ -34,12 +36,12 @@ async def test_a_leader_does_not_add_a_server_that_has_joined_another_cluster() 
         cluster(1, node_id="theirs") as (theirs,),
         node(ours, node_id="new", join_only=True) as new,
     ):
-        await until(lambda: ("new", "raft") in ours._parts.mesh.routes.dialled)
-        before = ours._parts.raft_host.peers.configuration
-        new._parts.mesh.learn([("theirs", str(theirs.listen))])
-        theirs._parts.mesh.learn([("new", str(new.listen))])
+        await until(lambda: ("new", "raft") in routes_of(ours).dialled)
+        before = raft_host_of(ours).peers.configuration
+        mesh_of(new).learn([("theirs", str(theirs.listen))])
+        mesh_of(theirs).learn([("new", str(new.listen))])
         await theirs.change_members(["new"])
-        await until(lambda: all(connection.node_id != "new" for connection in ours._parts.mesh.routes.all()))
+        await until(lambda: all(connection.node_id != "new" for connection in routes_of(ours).all()))
         with pytest.raises(ChangeRefusedError, match="new"):
             await ours.change_members(["new"], timeout=0.2)
-        assert ours._parts.raft_host.peers.configuration == before
+        assert raft_host_of(ours).peers.configuration == before

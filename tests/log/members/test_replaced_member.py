@@ -13,6 +13,7 @@ import pytest
 from casty import DistributedActorSystem
 from tests.cluster.harness import accepted, append, cluster, durable, leader_of, meshed, node, until, within
 from tests.log.harness import raft_of
+from tests.network.inside import address_book_of, identity_of, mesh_of, node_of, routes_of
 from tests.support.peers import peer_of
 
 pytestmark = pytest.mark.extended
@@ -38,7 +39,7 @@ async def test_the_listed_member_gets_its_id_back(tmp_path: Path, caplog: pytest
         await within(n3.wait_ready())
         await n2.shutdown()
         await append([n1, n3], "after")
-        assert learner._parts.node.is_started
+        assert node_of(learner).is_started
     told = [line.message for line in caplog.records if line.levelno == logging.WARNING]
     assert any(text.startswith("node n1 says: the server that the cluster knows as n3") for text in told)
 
@@ -54,12 +55,12 @@ async def test_two_processes_of_one_id_do_not_displace_each_other(
     ):
         await within(n3.wait_ready())
         await meshed(n1, n2, n3)
-        routes = [*n3._parts.mesh.routes.accepted.values(), *n3._parts.mesh.routes.dialled.values()]
+        routes = [*routes_of(n3).accepted.values(), *routes_of(n3).dialled.values()]
         assert {connection.node_id for connection in routes} == {"n1", "n2"}
-        attempts = learner._parts.mesh.address_book._attempts.values()
+        attempts = address_book_of(learner)._attempts.values()
         await until(lambda: max((each.failures for each in attempts), default=0) >= 4, "four refusals")
-        assert not learner._parts.mesh.routes.accepted
-        assert not learner._parts.mesh.routes.dialled
+        assert not routes_of(learner).accepted
+        assert not routes_of(learner).dialled
         assert all(connection.is_open for connection in routes)
 
 
@@ -74,8 +75,8 @@ async def test_a_new_node_is_added_although_it_knows_another_process_with_the_le
         leader = await leader_of(nodes)
         if leader is not nodes[0]:
             await leader.transfer_leadership("n1")
-        new._parts.mesh.learn([("n1", str(nodes[0].listen))])
-        nodes[0]._parts.mesh.learn([("new", str(new.listen))])
+        mesh_of(new).learn([("n1", str(nodes[0].listen))])
+        mesh_of(nodes[0]).learn([("new", str(new.listen))])
         await nodes[1].change_members(["new"])
         await within(new.wait_ready())
 
@@ -83,7 +84,7 @@ async def test_a_new_node_is_added_although_it_knows_another_process_with_the_le
 async def test_an_older_copy_of_the_listed_directory_replaces_no_incumbent(tmp_path: Path) -> None:
     """HELLO-12, HELLO-11: otherwise it and the learner would displace each other again and again."""
     async with cluster(each=durable(tmp_path)) as (n1, _, n3):
-        store_id, boot_id = n3._parts.node.identity.store_id, os.urandom(16)
+        store_id, boot_id = identity_of(n3).store_id, os.urandom(16)
         await until(lambda: accepted(n1, "n3", "raft"))
         await n3.shutdown()
         async with node(n1, node_id="n3", persistence_dir=tmp_path / "empty") as learner:

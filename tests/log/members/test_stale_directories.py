@@ -17,6 +17,8 @@ from casty.base import _protocol as p
 from casty.raft.events import LostData
 from casty.raft.types import Index, NodeId, ServerId, StoreId, Term
 from tests.cluster.harness import BOUND, cluster, leader_of, node, until, within
+from tests.log.inside import raft_host_of
+from tests.network.inside import routes_of
 from tests.support import logged
 from tests.support.peers import Listener, Peer, Said, frame, peer_of
 
@@ -59,11 +61,11 @@ async def test_an_older_copy_is_refused_by_members_that_know_a_higher_revision(
     store = os.urandom(16)
     async with node(persistence_dir=tmp_path if keeps else None) as n1:
         assert await refused(n1, store, revision=100) is None
-        await until(lambda: not n1._parts.mesh.routes.of(NodeId("n2")))
+        await until(lambda: not routes_of(n1).of(NodeId("n2")))
         code, text = await refused(n1, store, revision=100) or ("", "")
         assert (code, "an older copy" in text, "remove this one" in text) == ("STALE_DATA", True, True)
         assert await refused(n1, store, revision=101) is None
-        await until(lambda: not n1._parts.mesh.routes.of(NodeId("n2")))
+        await until(lambda: not routes_of(n1).of(NodeId("n2")))
         assert await refused(n1, os.urandom(16), revision=1) is None
     if keeps:
         async with node(persistence_dir=tmp_path) as n1:
@@ -75,7 +77,7 @@ async def test_the_revisions_of_clients_are_not_compared(tmp_path: Path) -> None
     store = os.urandom(16)
     async with node(persistence_dir=tmp_path) as n1:
         assert await refused(n1, store, revision=100) is None
-        await until(lambda: not n1._parts.mesh.routes.of(NodeId("n2")))
+        await until(lambda: not routes_of(n1).of(NodeId("n2")))
         async with peer_of(n1, "n2", greet=False) as peer:
             peer.store_id = store
             await peer.greet(member=False, revision=1)
@@ -136,7 +138,7 @@ async def test_a_member_that_lost_data_is_refused(tmp_path: Path, caplog: pytest
     async with node(persistence_dir=tmp_path) as n1, peer_of(n1, "n2", greet=False) as peer:
         await peer.greet(member=True)
         server = ServerId(NodeId("n2"), StoreId(peer.store_id))
-        n1._parts.raft_host.stale_data.exclude(LostData(server, peer.boot_id, Index(7), Term(3)))
+        raft_host_of(n1).stale_data.exclude(LostData(server, peer.boot_id, Index(7), Term(3)))
         assert await peer.refused() == "STALE_DATA"
         (line,) = logged(caplog, level=logging.ERROR)
         assert "node n2 is an older copy: it acknowledged entry 7 to the leader of term 3" in line

@@ -24,7 +24,6 @@ from casty import (
     StorageError,
     UnusableStorageError,
 )
-from casty.cluster.system import parts_of
 from casty.log.members.schemas import Compatibility
 from casty.raft import configuration
 from casty.raft.types import Configuration
@@ -42,6 +41,7 @@ from tests.cluster.harness import (
     within,
 )
 from tests.log.harness import raft_of
+from tests.log.inside import raft_host_of
 
 pytestmark = pytest.mark.extended
 
@@ -121,7 +121,7 @@ async def append_on(each: DistributedActorSystem, command: object) -> None:
 
 async def told(nodes: list[DistributedActorSystem]) -> None:
     """Waits until each node has the present schemas of the others."""
-    known = [parts_of(each).raft_host.compatibility for each in nodes]
+    known = [raft_host_of(each).compatibility for each in nodes]
     schemas = {each.node_id: own.here for each, own in zip(nodes, known, strict=True)}
     await until(
         lambda: all(

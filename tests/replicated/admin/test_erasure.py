@@ -25,9 +25,9 @@ from casty import (
 from casty.cli.admin.erase import erase
 from casty.cli.arguments import parse
 from casty.cluster.backups import KEEP_SECONDS
-from casty.cluster.system import parts_of
 from casty.replicated.protocol.requests import OK, OUTDATED
 from casty.testing import Cluster
+from tests.log.inside import raft_host_of
 from tests.replicated.inside import RawClient, followers, host_of, until
 
 pytestmark = pytest.mark.extended
@@ -127,7 +127,7 @@ async def test_erasure_leaves_no_copy_while_others_write(cluster: Cluster) -> No
     assert (erasing.result()[0], holders(cluster)) == (0, set())
     for name in list(cluster.systems):
         await cluster.restart(name)
-    snapshots = [parts_of(each).raft_host.raft for each in cluster.systems.values()]
+    snapshots = [raft_host_of(each).raft for each in cluster.systems.values()]
     before = [raft and raft.snapshot for raft in snapshots]
     assert await other.ask("count") == written
     await asyncio.sleep(5)

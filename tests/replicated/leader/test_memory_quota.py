@@ -13,12 +13,13 @@ import pytest
 from casty import DistributedActorSystem, Job, StoreFullError
 from casty.base.memory import memory_bytes
 from casty.base.sorted_map import KEY_BYTES, SortedMap
-from casty.cluster.system import parts_of
 from casty.monitoring.report import State, conclusions
 from casty.monitoring.survey import survey
 from casty.replicated.store.state_machine import CHUNK_BYTES, Store
 from casty.testing import Cluster
-from tests.replicated.inside import RawClient
+from tests.cluster.inside import node_parts
+from tests.network.inside import node_of
+from tests.replicated.inside import RawClient, store_of
 from tests.replicated.scripts import NOTES, STOP, Do, Scripted, do, echo, note, setup
 
 LIMIT = 200_000
@@ -47,7 +48,7 @@ async def test_a_full_store_admits_what_adds_nothing(cluster: Cluster) -> None:
     waiting, first = system.ref("it/waiting", Scripted), system.ref("it/0", Scripted)
     await waiting.ask(do(lambda self, ctx: self.rows.update(timer=ctx.send_after(5, note("x" * 1000)))))
     await fill(system)
-    assert LIMIT <= parts_of(cluster.systems["n1"]).replicas.store.data.size < LIMIT + 2 * SIZE
+    assert LIMIT <= store_of(cluster.systems["n1"]).data.size < LIMIT + 2 * SIZE
     many_keys = do(lambda self, ctx: self.rows.update(dict.fromkeys(map(str, range(200))), data=b""))
     async with cluster.connect() as new:
         for growth in (put(SIZE + 1), echo(bytes(SIZE)), many_keys):
@@ -70,15 +71,15 @@ async def test_the_lowest_limit_counts(cluster: Cluster, caplog: pytest.LogCaptu
     """[ACTOR-91], REQUEST-10: also while its member is away, until it is removed. A warning comes before."""
     system = await cluster.start(3, setup)
     small = next(name for name, each in cluster.systems.items() if not each.is_leader)
-    assert parts_of(cluster.systems[small]).node.options.max_store_size == 1 << 38  # on every real machine
+    assert node_of(cluster.systems[small]).options.max_store_size == 1 << 38  # on every real machine
     cluster.computers._options["max_store_size"] = LIMIT  # pyright: ignore[reportPrivateUsage] (for one node)
     await cluster.restart(small)
     await system.ref("it/large", Scripted).ask(put(LIMIT * 9 // 10))
     await asyncio.sleep(2)
-    assert (await survey(parts_of(system))).troubles == {small: State.STORE_LOW}
+    assert (await survey(node_parts(system))).troubles == {small: State.STORE_LOW}
     assert f"the store of {small} is nearly full" in caplog.text
     await fill(system)
-    report = await survey(parts_of(system))
+    report = await survey(node_parts(system))
     assert (report.troubles, report.exit_status) == ({small: State.STORE_FULL}, 2)
     assert "--max-store-size" in "".join(conclusions(report, ""))
     await cluster.kill(small)
@@ -96,7 +97,7 @@ async def test_a_backlog_that_fills_the_store_drains(cluster: Cluster) -> None:
     system, done = await cluster.start(3, setup, max_store_size=LIMIT), list[int]()
     ref, enqueued = system.ref("it/owner", Scripted), 0
     enqueue = do(lambda self, ctx: [ctx.enqueue(Chore(number)) for number in range(20)] and None)
-    while parts_of(cluster.systems[await cluster.leader()]).replicas.store.data.size < LIMIT:
+    while store_of(cluster.systems[await cluster.leader()]).data.size < LIMIT:
         await ref.ask(enqueue)
         enqueued += 20
     with pytest.raises(StoreFullError):
@@ -162,4 +163,4 @@ async def test_leases_cannot_fill_the_memory(cluster: Cluster) -> None:
     async with cluster.connect() as client:
         answers = [await RawClient(client).take(f"{number:0200}", 3_600_000) for number in range(100)]
     assert str(answers[-1]).startswith("$StoreFullError")
-    assert parts_of(cluster.systems["n1"]).replicas.store.data.size < 1.2 * LIMIT
+    assert store_of(cluster.systems["n1"]).data.size < 1.2 * LIMIT

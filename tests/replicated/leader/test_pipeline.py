@@ -13,7 +13,6 @@ from casty import (
     NotExecutedError,
     ReplicatedActor,
 )
-from casty.cluster.system import parts_of
 from casty.log.proposals import Proposals
 from casty.replicated.execution.executor import Executor
 from casty.replicated.leader import pipeline as leader_module
@@ -24,6 +23,7 @@ from casty.replicated.scheduling import scheduler
 from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.cluster.harness import set_core_options
+from tests.network.inside import node_of
 from tests.replicated.inside import RawClient, calls_of, followers, hold_commits
 from tests.replicated.scripts import ADD, COUNT, NOTES, Context, Do, Scripted, do, echo, note, setup
 
@@ -185,7 +185,7 @@ async def test_a_batch_that_the_core_refuses_loses_and_repeats_nothing(cluster: 
         await ref.send(note(each))
     cluster.heal()
     assert await ref.ask(NOTES) == notes
-    assert parts_of(cluster.systems[leader]).node.refused["overloaded"]
+    assert node_of(cluster.systems[leader]).refused["overloaded"]
 
 
 async def test_a_step_that_fails_halfway_changes_nothing(

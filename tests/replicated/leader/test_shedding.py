@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from casty import Client, OverloadedError
-from casty.cluster.system import parts_of
 from casty.replicated.client import session
 from casty.testing import Cluster
+from tests.network.inside import node_of
 from tests.replicated.inside import host_of
 from tests.replicated.scripts import ADD, COUNT, Context, Script, Scripted, do, read
 
@@ -47,7 +47,7 @@ async def test_late_calls_are_shed_and_counted(
     assert {type(each) for each in outcomes[answered:]} == {OverloadedError}
     assert await client.ref("it").ask(COUNT) == (answered if kind == "message" else 0)
     leader = cluster.systems[await cluster.leader()]
-    assert parts_of(leader).node.refused["shed"] == BURST - answered
+    assert node_of(leader).refused["shed"] == BURST - answered
 
 
 @pytest.mark.parametrize("timeout", [3, None])

@@ -10,13 +10,13 @@ import pytest
 
 from casty import Client, DistributedActorSystem, LeaseLostError, StorageError, SystemStoppedError
 from casty.base.platform import Platform
-from casty.cluster.system import parts_of
 from casty.replicated.execution.executor import Executor
 from casty.replicated.leases.client import CHECK_SECONDS
 from casty.replicated.leases.timing import LeaseDeadlines
 from casty.testing import Cluster
 from casty.types import Lease
 from tests.cluster.harness import BOUND, node
+from tests.network.inside import node_of
 from tests.replicated.inside import RawClient, cut, followers, host_of, now, pause, stored, until
 from tests.replicated.scripts import setup
 
@@ -128,7 +128,7 @@ async def test_a_failed_disk_ends_the_block() -> None:
 
     async def use() -> None:
         async with node(size=1) as alone, alone.lease(NAME, duration=600):
-            parts_of(alone).node.failure.happen(StorageError("the disk is gone"))
+            node_of(alone).failure.happen(StorageError("the disk is gone"))
             await asyncio.sleep(BOUND)
 
     with pytest.raises(StorageError, match="the disk is gone"):

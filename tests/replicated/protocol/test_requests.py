@@ -28,6 +28,7 @@ from casty.replicated.protocol.requests import (
 from casty.replicated.scheduling import request_queues
 from casty.testing import Cluster
 from casty.values.packing import pack
+from tests.network.inside import mesh_of
 from tests.replicated.inside import RawClient, calls_of, hold_commits
 from tests.replicated.scripts import ADD, COUNT, Scripted, setup
 from tests.support import for_each, logged
@@ -170,7 +171,7 @@ async def test_only_so_many_requests_of_one_client_wait(cluster: Cluster, raw: R
     """MSG-10, SESSION-3: the others are refused at once, and may be repeated. Another client is not refused."""
     session, calls = await raw.open(), list[asyncio.Task[Any]]()
     for system in cluster.systems.values():
-        system._parts.mesh.gate._pools[0].limit = 5000
+        mesh_of(system).gate._pools[0].limit = 5000
     async with cluster.connect() as other:
         await other.ref("it/b", Scripted).ask(ADD)
         await hold_commits(cluster)

@@ -14,7 +14,6 @@ from typing import Any, cast
 import pytest
 
 from casty import Client
-from casty.client.client import parts_of
 from casty.replicated.scheduling.scheduler import (
     SLICE_SECONDS,
     SLICE_STEPS,
@@ -24,6 +23,7 @@ from casty.replicated.scheduling.scheduler import (
     SliceObserver,
 )
 from casty.testing import Cluster
+from tests.client.inside import client_parts
 from tests.replicated.inside import host_of, now
 from tests.replicated.scripts import ADD, COUNT, NOTES, Context, Scripted, do, note
 from tests.support import logged, seeds
@@ -107,7 +107,7 @@ def test_a_pause_ends_the_present_turn_and_loses_no_work() -> None:
 
 async def test_a_step_that_raises_stops_no_other(client: Client, caplog: pytest.LogCaptureFixture) -> None:
     """It is a bug of Casty, so the log says that."""
-    scheduler = Scheduler(parts_of(client))
+    scheduler = Scheduler(client_parts(client))
     scheduler.add(Kind.TIMERS, lambda: 1 // 0 > 0)
     assert await scheduler.run(Kind.TIMERS, lambda: 7) == 7
     assert logged(caplog)[-1] == "a step of the work for timers has failed, which is a bug of Casty"

@@ -22,7 +22,6 @@ from casty import (
     Table,
 )
 from casty.cli.node.kv import KeyValue, checked
-from casty.cluster.system import parts_of
 from casty.errors import ProtocolError, SerializationError
 from casty.log.apply.snapshot_format import SnapshotData, read_chunks, read_contents
 from casty.log.entries import is_batch, value_of
@@ -34,7 +33,7 @@ from casty.replicated.store import keys as store_keys
 from casty.replicated.store.state_machine import STAMP_BYTES, Batch, Store, Writes
 from casty.testing import Cluster
 from casty.values.packing import pack
-from tests.replicated.inside import stored
+from tests.replicated.inside import engine_of, stored
 from tests.wire.nodes import value_codec
 from tests.wire.vectors import SPEC, VALID, Vector, id_of, plain
 
@@ -196,7 +195,7 @@ async def test_a_leader_continues_from_the_keys_of_jobs(cluster: Cluster) -> Non
         system.replicate("order", Outcomes)
 
     async def write(leader: DistributedActorSystem) -> None:
-        replicas = parts_of(leader).replicas
+        replicas = engine_of(leader)
         await replicas.leader.change(lambda pending: pending.add(batch.writes, batch.writes.size()))
 
     system = await cluster.start(3, setup)

@@ -25,7 +25,6 @@ from casty import (
 )
 from casty.cli.admin.status import look, shown, wait_for_restart
 from casty.cli.node.run import LEADER_SECONDS, is_checking
-from casty.cluster.system import parts_of
 from casty.errors import ChangeRefusedError
 from casty.monitoring import metrics
 from casty.replicated.upgrades.compatibility_check import StoreCheck
@@ -36,9 +35,10 @@ from casty.testing.cluster import Setup
 from tests.cli.commands import PAUSE_SECONDS
 from tests.cli.commands import casty as run_casty
 from tests.cli.test_actors import casty
+from tests.cluster.inside import node_parts
 from tests.processes.nodes import ALONE, BOUND
 from tests.processes.nodes import node as process
-from tests.replicated.inside import calls_of, followers, stored, until
+from tests.replicated.inside import calls_of, engine_of, followers, stored, until
 
 pytestmark = pytest.mark.extended
 
@@ -100,7 +100,7 @@ class Deploy:
         return self.cluster.systems[node].health().is_ready
 
     def findings(self, node: str) -> dict[str, int]:
-        status = parts_of(self.cluster.systems[node]).replicas.check.status()
+        status = engine_of(self.cluster.systems[node]).check.status()
         assert status["is_done"]
         return {each["kind"]: each["count"] for each in status["findings"]}
 
@@ -128,7 +128,7 @@ async def test_a_deploy_stops_at_the_first_member_that_cannot_read_the_store(clu
         "--accept-unreadable",
     ):
         assert part in shown(report, "")
-    metrics.measure((parts := parts_of(cluster.systems["n1"])).node.registry, parts)
+    metrics.measure((parts := node_parts(cluster.systems["n1"])).node.registry, parts)
     assert metrics.of_node(parts)["store_unreadable"] == 5
     await deploy.system.transfer_leadership("n1")
     await asyncio.sleep(3)
@@ -144,7 +144,7 @@ async def test_a_leader_keeps_its_place_during_a_short_check(cluster: Cluster) -
     """REQUEST-11: a tick may come between an election and the end of the check."""
     await Deploy(cluster, Cart).start()
     await asyncio.sleep(3)
-    parts = parts_of(cluster.systems[leader := await cluster.leader()])
+    parts = node_parts(cluster.systems[leader := await cluster.leader()])
     for seconds, stays in ((1, True), (2, False)):  # so many ticks meet it
         parts.raft_host.health.is_ready = False
         await asyncio.sleep(seconds)
@@ -275,7 +275,7 @@ async def test_accepted_class_counts_as_changed_until_it_passes(
     deploy = await Deploy(cluster, Cart).start(carts=1, size=1, accept_unreadable=True)
     await deploy.roll(accepted, "n1")
     await deploy.roll(then, "n1")
-    changes = parts_of(cluster.systems["n1"]).replicas.check.changes
+    changes = engine_of(cluster.systems["n1"]).check.changes
     assert changes is not None
     assert changes.affects(b"acart/0", b"") == rechecks
 
@@ -506,7 +506,7 @@ async def test_a_migration_outlives_its_command_and_its_leader(
     command.cancel()
     await cluster.kill(leader)
     await asyncio.sleep(5)
-    replicas = parts_of(cluster.systems[follower]).replicas
+    replicas = engine_of(cluster.systems[follower])
     assert replicas.migrations.progress(replicas.store.data, "cart")["done"] == 150
     assert len({migrations for migrations, _, _ in steps}) == 2
     await deploy.roll(shop(2)[0], leader)
@@ -547,7 +547,7 @@ async def test_a_migration_waits_for_room_and_skips_what_it_cannot_read(cluster:
     await deploy.roll(Padded, "n1")
     command = asyncio.create_task(casty(deploy.system, "casty actors migrate cart"))
     await asyncio.sleep(10)
-    replicas = parts_of(cluster.systems["n1"]).replicas
+    replicas = engine_of(cluster.systems["n1"])
     assert (
         "the store has reached its limit"
         in replicas.migrations.progress(replicas.store.data, "cart")["problem"]

@@ -9,8 +9,8 @@ from types import ModuleType
 import pytest
 
 from casty import DistributedActorSystem
-from casty.cluster.system import parts_of
 from casty.replicated.upgrades.fingerprints import Fingerprints
+from tests.replicated.inside import engine_of
 
 SOURCE = """
 from collections import deque
@@ -72,7 +72,7 @@ def fingerprints_of(source: str, folder: Path) -> dict[str, bytes]:
         system = DistributedActorSystem("127.0.0.1", 0, [], 1)
         system.register_type(module.Custom, encode=str, decode=module.decode)
         system.replicate("cart", module.Cart)
-        registry = parts_of(system).replicas.registry
+        registry = engine_of(system).registry
         found = Fingerprints.of(registry.classes, (), registry.types)
     types = {name: digest for name, digest in found.types.items() if name.startswith("edited:")}
     return found.actors | {name.removeprefix("edited:"): digest for name, digest in types.items()}

@@ -25,12 +25,11 @@ from casty import (
     Table,
     UpToDate,
 )
-from casty.cluster.system import parts_of
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.time_limit import TimeLimitExceeded
 from casty.replicated.leader import client_writes
 from casty.testing.cluster import Setup
-from tests.replicated.inside import calls_of, followers, stored
+from tests.replicated.inside import calls_of, engine_of, followers, stored
 from tests.replicated.scripts import NOTES, Context, Do, Scripted, World, do, note, read
 
 pytestmark = pytest.mark.extended
@@ -323,7 +322,7 @@ async def test_a_timer_waits_for_a_conversion_that_is_too_slow(world: World) -> 
 
     def spin(stored: dict[str, Any]) -> None:
         """Virtual time has no limit, so this does what the alarm does."""
-        limits = [parts_of(each).replicas.time_limit for each in world.cluster.systems.values()]
+        limits = [engine_of(each).time_limit for each in world.cluster.systems.values()]
         next(limit for limit in limits if limit._is_running).place = "migrate"
         raise TimeLimitExceeded
 

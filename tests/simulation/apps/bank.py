@@ -13,11 +13,11 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, cast
 
-from casty.cluster.system import parts_of
 from casty.replicated.protocol.job_messages import MARGIN_SECONDS, PREFIX
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.state_machine import Store
 from casty.values.packing import unpack
+from tests.replicated.inside import store_of
 from tests.simulation.apps import health, tellers
 from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, CHANGES, RUN_ID, Ask, Charge, Order, Statement
 from tests.simulation.apps.engine import REFUSAL_SECONDS
@@ -212,7 +212,7 @@ def require_settled(world: World) -> None:
     """After the last call, all messages arrive, all timers fire, all jobs end, and all nodes see the same
     accounts."""
     books = world.books
-    stores = [parts_of(node.started).replicas.store for node in world.running(world.members)]
+    stores = [store_of(node.started) for node in world.running(world.members)]
     _until_done(world, "sent messages, timers and results arrive", lambda: books.waiting)
     _until_done(world, "the outbox and the queues empty", lambda: [*filter(None, map(_work_in, stores))])
     if books.total:

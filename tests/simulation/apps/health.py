@@ -11,11 +11,11 @@ from weakref import WeakValueDictionary
 from casty.base.containers import OrderedSet
 from casty.base.open_requests import OpenRequests
 from casty.cli.admin.status import look
-from casty.client.client import parts_of as client_parts
-from casty.cluster.system import parts_of
 from casty.log.members.disk_quota import SLOW_TICKS
 from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.process import Host
+from tests.client.inside import client_parts
+from tests.cluster.inside import node_parts
 from tests.simulation.apps import hostile
 from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.node import Node
@@ -182,7 +182,7 @@ def require_one_connection(world: World) -> None:
 
     def is_settled() -> bool:
         ends = [end for host in world.lights for end in host.interface.ends]
-        members = [(node.name, parts_of(node.started)) for node in world.running(world.members)]
+        members = [(node.name, node_parts(node.started)) for node in world.running(world.members)]
         served = [(each.node_id, name) for name, parts in members for each in parts.mesh.clients.connections]
         is_tidy = all(each.is_open for _, parts in members for each in parts.replicas.handler._callers)
         return (
@@ -199,7 +199,7 @@ def _parts_with_tables(node: Node) -> list[object]:
         leader = client.leader
         own = client.replicas.session, client.deadlines, client.leases, client.replicas.sends
         return [*own, leader, leader.sender, leader.connections]
-    parts = parts_of(node.started)
+    parts = node_parts(node.started)
     host, replicas, handler = parts.raft_host, parts.replicas, parts.replicas.handler
     calls = parts.replica_client.session, parts.barriers, parts.node.deadlines, parts.leader, parts.leases
     of_leader = replicas.leader, replicas.timers, replicas.outbox, replicas.leases

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from casty import Client, DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext
-from casty.cluster.system import parts_of
+from tests.replicated.inside import engine_of
 
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
@@ -82,7 +82,7 @@ class Hostile(ReplicatedActor[Message]):
     def _loop(self) -> None:
         """Virtual time has no signal, so this does what the handler of the signal does."""
         self._block(LIMIT_SECONDS)
-        parts_of(self.node.started).replicas.time_limit.interrupt(sys._getframe())
+        engine_of(self.node.started).time_limit.interrupt(sys._getframe())
         self.node.world.violate("a loop is interrupted", f"it goes on for ever on {self.node.name}")
 
     def _block(self, seconds: float) -> None:

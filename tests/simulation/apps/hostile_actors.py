@@ -10,10 +10,10 @@ from functools import partial
 from itertools import count, cycle, islice
 
 from casty import ActorFailedError, Client, StoreFullError
-from casty.cluster.system import parts_of
 from casty.replicated.leader.delivery import SLOW_ATTEMPTS
 from casty.replicated.protocol.requests import SET_ASIDE, TIME_LIMIT
 from casty.replicated.store import keys as store_keys
+from tests.replicated.inside import store_of
 from tests.simulation.apps import health, load
 from tests.simulation.apps.crowd import Count
 from tests.simulation.apps.hostile import LIMIT_SECONDS, Peek
@@ -102,7 +102,7 @@ def _require_outcome(
 
 def _dead_letters(world: World, name: str) -> list[str]:
     """The types of their errors."""
-    stores = [parts_of(node.started).replicas.store for node in world.running(world.members)]
+    stores = [store_of(node.started) for node in world.running(world.members)]
     letters = max(stores, key=lambda store: store.stamp).data.with_prefix(
         store_keys.prefix_of(store_keys.DEAD, name)
     )
@@ -164,7 +164,7 @@ def full_store(world: World) -> None:
     host, hoard, counter = world.rng.choice(world.members), load.new_name(world), load.new_name(world)
 
     def size() -> int:
-        return max(parts_of(node.started).replicas.store.data.size for node in world.running(world.members))
+        return max(store_of(node.started).data.size for node in world.running(world.members))
 
     async def fill(client: Client) -> None:
         await client.ref(counter).ask(["add"])

@@ -14,13 +14,14 @@ from unittest.mock import patch
 
 from casty import Actor, Client, Context, DistributedActorSystem
 from casty.base import _protocol as p
-from casty.cluster.system import parts_of
 from casty.network import admission
 from casty.replicated.leader.sessions import SESSIONS_MAX
 from casty.replicated.protocol.requests import OBSERVE, OPEN, QUERY
 from casty.testing.sim.process import Process
 from casty.values.packing import pack
 from casty.wire.frames import encode_frame
+from tests.network.inside import mesh_of, node_of
+from tests.replicated.inside import engine_of
 from tests.simulation.apps import health, load
 from tests.simulation.apps.crowd import Count, Report
 from tests.simulation.apps.hostile import FORGED, Peek
@@ -40,7 +41,7 @@ class Intruder:
 
     def __init__(self, leader: Node) -> None:
         self._address = leader.host.address
-        self._encode = parts_of(leader.started).replicas.executor._environment.replies.encode
+        self._encode = engine_of(leader.started).executor._environment.replies.encode
         self._peers: list[Peer] = []
 
     def close(self) -> None:
@@ -134,7 +135,7 @@ ACTS: dict[Callable[[Intruder], Awaitable[None]], str] = {
 
 @contextlib.contextmanager
 def _small_limits(leader: Node) -> Generator[None]:
-    requests, observers = parts_of(leader.started).mesh.gate._pools
+    requests, observers = mesh_of(leader.started).gate._pools
     with (
         patch.multiple(admission, CONNECTIONS_MAX=CONNECTIONS, BUFFER_BYTES=BUFFER_BYTES),
         patch.object(requests, "limit", POOL_BYTES),
@@ -163,7 +164,7 @@ def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[N
     what, reason = act.__name__.replace("_", " "), ACTS[act]
     world.note(f"the intruder does: {what}")
     world.counts[f"intruder: {what}"] += 1
-    hostile, refused = Intruder(leader), parts_of(leader.started).node.refused
+    hostile, refused = Intruder(leader), node_of(leader.started).refused
     refusals, ends = refused[reason], list(leader.host.interface.ends)
     ends = [end for end in ends if end.there.host in {host.address for host in world.clients}]
     sessions = _sessions(leader)
@@ -190,7 +191,7 @@ def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[N
 
 def _sessions(leader: Node) -> set[bytes]:
     """The open sessions of all but the intruder."""
-    sessions = parts_of(leader.started).replicas.leader.sessions._open.values()
+    sessions = engine_of(leader.started).leader.sessions._open.values()
     return {each.id for each in sessions if each.party != leader.world.intruder.address}
 
 

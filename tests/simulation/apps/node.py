@@ -9,12 +9,12 @@ from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
 from casty import ActorRef, ApplyError, CastyError, Client, DistributedActorSystem, NotExecutedError, connect
-from casty.client.client import parts_of as client_parts
-from casty.cluster.system import parts_of
 from casty.testing.history import Call
 from casty.testing.sim.computers import Program
 from casty.testing.sim.process import Process
 from casty.types import DeadLetter
+from tests.client.inside import client_parts
+from tests.cluster.inside import node_parts
 from tests.simulation.apps import tellers, work
 from tests.simulation.apps.accounts import MAIN, Order, add_accounts
 from tests.simulation.apps.application import Echo, Ledger, NewPut, Put, Tag
@@ -110,7 +110,7 @@ class Node(Program):
             max_store_size=world.store_limits.get(self.host),
             trusted_modules=[],  # so that it knows only the types of its version
         )
-        parts = parts_of(system)
+        parts = node_parts(system)
         options = parts.node.options
         limits = {"log_memory_bytes": plan.log_memory_bytes, "chunk_bytes_max": plan.chunk_bytes}
         vars(options)["raft"] = replace(options.raft, **cast("dict[str, Any]", limits))  # users cannot set them

@@ -18,12 +18,12 @@ from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
 from casty import ApplicationError, CastyError, Client, DistributedActorSystem, Done, Failed, JobContext
-from casty.cluster.system import parts_of
 from casty.replicated.jobs.queue import UNREADABLE_MILLIS
 from casty.replicated.store.pending import View
 from casty.replicated.upgrades.scanner import Findings
 from casty.testing import Cluster, expect_failure, run
 from casty.testing.sim.loop import SimulatedLoop
+from tests.replicated.inside import engine_of
 from tests.simulation.core.run import Outcome
 from tests.simulation.refactorings.changes import Draw
 from tests.simulation.refactorings.meaning import Reading, Row, State, Written, may_collide
@@ -353,7 +353,7 @@ class World:
 
     async def findings(self) -> set[str]:
         """The kinds of things that the member's own check cannot read."""
-        check = parts_of(self.cluster.systems["n1"]).replicas.check
+        check = engine_of(self.cluster.systems["n1"]).check
         while not (status := check.status())["is_done"]:
             await asyncio.sleep(0.1)
         self.trace.append(f"the check reports {status['findings']}")
@@ -362,7 +362,7 @@ class World:
 
 async def _unreadable_keys(member: DistributedActorSystem) -> tuple[set[bytes], set[bytes]]:
     """Run the filtered and the complete pass on the same state, and return the keys that each reports."""
-    replicas = parts_of(member).replicas
+    replicas = engine_of(member)
     view = View(replicas.store.data.copy(), replicas.store.time)
     filtered = Findings(replicas.reader)
     if replicas.check.changes:

@@ -1,0 +1,31 @@
+"""The internals of `casty.network`, for tests that cannot use public names."""
+
+from __future__ import annotations
+
+from casty import DistributedActorSystem
+from casty.cluster.system import parts_of
+from casty.network.address_book import AddressBook
+from casty.network.endpoint import Identity
+from casty.network.mesh import Mesh
+from casty.network.node import Node
+from casty.network.routes import Routes
+
+
+def routes_of(system: DistributedActorSystem) -> Routes:
+    return parts_of(system).mesh.routes
+
+
+def address_book_of(system: DistributedActorSystem) -> AddressBook:
+    return parts_of(system).mesh.address_book
+
+
+def mesh_of(system: DistributedActorSystem) -> Mesh:
+    return parts_of(system).mesh
+
+
+def identity_of(system: DistributedActorSystem) -> Identity:
+    return parts_of(system).node.identity
+
+
+def node_of(system: DistributedActorSystem) -> Node:
+    return parts_of(system).node
