@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from casty.base.sorted_map import SortedMap, end_of
 from casty.raft.types import Millis
-from casty.replicated.api.table import split_row
+from casty.replicated.api.table_state import split_row
 from casty.replicated.jobs.queue_view import OpenJob, StoredQueue, figures_of_jobs
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.lease_messages import PREFIX as LEASES

@@ -18,7 +18,7 @@ from casty.errors import ActorStartError, SerializationError
 from casty.replicated.api.actor import ReplicatedActor
 from casty.replicated.api.jobs import Done, Failed
 from casty.replicated.api.lazy import LazyAttributes, can_load_lazily, loaded_attributes
-from casty.replicated.api.table import Table
+from casty.replicated.api.table import Table, state_of
 from casty.replicated.api.table_keys import Sample, sort_key
 from casty.replicated.execution.attribute_types import AttributeType, shared_object
 from casty.replicated.protocol.job_messages import DONE_TYPE, FAILED_TYPE
@@ -215,7 +215,7 @@ class ActorClass:
                 declared = stored.get(key.removesuffix(KEPT), NO_NOTE)[0]
             else:
                 declared = kind.declared if value.__class__ is kind.cls else kind.note_for(value)
-            samples = Table.samples_of(value) if value.__class__ is Table else None
+            samples = state_of(value).samples() if value.__class__ is Table else None
             if declared or samples:
                 counted = [(*self._encode_sample(each), samples[each]) for each in samples] if samples else []
                 notes[key.removesuffix(KEPT)] = declared, counted
@@ -308,8 +308,12 @@ class ActorClass:
         may_repeat: bool,
     ) -> Values:
         """What `migrate` returns, with the types of the class. Adds to `unread` what stays as it is."""
-        faults = {name: Table.fault_of(each) for name, each in stored_values.items() if each.__class__ is Table}
-        values = stored_values | {name: Table.as_dict(stored_values[name]) for name in faults if faults[name]}
+        faults = {
+            name: state_of(each).fault() for name, each in stored_values.items() if each.__class__ is Table
+        }
+        values = stored_values | {
+            name: state_of(stored_values[name]).as_dict() for name in faults if faults[name]
+        }
         before = self._plain(values) if may_repeat else {}
         migrated = self._call_migrate(given := StoredValues(values), stored)
         unused = given.unread(migrated)
@@ -361,8 +365,8 @@ class ActorClass:
         for name, value in values.items():
             encode = partial(self.encode, name)
             if value.__class__ is Table:
-                Table.save(value, b"", encode, writes := Writes())
-                plain[name] = Table.prefix_of(value), writes.ranges, writes.keys
+                state_of(value).save(b"", encode, writes := Writes())
+                plain[name] = state_of(value).stored_prefix(), writes.ranges, writes.keys
             else:
                 plain[name] = encode(value)
         return plain

@@ -16,7 +16,7 @@ from types import NoneType
 from typing import Any, Final, cast, get_args
 
 from casty.base.text import shown
-from casty.replicated.api.table import Table
+from casty.replicated.api.table import Table, state_of
 from casty.replicated.api.table_keys import ANY_KEYS, matches, pattern_of
 from casty.values.extensions import ENCODERS
 from casty.values.field_types import check_of
@@ -60,7 +60,7 @@ class AttributeType:
     def misfit(self, value: Any, note: str) -> str | None:
         """Why a stored value with this note is not one of this attribute; None if it is."""
         cls = type(cast("object", value))
-        if cls is Table and (fault := Table.fault_of(value)):
+        if cls is Table and (fault := state_of(value).fault()):
             return fault
         if cls is self.cls:
             return self._row_misfit(value) if self.declared and note != self.declared else None
@@ -83,7 +83,7 @@ class AttributeType:
         cls = type(cast("object", value))
         if cls is self.cls or not any(cls in family and self.cls in family for family in _FAMILIES):
             return None
-        content = Table.as_dict(value) if cls is Table else value
+        content = state_of(value).as_dict() if cls is Table else value
         if self.cls is defaultdict:
             return defaultdict(self._first.default_factory, content)
         if self.cls is deque:
@@ -123,7 +123,7 @@ def shared_object(attributes: Mapping[str, object]) -> str | None:
 def _parts_of(value: Any) -> Iterable[tuple[str, object]] | None:
     cls = type(cast("object", value))
     if cls in _MAPPINGS:
-        items = Table.touched(value) if cls is Table else value.items()
+        items = state_of(value).touched.values() if cls is Table else value.items()
         return ((f"[{shown(key)}]", item) for key, item in items if type(item) not in PLAIN)
     if cls in _COLLECTIONS:
         return ((f"[{at}]", item) for at, item in enumerate(value) if type(item) not in PLAIN)

@@ -27,7 +27,8 @@ from casty.raft.types import Millis
 from casty.replicated.api.actor import ReplicatedActor, ReplicatedContext, ReplicatedRef, is_query
 from casty.replicated.api.jobs import Done, Failed, Job, JobHandle
 from casty.replicated.api.lazy import loaded_attributes
-from casty.replicated.api.table import Rows, Table, split_row
+from casty.replicated.api.table import Table, open_table, state_of
+from casty.replicated.api.table_state import Rows, TableState, split_row
 from casty.replicated.execution.actor_class import ActorClass, ShapeError, Values
 from casty.replicated.execution.transaction import Step, Transaction, UnreadableError
 from casty.replicated.protocol import job_messages, job_results
@@ -343,7 +344,7 @@ class Invocation(ReplicatedContext[Any]):
         except SerializationError as error:
             raise SerializationError(f"attribute {name.removesuffix(KEPT)!r}: {error}") from error
         rows = Rows(self.data, store_keys.table_prefix(self.address, data), self._decode_row, fault)
-        return self._tables.setdefault(data, Table.stored_at(rows, samples))
+        return self._tables.setdefault(data, open_table(TableState(rows, samples)))
 
     def _decode_row(self, data: bytes) -> object:
         self._row_bytes += len(data)
@@ -687,9 +688,9 @@ class Invocation(ReplicatedContext[Any]):
                 taken = {*self._stored.values(), *attributes.values()}
                 number, table = next(filterfalse(taken.__contains__, count())), Table(table)
             attributes[name] = number
-            if Table.is_used(table):
+            if state_of(table).is_used():
                 prefix = store_keys.table_prefix(self.address, number)
-                Table.save(table, prefix, partial(actor_class.encode, name), self.writes)
+                state_of(table).save(prefix, partial(actor_class.encode, name), self.writes)
 
 
 def _checked_address(ref: ReplicatedRef[Any]) -> str:

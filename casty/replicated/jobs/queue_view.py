@@ -8,8 +8,8 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, cast
 
 from casty.base.sorted_map import SortedMap, end_of
-from casty.replicated.api.table import split_row
 from casty.replicated.api.table_keys import sort_key
+from casty.replicated.api.table_state import split_row
 from casty.replicated.jobs.queue import Progress, line_start_key
 from casty.replicated.protocol.job_messages import PREFIX, Entry
 from casty.replicated.store import keys as store_keys

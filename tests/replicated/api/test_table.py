@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
 from contextlib import suppress
 from copy import deepcopy
 from datetime import UTC, date, datetime, timedelta, timezone
@@ -18,7 +18,8 @@ import pytest
 from casty import ApplicationError, Table
 from casty.base import sorted_map
 from casty.base.sorted_map import SortedMap
-from casty.replicated.api.table import Rows
+from casty.replicated.api.table import open_table, state_of
+from casty.replicated.api.table_state import Rows, TableState
 from casty.replicated.store.keys import NO_NOTE, split_record
 from casty.replicated.store.state_machine import Writes
 from casty.values.packing import pack, unpack
@@ -161,14 +162,14 @@ def test_rows_that_were_only_read_are_not_written() -> None:
     """[ACTOR-59]."""
     table = stored_table(5)
     assert sum(table.values()) == 10
-    Table.save(table, b"r", pack, writes := Writes())
+    state_of(table).save(b"r", pack, writes := Writes())
     assert not writes
 
 
 def stored_table(size: int) -> Table[int, int]:
-    Table.save(Table((key, key) for key in range(size)), b"r", pack, writes := Writes())
+    state_of(Table((key, key) for key in range(size))).save(b"r", pack, writes := Writes())
     writes.apply_to(data := SortedMap())
-    return Table.stored_at(Rows(data, b"r", unpack))
+    return open_table(TableState(Rows(data, b"r", unpack)))
 
 
 OPERATIONS: dict[str, Callable[[Table[int, int], int], object]] = {
@@ -234,3 +235,8 @@ def test_equal_keys_are_one_row_and_other_keys_are_refused() -> None:
             table[other] = 2
     with pytest.raises(TypeError, match=r"the key of a Table is 1\.5, of type float; expected str"):
         Table({1.5: 0})
+
+
+def test_a_table_exposes_only_the_mapping_methods_and_range() -> None:
+    extra = set(dir(Table())) - set(dir(MutableMapping))
+    assert {name for name in extra if not name.startswith("_")} == {"range"}

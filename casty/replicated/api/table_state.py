@@ -1,0 +1,186 @@
+"""`TableState`: the stored rows and unsaved changes behind a `Table`. Only the engine uses it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, Final, cast
+
+from casty.base.sorted_map import SortedMap, end_of
+from casty.base.text import shown
+from casty.errors import SerializationError
+from casty.replicated.api.table_keys import Sample, samples_in
+from casty.replicated.store.state_machine import Writes
+from casty.values.packing import pack, unpack
+
+
+@dataclass(slots=True)
+class Rows:
+    """Where the stored rows of a table are."""
+
+    data: SortedMap
+    prefix: bytes
+    decode: Callable[[bytes], Any]
+    fault: str = ""
+    """Why the rows are no longer where their keys belong; empty if they are."""
+
+
+class TableState[K, V]:
+    """Overlays one message's changes on the stored rows of a table. A new table has no stored `rows`."""
+
+    __slots__ = (
+        "_growth",
+        "_is_cleared",
+        "_order",
+        "_rows",
+        "_samples",
+        "_stored_size",
+        "added",
+        "deleted",
+        "touched",
+    )
+
+    def __init__(self, rows: Rows | None = None, samples: Counter[Sample] | None = None) -> None:
+        self._rows = rows
+        self._is_cleared = False
+        self.touched: dict[bytes, tuple[K, V]] = {}
+        """The rows that were read or set, by `sort_key`."""
+        self.deleted: set[bytes] = set()
+        """Stored rows that are gone."""
+        self.added: dict[bytes, int] = {}
+        """Numbers the places that were empty when they were first set. An iteration skips later ones."""
+        self._order: SortedMap | None = None
+        """The keys of the rows as they are now. It is made when an iteration meets a change."""
+        self._stored_size: int | None = None
+        """None until `len` asks for it."""
+        self._growth = 0
+        self._samples = samples
+        """How often the keys have each sample."""
+
+    def size(self) -> int:
+        if self._stored_size is None:
+            rows = self._rows
+            self._stored_size = 0 if rows is None or self._is_cleared else rows.data.count(rows.prefix)
+        return self._stored_size + self._growth
+
+    def clear(self) -> None:
+        """Deletes all rows."""
+        self._is_cleared = True
+        self._order = self._samples = self._stored_size = None
+        self._growth = 0
+        self.touched.clear()
+        self.deleted.clear()
+
+    def stored_row(self, place: bytes) -> bytes | None:
+        if self._rows is None or self._is_cleared or place in self.deleted:
+            return None
+        return self._rows.data.get(self._rows.prefix + place)
+
+    def row_at(self, place: bytes) -> tuple[K, V] | None:
+        if place not in self.touched and self._rows is not None and (row := self.stored_row(place)) is not None:
+            key, value = split_row(row)
+            self.touched[place] = self._rows.decode(key), self._rows.decode(value)
+        return self.touched.get(place)
+
+    def key_at(self, place: bytes, sought: object = None) -> Any:
+        """The key of the row at this place, or `ABSENT`. `sought` is a key that belongs there."""
+        if place in self.touched:
+            return self.touched[place][0]
+        if self._rows is None or (row := self.stored_row(place)) is None:
+            return ABSENT
+        if sought.__class__ in (str, bytes) and not self._samples:  # no other key has this place
+            return sought
+        return self._rows.decode(split_row(row)[0])
+
+    def count(self, place: bytes, key: object, change: int) -> None:
+        """Notes a row more or less."""
+        self._growth += change
+        if self._order is not None:
+            self._order.set(self._prefix + place, b"" if change > 0 else None)
+        if key.__class__ not in (str, bytes, int):
+            for sample in samples_in(key):
+                self._samples = self._samples or Counter()
+                self._samples[sample] += change
+
+    @property
+    def _prefix(self) -> bytes:
+        return b"" if self._rows is None else self._rows.prefix
+
+    def _present_order(self) -> SortedMap:
+        if self._order is not None:
+            return self._order
+        if self._rows is None or self._is_cleared:
+            order = SortedMap()
+        elif self.added or self.deleted:
+            order = self._rows.data.draft([(self._rows.prefix, self._rows.prefix + LAST)])
+        else:
+            return self._rows.data
+        for place in (*self.deleted, *self.touched):
+            order.set(self._prefix + place, b"" if place in self.touched else None)
+        self._order = order
+        return order
+
+    def places(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
+        """It looks up each leaf anew, because the caller may change the table between two places."""
+        prefix, added = self._prefix, len(self.added)
+        start, stop = prefix + start, prefix + stop
+        while start < stop:
+            leaves = self._present_order().parts(start, stop, reverse=reverse)
+            keys = next(leaves, _NO_LEAF)[0] or next(leaves, _NO_LEAF)[0]  # only the first one may have none
+            if not keys:
+                return
+            start, stop = (start, keys[0]) if reverse else (keys[-1] + b"\0", stop)
+            for key in keys[::-1] if reverse else keys:
+                place = key[len(prefix) :]
+                if place not in self.touched:
+                    if self.stored_row(place) is not None:
+                        yield place
+                elif self.added.get(place, -1) < added:
+                    yield place
+
+    def stored_prefix(self) -> bytes | None:
+        """Where the stored rows are; None if there are none."""
+        return None if self._rows is None or self._is_cleared else self._rows.prefix
+
+    def fault(self) -> str:
+        """See `Rows.fault`. Such a table serves only for `as_dict`."""
+        return "" if self._rows is None else self._rows.fault
+
+    def as_dict(self) -> dict[Any, Any]:
+        """All rows, wherever they are. Raises SerializationError if two keys are now equal."""
+        rows: dict[Any, Any] = {}
+        for key, value in filter(None, map(self.row_at, self.places(b"", LAST))):
+            if key in rows:
+                raise SerializationError(f"two rows of a table now have the key {shown(key)}")
+            rows[key] = value
+        return rows
+
+    def is_used(self) -> bool:
+        """Whether a row was read, set or deleted."""
+        return bool(self.touched or self.deleted or self._is_cleared)
+
+    def samples(self) -> Counter[Sample] | None:
+        """How often the keys have each sample."""
+        return self._samples and +self._samples
+
+    def save(self, prefix: bytes, encode: Callable[[object], bytes], writes: Writes) -> None:
+        """Adds the writes that save the table under this prefix."""
+        if self._is_cleared and self._rows is not None and self._rows.data.first(prefix) is not None:
+            writes.delete_prefix(prefix)
+        for place in sorted(self.deleted):
+            writes.keys[prefix + place] = None
+        for place, (key, value) in self.touched.items():
+            if (row := pack([encode(key), encode(value)])) != self.stored_row(place):
+                writes.keys[prefix + place] = row
+
+
+def split_row(row: bytes) -> list[bytes]:
+    """The encoded key and value of a stored row."""
+    return cast("list[bytes]", unpack(row))
+
+
+ABSENT: Final = object()
+_NO_LEAF: Final[tuple[list[bytes], list[bytes]]] = ([], [])
+LAST: Final = end_of(b"z")
+"""Higher than every `sort_key`."""
