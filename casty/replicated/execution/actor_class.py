@@ -1,5 +1,4 @@
-"""`ActorClass`: one class of replicated actors under one name. It creates objects from attributes, and fits the
-attributes of other versions to the class (ACTOR-61)."""
+"""`ActorClass`: what reflection finds in a replicated actor class, such as its messages and attributes."""
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ from datetime import date
 from enum import Enum
 from functools import cache, partial
 from types import MemberDescriptorType
-from typing import Any, Final, NamedTuple, cast, get_origin
+from typing import Any, cast, get_origin
 
 from casty.base.arguments import checked_seconds
 from casty.base.exceptions import text_of
@@ -23,36 +22,17 @@ from casty.replicated.api.table_keys import Sample, sort_key
 from casty.replicated.execution.attribute_types import AttributeType, shared_object
 from casty.replicated.protocol.job_messages import DONE_TYPE, FAILED_TYPE
 from casty.replicated.store.ids import derive
-from casty.replicated.store.keys import KEPT, NO_NOTE, Note, looks_renamed
+from casty.replicated.store.keys import KEPT, NO_NOTE, Note
 from casty.replicated.store.state_machine import Writes
 from casty.runtime.hooks import HOOKS
 from casty.runtime.message_types import Types, class_name, message_types, type_arguments
 from casty.values.dataclass_codec import listed
-from casty.values.migration import StoredValues
 from casty.values.round_trip import PLAIN
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import ClassSchema
 
 type Values = dict[str, Any]
 """The attributes of an object."""
-
-_MIGRATE: Final = "the static method `migrate(stored: dict) -> dict`"
-
-
-class ShapeError(Exception):
-    """The stored attributes do not fit the class. The text names both shapes and the remedy."""
-
-
-class Fitted(NamedTuple):
-    """The stored attributes of another version, as this one uses them."""
-
-    values: Values
-    """Those of the class."""
-    others: Values
-    """Other ones that `migrate` has returned."""
-    unread: list[str]
-    """The stored names of those that stay as they are."""
-    is_converted: bool
 
 
 class ActorClass:
@@ -69,7 +49,7 @@ class ActorClass:
         """The types of its messages; None for any."""
         self.idempotency_seconds = checked_seconds("idempotency_seconds", self.kind.idempotency_seconds)
         self._jobs: dict[type, Types | None] = {each: type_arguments(kind, each) for each in (Done, Failed)}
-        self._migrate: Callable[[Values], object] | None = getattr(self.kind, "migrate", None)
+        self.migrate: Callable[[Values], object] | None = getattr(self.kind, "migrate", None)
         self._arguments = arguments
         self._codec = codec
         self._slots = tuple(
@@ -91,7 +71,7 @@ class ActorClass:
         self.is_built_in = name.startswith("$")
         self.shape = self._compute_shape()
         """A hash of the attributes' names and types, or "". A record that carries it is loaded lazily."""
-        self._first = self._plain(first)
+        self._first = self.snapshot(first)
         self._dates = {name for name, value in first.items() if _may_be_today(value)}
         """The attributes that may be today's date. Two constructions would agree until midnight."""
         self.check_sharing(first)
@@ -124,7 +104,7 @@ class ActorClass:
                 name for name, cls in ((DONE_TYPE, Done), (FAILED_TYPE, Failed)) if issubclass(cls, accepted)
             }
             messages = frozenset(named | set(map(class_name, accepted)))
-        return ClassSchema(class_name(self.kind), messages, self.attributes, self._migrate is not None)
+        return ClassSchema(class_name(self.kind), messages, self.attributes, self.migrate is not None)
 
     def accepted_types(self) -> list[Types | None]:
         """Return the accepted message types, then the job types of `Done` and of `Failed`. None accepts any."""
@@ -249,117 +229,13 @@ class ActorClass:
             if name in values and (why := kind.misfit(values[name], notes.get(name, NO_NOTE)[0]))
         }
 
-    def fit(self, stored: Collection[str], notes: Mapping[str, Note], read: Callable[[str], object]) -> Fitted:
-        """Fits attributes with other names or types than those of the class. `read` decodes one, or raises
-        SerializationError.
-
-        Raises ShapeError, and SerializationError for an attribute of the class.
-        """
-        keys, values = {key.removesuffix(KEPT): key for key in stored}, dict[str, Any]()
-        for name, key in keys.items():
-            try:
-                if name in self.attributes or self._migrate is not None:
-                    values[name] = read(key)
-            except SerializationError:
-                if name in self.attributes:
-                    raise
-        unread, names = keys.keys() - values.keys(), set(values)
-        is_converted = bool(misfits := self.misfits(values, notes))
-        if self._migrate is not None and self.attributes != keys.keys():
-            values = self._migrated(values, notes, unread, stored, may_repeat=not misfits)
-        elif (misfits := self._convert(values, misfits)) and self._migrate is not None:
-            values = self._migrated(values, notes, unread, stored, may_repeat=False)
-        elif misfits:
-            raise self._misfit_error(misfits)
-        kept = [key for name, key in keys.items() if name in unread and name not in values]
-        if looks_renamed([*(keys.get(name, name) for name in values), *kept], self.attributes):
-            remedy = "define" if self._migrate is None else "rename or remove the old attributes in"
-            raise self._error(stored, f"that looks like a rename, so {remedy} {_MIGRATE}")
-        is_converted |= not names.issuperset(values)
-        if new := self.attributes - values.keys():
-            values = self._with_initial(values, new, stored)
-        others = {name: values.pop(name) for name in list(values) if name not in self.attributes}
-        return Fitted(values, others, kept, is_converted)
-
-    def _convert(self, values: Values, misfits: dict[str, str]) -> dict[str, str]:
-        """Converts collections in place. Returns the misfits that remain."""
-        for name in list(misfits):
-            if (converted := self.types[name].convert(values[name])) is not None:
-                values[name] = converted
-                del misfits[name]
-        return misfits
-
-    def _with_initial(self, values: Values, new: Collection[str], stored: Collection[str]) -> Values:
-        """A query saves nothing, so each one would show another initial value if these differ."""
+    def varying_defaults(self, names: Collection[str]) -> list[str]:
+        """Return those of the named attributes whose initial value may differ between constructions."""
         initial = self._constructed()
-        again = self._plain({name: initial[name] for name in new})
-        if differing := sorted(name for name in new if again[name] != self._first[name] or name in self._dates):
-            why = f"the initial value of {listed(differing)} may differ each time, so set it in {_MIGRATE}"
-            raise self._error(stored, why)
-        return self.initial() | values
+        again = self.snapshot({name: initial[name] for name in names})
+        return sorted(name for name in names if again[name] != self._first[name] or name in self._dates)
 
-    def _migrated(
-        self,
-        stored_values: Values,
-        notes: Mapping[str, Note],
-        unread: set[str],
-        stored: Collection[str],
-        *,
-        may_repeat: bool,
-    ) -> Values:
-        """What `migrate` returns, with the types of the class. Adds to `unread` what stays as it is."""
-        faults = {
-            name: state_of(each).fault() for name, each in stored_values.items() if each.__class__ is Table
-        }
-        values = stored_values | {
-            name: state_of(stored_values[name]).as_dict() for name in faults if faults[name]
-        }
-        before = self._plain(values) if may_repeat else {}
-        migrated = self._call_migrate(given := StoredValues(values), stored)
-        unused = given.unread(migrated)
-        migrated |= {name: values[name] for name in unused}
-        if may_repeat and migrated.keys() == values.keys() and self._plain(migrated) != before:
-            why = "`migrate` changes values but no name, so each message would repeat that: remove the old name"
-            raise self._error(stored, why)
-        sources = {id(value): name for name, value in values.items()}
-        old_names = {name: sources[id(value)] for name, value in migrated.items() if id(value) in sources}
-        old_names |= {name: name for name in values if name in migrated and migrated[name] is values[name]}
-        for name, old in old_names.items():
-            if name == old and name not in self.attributes and (name in unused or faults.get(name)):
-                unread.add(name)
-                del migrated[name]
-            elif name in self.attributes and faults.get(old):
-                migrated[name] = stored_values[old]  # so it still has its fault
-        own_notes = {name: (kind.kind, ()) for name, kind in self.types.items() if kind.cls is not Table}
-        old_notes = {name: notes.get(old, NO_NOTE) for name, old in old_names.items()}
-        self._convert(migrated, self.misfits(migrated, old_notes))
-        if misfits := self.misfits(migrated, own_notes | old_notes):  # `migrate` may choose any type itself
-            raise self._misfit_error(misfits)
-        if not (may_repeat and migrated.keys() <= values.keys()):  # or else saving would blame the message
-            if shared := shared_object(migrated):
-                raise self._error(stored, f"after `migrate`, {shared}")
-            self._plain(migrated)
-        return migrated
-
-    def _call_migrate(self, given: StoredValues, stored: Collection[str]) -> Values:
-        assert self._migrate is not None, "the caller has checked it"
-        try:
-            result = self._migrate(given)
-        except Exception as error:
-            raise self._error(stored, f"`migrate` raised {text_of(error, repr)}") from error
-        kind = type(result)
-        if not issubclass(kind, dict) or not all(type(name) is str for name in cast("Values", result)):
-            raise self._error(stored, f"`migrate` returned {kind.__name__}; expected a dict by name")
-        return dict(cast("Values", result))
-
-    def _misfit_error(self, misfits: Mapping[str, str]) -> ShapeError:
-        name, why = next(iter(misfits.items()))
-        remedy = f"convert it in {_MIGRATE}"
-        if self.types[name].cls is Table:
-            remedy += ", which must make a new Table from the old `items()`"
-        return ShapeError(f"attribute {name!r} does not fit {self.kind.__qualname__}: {why}; {remedy}")
-
-    def _plain(self, values: Values) -> dict[str, object]:
+    def snapshot(self, values: Values) -> dict[str, object]:
         """The values in a form that shows each change."""
         plain: dict[str, object] = {}
         for name, value in values.items():
@@ -370,10 +246,6 @@ class ActorClass:
             else:
                 plain[name] = encode(value)
         return plain
-
-    def _error(self, stored: Collection[str], why: str) -> ShapeError:
-        theirs, mine = listed(sorted(key.removesuffix(KEPT) for key in stored)), listed(sorted(self.attributes))
-        return ShapeError(f"it has the attributes {theirs}, and {self.kind.__qualname__} has {mine}: {why}")
 
 
 def _may_be_today(value: object) -> bool:

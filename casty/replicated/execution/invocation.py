@@ -29,7 +29,8 @@ from casty.replicated.api.jobs import Done, Failed, Job, JobHandle
 from casty.replicated.api.lazy import loaded_attributes
 from casty.replicated.api.table import Table, open_table, state_of
 from casty.replicated.api.table_state import Rows, TableState, split_row
-from casty.replicated.execution.actor_class import ActorClass, ShapeError, Values
+from casty.replicated.execution.actor_class import ActorClass, Values
+from casty.replicated.execution.migration import Migration, ShapeError
 from casty.replicated.execution.transaction import Step, Transaction, UnreadableError
 from casty.replicated.protocol import job_messages, job_results
 from casty.replicated.protocol.context import encode_context
@@ -296,7 +297,8 @@ class Invocation(ReplicatedContext[Any]):
                 if is_usual or not actor_class.misfits(values, notes):
                     return values
             self.transaction.begin_conversion()
-            values, self._others, unread, self._is_converted = actor_class.fit(stored, notes, self._decode)
+            migration = Migration(actor_class, stored, notes)
+            values, self._others, unread, self._is_converted = migration.fit(self._decode)
             if not self._is_converted:
                 self.transaction.cancel_conversion()
             self._kept = {name.removesuffix(KEPT) + KEPT: stored[name] for name in unread}

@@ -1,0 +1,161 @@
+"""Fits the attributes that another version stored to the current actor class (ACTOR-61, ACTOR-95)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final, NamedTuple, cast
+
+from casty.base.exceptions import text_of
+from casty.errors import SerializationError
+from casty.replicated.api.table import Table, state_of
+from casty.replicated.execution.actor_class import ActorClass, Values
+from casty.replicated.execution.attribute_types import shared_object
+from casty.replicated.store.keys import KEPT, NO_NOTE, Note, looks_renamed
+from casty.values.dataclass_codec import listed
+from casty.values.migration import StoredValues
+
+_MIGRATE: Final = "the static method `migrate(stored: dict) -> dict`"
+
+
+class ShapeError(Exception):
+    """The stored attributes do not fit the class. The text names both shapes and the remedy."""
+
+
+class Fitted(NamedTuple):
+    """The stored attributes of another version, as this one uses them."""
+
+    values: Values
+    """Those of the class."""
+    others: Values
+    """Other ones that `migrate` has returned."""
+    unread: list[str]
+    """The stored names of those that stay as they are."""
+    is_converted: bool
+
+
+class Migration:
+    """The migration of one record, given its stored attribute names and their type notes."""
+
+    __slots__ = ("_class", "_notes", "_stored")
+
+    def __init__(self, actor_class: ActorClass, stored: Collection[str], notes: Mapping[str, Note]) -> None:
+        self._class = actor_class
+        self._stored = stored
+        self._notes = notes
+
+    def fit(self, read: Callable[[str], object]) -> Fitted:
+        """Fits attributes with other names or types than those of the class. `read` decodes one, or raises
+        SerializationError.
+
+        Raises ShapeError, and SerializationError for an attribute of the class.
+        """
+        keys, values = {key.removesuffix(KEPT): key for key in self._stored}, dict[str, Any]()
+        for name, key in keys.items():
+            try:
+                if name in self._class.attributes or self._class.migrate is not None:
+                    values[name] = read(key)
+            except SerializationError:
+                if name in self._class.attributes:
+                    raise
+        unread, names = keys.keys() - values.keys(), set(values)
+        is_converted = bool(misfits := self._class.misfits(values, self._notes))
+        if self._class.migrate is not None and self._class.attributes != keys.keys():
+            values = self._migrated(values, unread, may_repeat=not misfits)
+        elif (misfits := self._convert(values, misfits)) and self._class.migrate is not None:
+            values = self._migrated(values, unread, may_repeat=False)
+        elif misfits:
+            raise self._misfit_error(misfits)
+        kept = [key for name, key in keys.items() if name in unread and name not in values]
+        if looks_renamed([*(keys.get(name, name) for name in values), *kept], self._class.attributes):
+            remedy = "define" if self._class.migrate is None else "rename or remove the old attributes in"
+            raise self._error(f"that looks like a rename, so {remedy} {_MIGRATE}")
+        is_converted |= not names.issuperset(values)
+        if new := self._class.attributes - values.keys():
+            values = self._with_initial(values, new)
+        others = {name: values.pop(name) for name in list(values) if name not in self._class.attributes}
+        return Fitted(values, others, kept, is_converted)
+
+    def _convert(self, values: Values, misfits: dict[str, str]) -> dict[str, str]:
+        """Converts collections in place. Returns the misfits that remain."""
+        for name in list(misfits):
+            if (converted := self._class.types[name].convert(values[name])) is not None:
+                values[name] = converted
+                del misfits[name]
+        return misfits
+
+    def _with_initial(self, values: Values, new: Collection[str]) -> Values:
+        """A query saves nothing, so each one would show another initial value if these differ."""
+        if differing := self._class.varying_defaults(new):
+            why = f"the initial value of {listed(differing)} may differ each time, so set it in {_MIGRATE}"
+            raise self._error(why)
+        return self._class.initial() | values
+
+    def _migrated(
+        self,
+        stored_values: Values,
+        unread: set[str],
+        *,
+        may_repeat: bool,
+    ) -> Values:
+        """What `migrate` returns, with the types of the class. Adds to `unread` what stays as it is."""
+        faults = {
+            name: state_of(each).fault() for name, each in stored_values.items() if each.__class__ is Table
+        }
+        values = stored_values | {
+            name: state_of(stored_values[name]).as_dict() for name in faults if faults[name]
+        }
+        before = self._class.snapshot(values) if may_repeat else {}
+        migrated = self._call_migrate(given := StoredValues(values))
+        unused = given.unread(migrated)
+        migrated |= {name: values[name] for name in unused}
+        if may_repeat and migrated.keys() == values.keys() and self._class.snapshot(migrated) != before:
+            why = "`migrate` changes values but no name, so each message would repeat that: remove the old name"
+            raise self._error(why)
+        sources = {id(value): name for name, value in values.items()}
+        old_names = {name: sources[id(value)] for name, value in migrated.items() if id(value) in sources}
+        old_names |= {name: name for name in values if name in migrated and migrated[name] is values[name]}
+        for name, old in old_names.items():
+            if name == old and name not in self._class.attributes and (name in unused or faults.get(name)):
+                unread.add(name)
+                del migrated[name]
+            elif name in self._class.attributes and faults.get(old):
+                migrated[name] = stored_values[old]  # so it still has its fault
+        own_notes = {name: (kind.kind, ()) for name, kind in self._class.types.items() if kind.cls is not Table}
+        old_notes = {name: self._notes.get(old, NO_NOTE) for name, old in old_names.items()}
+        self._convert(migrated, self._class.misfits(migrated, old_notes))
+        if misfits := self._class.misfits(
+            migrated, own_notes | old_notes
+        ):  # `migrate` may choose any type itself
+            raise self._misfit_error(misfits)
+        if not (may_repeat and migrated.keys() <= values.keys()):  # or else saving would blame the message
+            if shared := shared_object(migrated):
+                raise self._error(f"after `migrate`, {shared}")
+            self._class.snapshot(migrated)
+        return migrated
+
+    def _call_migrate(self, given: StoredValues) -> Values:
+        assert self._class.migrate is not None, "the caller has checked it"
+        try:
+            result = self._class.migrate(given)
+        except Exception as error:
+            raise self._error(f"`migrate` raised {text_of(error, repr)}") from error
+        kind = type(result)
+        if not issubclass(kind, dict) or not all(type(name) is str for name in cast("Values", result)):
+            raise self._error(f"`migrate` returned {kind.__name__}; expected a dict by name")
+        return dict(cast("Values", result))
+
+    def _misfit_error(self, misfits: Mapping[str, str]) -> ShapeError:
+        name, why = next(iter(misfits.items()))
+        remedy = f"convert it in {_MIGRATE}"
+        if self._class.types[name].cls is Table:
+            remedy += ", which must make a new Table from the old `items()`"
+        return ShapeError(f"attribute {name!r} does not fit {self._class.kind.__qualname__}: {why}; {remedy}")
+
+    def _error(self, why: str) -> ShapeError:
+        theirs, mine = (
+            listed(sorted(key.removesuffix(KEPT) for key in self._stored)),
+            listed(sorted(self._class.attributes)),
+        )
+        return ShapeError(
+            f"it has the attributes {theirs}, and {self._class.kind.__qualname__} has {mine}: {why}"
+        )
