@@ -217,7 +217,7 @@ class _NodeRecorder:
         **named: object,
     ) -> Result:
         result = run(view, address, message, *others, **named)
-        for query in self._recorder.queries if view.stamps is None else ():
+        for query in self._recorder.queries if view.is_read_only else ():
             if (query.address, query.message) == (address, message):
                 query.seen[result.data] = max(self._stamp, query.seen.get(result.data, 0))
         return result

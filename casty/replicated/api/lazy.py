@@ -7,8 +7,26 @@ object as a whole (`vars`, `dir`, `copy` and `del`) load everything first, so th
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Container
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+_LOADER: Final = "_casty_loader"
+
+
+class AttributeLoader(Protocol):
+    """Decodes an actor's stored attributes on demand."""
+
+    @property
+    def unloaded(self) -> Container[str]:
+        """The names of the attributes that have not been decoded yet."""
+        ...
+
+    def load_attribute(self, actor: object, name: str) -> object:
+        """Decode an unloaded attribute, set it on the actor, and return it."""
+        ...
+
+    def load_remaining(self, actor: object) -> None:
+        """Load all attributes that are still unloaded."""
 
 
 class _HasDict:
@@ -23,20 +41,25 @@ loaded_attributes: Final[Callable[[object], dict[str, Any]]] = vars(_HasDict)["_
 
 
 class LazyAttributes(_HasDict):
-    """Loads missing attributes from `context`, the actor's `Invocation`, which is unset in the constructor."""
+    """Loads missing attributes from the actor's `AttributeLoader`, which is unset in the constructor."""
 
-    __slots__ = ("context",)
+    __slots__ = (_LOADER, "context")
+
+    def __load_missing(self, name: str) -> object:  # pyright: ignore[reportUnusedFunction] (see below)
+        if name == _LOADER:
+            raise AttributeError(name)
+        loader: AttributeLoader | None = getattr(self, _LOADER, None)
+        if loader is not None and name in loader.unloaded:
+            return loader.load_attribute(self, name)
+        inherited = getattr(super(), "__getattr__", None)
+        if inherited is not None:
+            return inherited(name)
+        # Repeat the lookup to raise the original error, which may come from inside a property.
+        return object.__getattribute__(self, name)
 
     # A type checker that saw `__getattr__` would accept every misspelled attribute.
     if not TYPE_CHECKING:
-
-        def __getattr__(self, name):
-            if name != "context" and name in getattr(getattr(self, "context", None), "unloaded", ()):
-                return self.context.load_attribute(self, name)
-            if hasattr(super(), "__getattr__"):
-                return super().__getattr__(name)
-            # Repeat the lookup to raise the original error, which may come from inside a property.
-            return object.__getattribute__(self, name)
+        __getattr__ = __load_missing
 
         @property
         def __dict__(self):
@@ -52,10 +75,17 @@ class LazyAttributes(_HasDict):
             super().__delattr__(name)
 
 
+set_loader: Final[Callable[[LazyAttributes, AttributeLoader], None]] = vars(LazyAttributes)[_LOADER].__set__
+"""Attach a loader to an actor, bypassing any `__setattr__` of the user's class."""
+
+
 def _load_all(actor: object) -> None:  # pyright: ignore[reportUnusedFunction] (its callers are hidden)
-    context: Any = getattr(actor, "context", None)
-    if getattr(context, "is_partly_loaded", False):
-        context.load_remaining(actor)
+    try:
+        # A user's `__getattr__` must not answer for the unset slot.
+        loader: AttributeLoader = object.__getattribute__(actor, _LOADER)
+    except AttributeError:
+        return
+    loader.load_remaining(actor)
 
 
 def can_load_lazily(kind: type, name: str) -> bool:

@@ -109,7 +109,7 @@ state_of: Final[Callable[[Table[Any, Any]], TableState[Any, Any]]] = attrgetter(
 
 def open_table(state: TableState[Any, Any]) -> Table[Any, Any]:
     """Return a table that reads and changes `state`."""
-    table = cast("Table[Any, Any]", object.__new__(Table))
+    table: Table[Any, Any] = Table.__new__(Table)
     table._state = state  # pyright: ignore[reportPrivateUsage] (an alternative constructor)
     return table
 

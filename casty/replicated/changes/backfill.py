@@ -24,7 +24,6 @@ class IndexBuilder(LeaderObserver):
 
     def _build_next(self) -> bool:
         leader, pending = self._leader, self._leader.pending
-        assert pending.stamps is not None, "only a query has none"
         for name in sorted(self.declared | {each.decode() for each in pending.indexed}):
             if writes := change_index.build(pending.data, name, pending.stamps):
                 size = writes.size()

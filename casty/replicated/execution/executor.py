@@ -20,6 +20,8 @@ from casty.replicated.api.actor import is_query
 from casty.replicated.api.jobs import Internal
 from casty.replicated.execution.actor_class import ActorClass
 from casty.replicated.execution.actor_registry import ActorRegistry
+from casty.replicated.execution.actor_state import ActorState
+from casty.replicated.execution.context import ActorContext, SystemContext
 from casty.replicated.execution.guard import AbortedError, Guard
 from casty.replicated.execution.invocation import Environment, Invocation, current
 from casty.replicated.execution.slow_state_warning import WATCHED_BYTES_MIN
@@ -135,7 +137,7 @@ class Executor:
         before: Writes | None = None,
         may_ask: bool = True,
     ) -> Result:
-        """Runs a transaction, or a query if the view has no stamps. `before` ends the timer or the job that
+        """Runs a transaction, or a query if the view is read-only. `before` ends the timer or the job that
         sends the message.
 
         Raises UnreadableError. Every other failure is a result.
@@ -220,7 +222,7 @@ class Executor:
         transaction, message = invocation.transaction, None
         savepoint = transaction.begin(invocation.address)
         try:
-            is_stored = invocation.sender is None and invocation.stamps is not None
+            is_stored = invocation.sender is None and not invocation.is_read_only
             actor_class, message = self._registry.decode(invocation, data, is_stored=is_stored)
             if invocation.sender is not None and isinstance(message, Internal):
                 transaction.roll_back(savepoint)
@@ -249,23 +251,25 @@ class Executor:
         """Loads the actor, runs `receive`, and leaves the changes in `invocation.writes`."""
         if is_query(message):
             invocation.forbid_writes()
-        elif invocation.stamps is None and invocation.name in self._registry.classes:
+        elif invocation.is_read_only and invocation.name in self._registry.classes:
             raise TypeError(f"{type(message).__qualname__} is no Query in this version")
-        actor = invocation.load(actor_class)
+        context = SystemContext(invocation) if actor_class.is_built_in else ActorContext(invocation)
+        state = ActorState(invocation, actor_class)
+        actor = state.load(context)
         if self._tracing is None:
-            run_without_await(actor.receive(message, invocation))
+            run_without_await(actor.receive(message, context))
         else:
-            with self._tracing.around("receive", invocation.self_ref, message):
-                run_without_await(actor.receive(message, invocation))
+            with self._tracing.around("receive", context.self_ref, message):
+                run_without_await(actor.receive(message, context))
         if invocation.answer is None and invocation.has_caller:
             _check_reply_is_optional(actor_class.kind, type(message))
-        if invocation.stamps is None:
+        if invocation.is_read_only:
             invocation.writes = Writes()  # a query's changes are discarded
         elif invocation.record is None or len(invocation.record) < WATCHED_BYTES_MIN:
-            invocation.save(actor_class, actor)
+            state.save(actor)
         else:
             began = self._node.loop.time()
-            invocation.save(actor_class, actor)
+            state.save(actor)
             self._telemetry.slow_states.note(actor_class, invocation.record, self._node.loop.time() - began)
 
     def _fail(self, invocation: Invocation, message: object, error: BaseException) -> Response:

@@ -23,9 +23,10 @@ from typing import Any, Final, Literal, cast, get_args
 from casty.base import platform
 from casty.base.text import shown
 from casty.errors import ApplicationError, NotPermittedError, SerializationError
-from casty.replicated.api.actor import ReplicatedActor, ReplicatedContext
+from casty.replicated.api.actor import ReplicatedContext
 from casty.replicated.api.table import Table
-from casty.replicated.execution.invocation import Invocation, StoredTimer
+from casty.replicated.execution.context import SystemActor
+from casty.replicated.execution.effects import StoredTimer
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.job_messages import (
     DONE_TYPE,
@@ -38,7 +39,7 @@ from casty.replicated.protocol.job_messages import (
 )
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.keys import DEAD, LINE_STARTS, Channel, DeadLetterRecord, JobEnd, OutboxMessage
+from casty.replicated.store.keys import LINE_STARTS, DeadLetterRecord, JobEnd, OutboxMessage
 from casty.replicated.store.pauses import ALL, Pauses
 from casty.replicated.store.state_machine import TIME_BYTES
 from casty.values.application_errors import ORIGINAL, text_in
@@ -96,10 +97,8 @@ class Progress:
 _fields_of: Final = attrgetter(*Progress.__match_args__)
 
 
-class JobQueue(ReplicatedActor[list[Any]]):
+class JobQueue(SystemActor):
     """Its key is the name of the class. Its rows are plain arrays, by the stamps of the jobs."""
-
-    context: Invocation  # pyright: ignore[reportIncompatibleVariableOverride] (only the executor sets it)
 
     def __init__(self) -> None:
         self.entries = Table[bytes, list[Any]]()
@@ -114,7 +113,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
 
     @property
     def _now(self) -> int:
-        return self.context.transaction.view.now
+        return self.context.view.now
 
     @property
     def _cluster(self) -> bytes:
@@ -126,7 +125,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
             case ["take" | "report", *_] if sender is not None and not sender.may_work:
                 raise NotPermittedError("a worker needs a certificate with the role worker or member")
             case ["status" | "take" | "report", *_] if ctx.is_new and (queue := self._earlier_queue()):
-                ctx.reply(self.context.ask_queue(queue, pack(msg)))
+                ctx.reply(self.context.effects.ask_queue(queue, pack(msg)))
             case ["status"]:
                 ctx.reply(list(self._status()))
             case ["enqueue", *jobs] if sender is None:
@@ -147,15 +146,12 @@ class JobQueue(ReplicatedActor[list[Any]]):
 
     def _earlier_queue(self) -> str | None:
         """The queue that this class has under its name in another version."""
-        invocation = self.context
-        queue = invocation.queue_for(invocation.key)
-        invocation.transaction.read[job_messages.NAME] = (
-            None  # so an observer looks again, if there is none yet
-        )
-        return None if queue == invocation.address else queue
+        queue = self.context.effects.queue_for(self.context.key)
+        self.context.depend_on(job_messages.NAME)  # so an observer looks again, if there is none yet
+        return None if queue == self.context.address else queue
 
     def _status(self) -> Status:
-        first = next(self._places(Pauses.of(self.context.transaction.view.data)), None)
+        first = next(self._places(Pauses.of(self.context.view.data)), None)
         waiting, since = (0, None) if first is None else (self.counts["waiting"], store_keys.time_of(first))
         return Status(waiting, self.counts["running"], self.counts["paused"], since, self.attempts)
 
@@ -165,7 +161,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
             return iter(self.line)
         if ALL in pauses:
             return iter(())
-        start = self.context.transaction.view.data.get(line_start_key(self.context.address))
+        start = self.context.view.data.get(line_start_key(self.context.address))
         return (place for place, _ in self.line.range(start))
 
     # ------------------------------------------------------------------------------------------ the phases
@@ -211,8 +207,10 @@ class JobQueue(ReplicatedActor[list[Any]]):
 
     def _take(self, count: int) -> list[list[Any]]:
         taken, room = list[list[Any]](), min(TAKE_BYTES, self.context.environment.bytes_max // 2)
-        key_bytes = 8 * (len(self.context.actor_key) + 64)  # of the rows and the timer of one job
-        pauses, skipped = Pauses.of(self.context.transaction.view.data), False
+        key_bytes = 8 * (
+            len(store_keys.actor_key(self.context.address)) + 64
+        )  # of the rows and the timer of one job
+        pauses, skipped = Pauses.of(self.context.view.data), False
         for place in list(islice(self._places(pauses), SKIP_MAX if pauses else count)):
             stamp = place[TIME_BYTES:]
             entry = Entry(*self.entries[stamp])
@@ -224,7 +222,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
                 if (
                     store_keys.time_of(place) < self._now
                 ):  # another job may still get a place before a newer one
-                    self.context.writes.keys[line_start_key(self.context.address)] = place + b"\0"
+                    self.context.write(line_start_key(self.context.address), place + b"\0")
                 continue
             progress = self._leave(stamp)
             progress.serial += 1
@@ -238,7 +236,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
         """A report may come late, and more than once."""
         if outcome in ("done", "rejected"):
             check_msgpack(data)  # it becomes a part of a message
-            self.context.check_job_size("its result", data)
+            self.context.effects.check_job_size("its result", data)
             if weight_of(data, most := weight_limit(self.context.environment.bytes_max)) > most:
                 raise too_heavy(most)
         if stamp not in self.progress:
@@ -282,7 +280,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
         if stamp not in self.progress:  # an operator has sent the dead letter of this timer again
             return
         progress = Progress(*self.progress[stamp])
-        grace = GRACE_SECONDS - (self._now - self.context.transaction.view.began) / 1000
+        grace = GRACE_SECONDS - (self._now - self.context.view.began) / 1000
         if progress.phase == "failed":
             self._leave(stamp)
             self._delete(stamp)
@@ -332,18 +330,15 @@ class JobQueue(ReplicatedActor[list[Any]]):
             self._delete(stamp)
 
     def _tell_actor(self, entry: Entry, message: bytes, end: JobEnd) -> None:
-        sent = OutboxMessage(self.context.transaction.view.now, message, entry.context, entry.id, end)
-        self.context.sent.append((Channel(entry.actor, self.context.address), sent))
+        sent = OutboxMessage(self.context.view.now, message, entry.context, entry.id, end)
+        self.context.send_encoded(entry.actor, sent)
 
     def _note_late_success(self, stamp: bytes, result: bytes) -> None:
         """The actor has got `Failed`, so an operator must decide."""
-        invocation, entry = self.context, Entry(*self.entries[stamp])
+        entry = Entry(*self.entries[stamp])
         text = "the job has succeeded after its actor was told that it had failed"
-        letter = DeadLetterRecord(
-            invocation.transaction.view.now, _done(entry, result), entry.context, entry.id, text
-        )
-        key = Channel(entry.actor, invocation.address).prefix(DEAD) + invocation.new_stamp("report")
-        invocation.writes.keys[key] = letter.encode()
+        letter = DeadLetterRecord(self.context.view.now, _done(entry, result), entry.context, entry.id, text)
+        self.context.add_dead_letter(entry.actor, letter)
         self._leave(stamp)
         self._delete(stamp)
 

@@ -7,13 +7,13 @@ any language can send them.
 
 from __future__ import annotations
 
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from casty.base.addresses import is_reserved
 from casty.base.node_ids import is_node_id
 from casty.base.text import shown
-from casty.replicated.api.actor import ReplicatedActor, ReplicatedContext
-from casty.replicated.execution.invocation import Invocation
+from casty.replicated.api.actor import ReplicatedContext
+from casty.replicated.execution.context import SystemActor
 from casty.replicated.protocol.lease_messages import (
     MILLIS_MAX,
     MILLIS_MIN,
@@ -22,7 +22,7 @@ from casty.replicated.protocol.lease_messages import (
 _ID_BYTES: Final = 16
 
 
-class LeaseActor(ReplicatedActor[list[Any]]):
+class LeaseActor(SystemActor):
     """It exists only while the lease is held."""
 
     def __init__(self) -> None:
@@ -35,8 +35,7 @@ class LeaseActor(ReplicatedActor[list[Any]]):
         self.renewals = 0
 
     async def receive(self, msg: list[Any], ctx: ReplicatedContext[list[Any]]) -> None:
-        invocation = cast("Invocation", ctx)
-        sender = invocation.sender
+        sender = self.context.sender
         is_owner = not ctx.is_new and sender is not None and sender.name == self.owner
         match msg:
             case ["look"]:
@@ -46,7 +45,7 @@ class LeaseActor(ReplicatedActor[list[Any]]):
                 # No two processes use one data directory, so the earlier boot has ended.
                 is_earlier_boot = is_owner and seen == self.token and store == self.store and boot != self.boot
                 if ctx.is_new or is_earlier_boot:
-                    self._grant(invocation.new_token(), sender.name, holder, store, boot, millis)
+                    self._grant(self.context.new_token(), sender.name, holder, store, boot, millis)
                 ctx.reply(self.token if ctx.is_new or is_earlier_boot else 0)
             case ["renew", int(token)]:
                 ctx.reply(is_held := is_owner and token == self.token)

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final
+from typing import ClassVar, Final
 
 from casty.base.sorted_map import SortedMap
 from casty.raft.types import Index, Millis
@@ -21,22 +21,28 @@ _OF_USERS: Final = frozenset(ACTORS + ROWS + TIMERS + OUTBOX + JOBS + IDEMPOTENC
 class View:
     """What a transaction reads. This base class serves for queries."""
 
-    __slots__ = ("began", "commit_index", "data", "now", "stamps")
+    __slots__ = ("began", "commit_index", "data", "now")
+
+    is_read_only: ClassVar[bool] = True
 
     def __init__(self, data: SortedMap, now: Millis) -> None:
         self.data = data
         self.now = now
-        self.stamps: Iterator[bytes] | None = None
-        """None if nothing may be written."""
         self.commit_index = Index(0)
         self.began = Millis(0)
         """When the leader has begun to run transactions."""
+
+    def new_stamp(self) -> bytes:
+        """Return the next stamp. Only a writable view has any."""
+        raise RuntimeError("a read-only view cannot issue a stamp; check `is_read_only` first")
 
 
 class PendingState(View):
     """A copy of the store, and the writes that are in no batch yet."""
 
-    __slots__ = ("_previous", "_writes", "indexed", "pauses", "size")
+    __slots__ = ("_previous", "_writes", "indexed", "pauses", "size", "stamps")
+
+    is_read_only = False
 
     def __init__(self, store: Store, stamps: Iterator[bytes]) -> None:
         super().__init__(store.data.copy(), store.time)
@@ -60,12 +66,11 @@ class PendingState(View):
         self.pauses = Pauses.of(self.data)
 
     def new_stamp(self) -> bytes:
-        assert self.stamps is not None, "only a query has none"
         return next(self.stamps)
 
     def complete(self, writes: Writes) -> int:
         """Adds what the feeds of changes need to the writes of a transaction. Returns their size."""
-        if self.indexed and self.stamps is not None:
+        if self.indexed:
             change_index.add_changes(self.data, self.indexed, writes, self.now, self.stamps)
         return writes.size()
 

@@ -25,7 +25,11 @@ from casty.base.logs import logger_of
 from casty.base.sorted_map import KEY_BYTES, SortedMap, end_of
 from casty.errors import CastyError, SerializationError
 from casty.replicated.api.jobs import Done, Failed, Job
+from casty.replicated.api.table_state import split_row
+from casty.replicated.execution.actor_class import ActorClass
 from casty.replicated.execution.actor_registry import ActorRegistry
+from casty.replicated.execution.actor_state import ActorState
+from casty.replicated.execution.context import ActorContext
 from casty.replicated.execution.executor import Executor, LateError
 from casty.replicated.execution.idempotency import First
 from casty.replicated.execution.invocation import Invocation
@@ -48,7 +52,7 @@ from casty.replicated.store.keys import (
     TimerRecord,
 )
 from casty.replicated.store.pending import View
-from casty.replicated.store.state_machine import Writes
+from casty.replicated.store.state_machine import STAMP_BYTES, Writes
 from casty.replicated.upgrades.fingerprints import ChangedClasses, Fingerprints
 from casty.values.packing import pack, unpack
 from casty.values.stored_errors import needing_error_classes
@@ -197,7 +201,7 @@ class StoreReader:
     def read(self, view: View, subject: Subject, at: bytes) -> tuple[bytes | None, Writes]:
         """Reads the subject from `at` on, which is its key or that of one of its rows. Raises UnreadableError.
 
-        Returns where the next call goes on, or None. If the view has stamps, the writes store the same values
+        Returns where the next call goes on, or None. If the view is writable, the writes store the same values
         as this code would.
         """
         name, kind, actor, key = subject
@@ -235,9 +239,7 @@ class StoreReader:
         data, writes = invocation.data, invocation.writes
         key = subject.key
         if key.startswith(ACTORS):
-            rows = store_keys.prefix_of(ROWS, subject.actor)
-            end_of_step = partial(_end_of_step, data, max(at, rows), rows)
-            return invocation.check(self._registry.classes[subject.name], max(at, rows), end_of_step), writes
+            return _read_actor(invocation, self._registry.classes[subject.name], at), writes
         if key.startswith(ROWS):
             self._read_open_job(invocation, key)
             return None, writes
@@ -249,7 +251,7 @@ class StoreReader:
     def _again(self, invocation: Invocation, stored: bytes, decode: Callable[[bytes], object]) -> bytes:
         """Decodes a value. Returns it as this code encodes it, or as it is if nothing may be written."""
         value = decode(stored)
-        return stored if invocation.stamps is None else self._states.encode(value)
+        return stored if invocation.is_read_only else self._states.encode(value)
 
     def _message(self, invocation: Invocation, message: bytes, *, is_stored: bool = True) -> bytes:
         decode = partial(self._registry.decode, invocation, is_stored=is_stored)
@@ -281,7 +283,7 @@ class StoreReader:
         def again(stored: bytes) -> bytes:
             replies = invocation.environment.replies
             reply = replies.decode(stored)  # as its asker does
-            return stored if invocation.stamps is None else replies.encode(reply)
+            return stored if invocation.is_read_only else replies.encode(reply)
 
         if first.status == OK:
             return again(first.data)
@@ -325,6 +327,35 @@ class StoreReader:
             return job
 
         return entry._replace(job=self._again(invocation, entry.job, decode))
+
+
+def _read_actor(invocation: Invocation, actor_class: ActorClass, at: bytes) -> bytes | None:
+    """Load an actor and some of its rows from the key `at` on. Return the first row left unread, if any.
+
+    Unless the invocation is read-only, its writes then store these values as this version encodes them.
+    Raises the errors of `ActorState.load` and `ActorState.save`.
+    """
+    state = ActorState(invocation, actor_class)
+    actor = state.load(ActorContext(invocation))
+    state.load_remaining(actor)
+    record = invocation.record or b""
+    rows = store_keys.prefix_of(ROWS, invocation.address)
+    start = max(at, rows)
+    rest = _end_of_step(invocation.data, start, rows, len(record) + state.row_bytes)
+    used = set(map(id, actor_class.values_of(actor).values()))
+    for number, table in state.tables.items():
+        prefix = store_keys.table_prefix(invocation.address, number)
+        first = max(start, prefix)
+        stop = min(rest or end_of(ROWS), end_of(prefix))
+        if id(table) in used and first < stop:
+            for _, row in invocation.data.items(first, stop):
+                table.get(state.decode_row(split_row(row)[0]))
+    if invocation.transaction.unreadable is not None:
+        raise invocation.transaction.unreadable
+    attributes = state.encode(actor)
+    if not invocation.is_read_only and (invocation.writes or attributes != record[STAMP_BYTES:]):
+        invocation.writes.keys[invocation.actor_key] = invocation.view.new_stamp() + attributes
+    return rest
 
 
 def _sent(key: bytes, value: bytes) -> OutboxMessage | DeadLetterRecord:

@@ -10,9 +10,9 @@ from uuid import uuid4
 
 import pytest
 
-from casty import ActorFailedError, DistributedActorSystem, Table
+from casty import ActorFailedError, DistributedActorSystem, ReplicatedContext, Table
 from casty.replicated.admin import inspection
-from casty.replicated.execution.invocation import TransactionRef
+from casty.replicated.execution.effects import TransactionRef
 from tests.replicated.inside import stored
 from tests.replicated.scripts import NOTES, Context, Script, Scripted, World, do, note, read
 
@@ -192,3 +192,12 @@ async def test_keys_come_in_order_page_by_page(world: World, monkeypatch: pytest
         await world.ask(name, note(0))
     assert [key async for key in world.client.keys("it")] == keys
     assert [key async for key in world.client.keys("it", prefix="a")] == keys[1:4]
+
+
+async def test_the_context_exposes_only_its_documented_interface(world: World) -> None:
+    def public_names(value: object) -> list[str]:
+        return [name for name in dir(value) if not name.startswith("_")]
+
+    await world.start()
+    names = await world.ask("it/a", do(lambda self, ctx: public_names(ctx)))
+    assert names == public_names(ReplicatedContext)

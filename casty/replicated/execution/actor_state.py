@@ -1,0 +1,274 @@
+"""`ActorState`: loads an actor from its record, and turns its changes into writes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from itertools import count, filterfalse
+from typing import Any, Final
+
+from casty.errors import ActorStartError, SerializationError
+from casty.replicated.api.actor import ReplicatedActor, ReplicatedContext
+from casty.replicated.api.lazy import loaded_attributes, set_loader
+from casty.replicated.api.table import Table, open_table, state_of
+from casty.replicated.api.table_state import Rows, TableState
+from casty.replicated.execution.actor_class import ActorClass, Values
+from casty.replicated.execution.effects import Effects, restart_idle_timers
+from casty.replicated.execution.invocation import Invocation
+from casty.replicated.execution.migration import Migration, ShapeError
+from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.keys import (
+    KEPT,
+    NO_NOTE,
+    NOTES,
+    SHAPE,
+    Attributes,
+    Note,
+)
+from casty.replicated.store.state_machine import STAMP_BYTES
+from casty.values.packing import pack
+
+_set_attribute: Final = object.__setattr__
+"""Bypasses any `__setattr__` of the user's class."""
+
+
+class ActorState:
+    """The attributes and tables of one actor during one invocation. It is the actor's `AttributeLoader`."""
+
+    __slots__ = (
+        "_class",
+        "_invocation",
+        "_is_converted",
+        "_kept",
+        "_notes",
+        "_others",
+        "_stored",
+        "is_partly_loaded",
+        "row_bytes",
+        "tables",
+        "unloaded",
+    )
+
+    def __init__(self, invocation: Invocation, actor_class: ActorClass) -> None:
+        self._invocation = invocation
+        self._class = actor_class
+        self.tables: dict[int, Table[Any, Any]] = {}
+        """The stored ones that were loaded, by number."""
+        self.row_bytes = 0
+        self._stored: Attributes = {}
+        self.unloaded: Attributes = {}
+        """The stored attributes that have not been decoded. Unless assigned to, they are saved unchanged."""
+        self.is_partly_loaded = False
+        self._kept: Attributes = {}
+        self._others: Mapping[str, object] = {}
+        self._notes: Mapping[str, Note] = {}
+        self._is_converted = False
+
+    def load(self, context: ReplicatedContext[Any]) -> ReplicatedActor[Any]:
+        """A new object with the stored state. Raises UnreadableError, and the errors of the constructor."""
+        invocation = self._invocation
+        actor_class = self._class
+        actor = object.__new__(actor_class.kind)
+        _set_attribute(actor, "context", context)
+        set_loader(actor, self)
+        if invocation.record is None:
+            values = actor_class.initial()
+        else:
+            self._stored, notes = store_keys.split_record(invocation.record)
+            shape, _ = notes.pop(SHAPE, (None, ()))
+            self._notes = notes
+            has_same_types = actor_class.is_built_in or shape == actor_class.shape
+            if has_same_types and self._stored.keys() == actor_class.attributes:
+                self.unloaded = self._stored.copy()
+                self.is_partly_loaded = True
+                for name in actor_class.eager:
+                    self.load_attribute(actor, name)
+                return actor
+            values = self._decode_and_migrate()
+        for name, value in values.items():
+            _set_attribute(actor, name, value)
+        return actor
+
+    def load_attribute(self, actor: object, name: str) -> object:
+        """Decodes an unloaded attribute, sets it on the actor, and returns it.
+
+        Raises:
+            UnreadableError: Decoding failed. The transaction is aborted even if `receive` catches the error.
+        """
+        try:
+            value = self._decode(name)
+        except SerializationError as error:
+            raise self._invocation.transaction.abort(self._unreadable(error)) from error
+        del self.unloaded[name]
+        _set_attribute(actor, name, value)
+        return value
+
+    def load_remaining(self, actor: object) -> None:
+        """Loads all unloaded attributes, and puts the instance dictionary in the stored order."""
+        if not self.is_partly_loaded:
+            return
+        values = loaded_attributes(actor)
+        for name in self._stored:
+            if name in values:
+                values[name] = values.pop(name)
+            elif name in self.unloaded:
+                self.load_attribute(actor, name)
+        self.unloaded.clear()
+        self.is_partly_loaded = False
+
+    def _unreadable(self, why: object) -> UnreadableError:
+        invocation = self._invocation
+        text = f"the state of {invocation.address} cannot be read: {why}"
+        return UnreadableError("UnreadableState", text, invocation.address)
+
+    def _decode_and_migrate(self) -> Values:
+        """Decodes a whole record that another version may have written, converting it where necessary."""
+        invocation = self._invocation
+        actor_class = self._class
+        stored = self._stored
+        notes = self._notes
+        try:
+            if stored.keys() == actor_class.attributes:
+                values: Values = {}
+                is_usual = True
+                for name in stored:
+                    values[name] = self._decode(name)
+                    is_usual &= type(values[name]) is actor_class.usual.get(name)
+                if is_usual or not actor_class.misfits(values, notes):
+                    return values
+            invocation.transaction.begin_conversion()
+            migration = Migration(actor_class, stored, notes)
+            values, self._others, unread, self._is_converted = migration.fit(self._decode)
+            if not self._is_converted:
+                invocation.transaction.cancel_conversion()
+            self._kept = {name.removesuffix(KEPT) + KEPT: stored[name] for name in unread}
+            self.tables = {at: table for at, table in self.tables.items() if at not in self._kept.values()}
+            return values
+        except (SerializationError, ShapeError, ActorStartError) as error:
+            raise self._unreadable(error) from error
+
+    def _decode(self, name: str) -> object:
+        """Decodes a stored attribute, or opens it if it is a table. Raises SerializationError."""
+        invocation = self._invocation
+        data = self._stored[name]
+        try:
+            if not isinstance(data, int):
+                return invocation.environment.states.decode(data)
+            note = self._notes.get(name.removesuffix(KEPT), NO_NOTE)
+            samples, fault = self._class.samples_in(note) if note[1] else (None, "")
+        except SerializationError as error:
+            raise SerializationError(f"attribute {name.removesuffix(KEPT)!r}: {error}") from error
+        rows = Rows(invocation.data, store_keys.table_prefix(invocation.address, data), self.decode_row, fault)
+        return self.tables.setdefault(data, open_table(TableState(rows, samples)))
+
+    def decode_row(self, data: bytes) -> object:
+        invocation = self._invocation
+        self.row_bytes += len(data)
+        try:
+            return invocation.environment.states.decode(data)
+        except SerializationError as error:
+            text = f"a row of {invocation.address} cannot be read: {error}"
+            raise invocation.transaction.abort(
+                UnreadableError("UnreadableState", text, invocation.address, data)
+            ) from error
+
+    def save(self, actor: ReplicatedActor[Any]) -> None:
+        """Adds the actor's state and sent messages to `writes`. Raises SerializationError and TypeError."""
+        invocation = self._invocation
+        assert not invocation.is_read_only, "a query saves nothing"
+        if invocation.enqueued:
+            Effects(invocation).flush_jobs()
+        if invocation.is_stopped:
+            self._delete_actor()
+        else:
+            attributes = self.encode(actor)
+            restart_idle_timers(invocation)
+            if invocation.record is None or attributes != invocation.record[STAMP_BYTES:] or invocation.writes:
+                invocation.writes.keys[invocation.actor_key] = invocation.view.new_stamp() + attributes
+        for channel, sent in invocation.sent:
+            invocation.writes.keys[channel.prefix() + invocation.view.new_stamp()] = sent.encode()
+
+    def _delete_actor(self) -> None:
+        invocation = self._invocation
+        writes = invocation.writes
+        writes.keys = {key: None for key, value in writes.keys.items() if value is None}
+        store_keys.delete_actor(writes, invocation.address, invocation.data)
+
+    def encode(self, actor: ReplicatedActor[Any]) -> bytes:
+        """The attributes as the record holds them. It also adds the writes of the tables."""
+        invocation = self._invocation
+        actor_class = self._class
+        values = actor_class.values_of(actor)
+        present = self.unloaded | values
+        if present.keys() != actor_class.attributes:
+            raise actor_class.names_error(present)
+        # Starting from the record keeps the unloaded attributes, and makes the order independent of use.
+        attributes = self._stored.copy() if self.is_partly_loaded else {}
+        if self._others:
+            values = values | {name + KEPT: value for name, value in self._others.items()}
+        unusual: Values = {}
+        for name, value in values.items():
+            if type(value) is not actor_class.usual.get(name):
+                unusual[name] = value
+            if type(value) is Table:
+                attributes[name] = b""  # reserves the position for the table's number
+            else:
+                attributes[name] = actor_class.encode(name, value)
+        if unusual:
+            self._save_tables(unusual, attributes)
+        if invocation.environment.checks_sharing and invocation.name in invocation.environment.classes:
+            actor_class.check_sharing(values)
+        attributes |= self._kept
+        # Delete the rows of replaced tables, including those that were never loaded.
+        for number in self._stored.values():
+            if type(number) is int and number not in attributes.values():
+                invocation.writes.delete_prefix(store_keys.table_prefix(invocation.address, number))
+        notes = self._notes_for(values, unusual)
+        data = pack(attributes | {NOTES: notes} if notes else attributes)
+        if (
+            self._is_converted
+            and (size := len(data) + invocation.writes.size()) > invocation.environment.bytes_max
+        ):
+            why = f"its conversion writes {size:,} bytes, and the limit is {invocation.environment.bytes_max:,}"
+            remedy = "let `migrate` give the old value another name, and move its content in several messages"
+            raise self._unreadable(f"{why}; {remedy}")
+        return data
+
+    def _notes_for(self, values: Values, unusual: Values) -> dict[str, Note]:
+        """The notes of the new record. `unusual` are those of the loaded `values` that may need one."""
+        actor_class = self._class
+        notes: dict[str, Note] = {}
+        has_shape = bool(actor_class.shape) and not self._kept and not self._others
+        if unusual and not actor_class.is_built_in:
+            notes = actor_class.notes_for(unusual, self._notes)
+            has_shape = has_shape and not actor_class.needs_check_on_load(unusual, notes)
+        for name, note in self._notes.items():
+            is_untouched = name in self.unloaded and name not in values
+            if is_untouched or name + KEPT in self._kept:
+                notes[name] = note
+        if len(notes) > 1:
+            notes = dict(sorted(notes.items()))  # the order of use must not change the bytes
+        if has_shape:
+            notes[SHAPE] = (actor_class.shape, ())
+        return notes
+
+    def _save_tables(self, values: Values, attributes: Attributes) -> None:
+        """Saves the tables among these values, and puts their numbers into `attributes`."""
+        invocation = self._invocation
+        actor_class = self._class
+        unsaved = {id(table): number for number, table in self.tables.items()}
+        saved: set[int] = set()
+        for name, table in values.items():
+            if table.__class__ is not Table:
+                continue
+            if id(table) in saved:
+                raise TypeError(f"two attributes of {actor_class.kind.__qualname__} hold the same Table")
+            saved.add(id(table))
+            if (number := unsaved.pop(id(table), None)) is None:
+                taken = {*self._stored.values(), *attributes.values()}
+                number, table = next(filterfalse(taken.__contains__, count())), Table(table)
+            attributes[name] = number
+            if state_of(table).is_used():
+                prefix = store_keys.table_prefix(invocation.address, number)
+                state_of(table).save(prefix, partial(actor_class.encode, name), invocation.writes)

@@ -1,0 +1,152 @@
+"""The `ctx` of `receive`: `ActorContext` for users' actors, and `SystemContext` for built-in ones."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, cast, get_origin
+
+from casty.actor import Timer
+from casty.base.arguments import checked_seconds, shown_value
+from casty.errors import ActorNotFoundError, SerializationError
+from casty.replicated.api.actor import ReplicatedActor, ReplicatedContext, ReplicatedRef
+from casty.replicated.api.jobs import Job, JobHandle
+from casty.replicated.api.table import Table
+from casty.replicated.execution.effects import Effects, TransactionRef
+from casty.replicated.execution.invocation import ONLY_REPLICATED, Invocation
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.clock import due_after
+from casty.replicated.store.keys import (
+    DEAD,
+    EVERY,
+    IDLE,
+    LAST_TOKEN,
+    ONCE,
+    Channel,
+    OutboxMessage,
+)
+from casty.runtime.registry import check_name
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+
+
+class ActorContext(ReplicatedContext[Any]):
+    """Implements `ReplicatedContext`, and has no other public names."""
+
+    __slots__ = ("_invocation",)
+
+    def __init__(self, invocation: Invocation) -> None:
+        self._invocation = invocation
+        self.key = invocation.key
+        self.time = invocation.view.now / 1000
+        self.is_new = invocation.record is None
+
+    @property
+    def self_ref(self) -> ReplicatedRef[Any]:
+        return TransactionRef(self._invocation.address)
+
+    def ref(self, name: str, actor: Callable[..., ReplicatedActor[Any]] | None = None) -> ReplicatedRef[Any]:
+        check_name(name)
+        head, _, key = name.partition("/")
+        if head.startswith("$"):
+            raise ValueError(f"names with $ belong to Casty; no actor of yours is {name!r}")
+        if (actor_class := self._invocation.environment.classes.get(head)) is None:
+            raise ActorNotFoundError(f"no replicated actors have the name {head!r}: {ONLY_REPLICATED}")
+        kind: Any = None if actor is actor_class.kind else get_origin(actor) or actor
+        if kind is not None and not issubclass(actor_class.kind, kind):
+            raise TypeError(f"actor {name!r} is a {actor_class.kind.__qualname__}, not a {kind.__qualname__}")
+        return TransactionRef(store_keys.address_of(head, key))
+
+    def reply(self, value: object, to: object = None) -> None:
+        invocation = self._invocation
+        invocation.require_running()
+        if invocation.answer is None:
+            try:
+                invocation.answer = invocation.environment.replies.encode(value)
+            except SerializationError as error:
+                hint = "; use dict(table)" if Table.__module__ in str(error) else ""
+                raise SerializationError(f"the reply cannot be sent: {error}{hint}") from None
+
+    def stop(self) -> None:
+        invocation = self._invocation
+        invocation.require_running()
+        invocation.is_stopped = True
+
+    def send_after(self, delay: float | timedelta, msg: Any) -> Timer:
+        seconds = max(0.0, delay.total_seconds()) if isinstance(delay, timedelta) else delay
+        return Effects(self._invocation).start_timer(ONCE, *self._due("delay", seconds, 0.0), msg)
+
+    def send_at(self, time: datetime, msg: Any) -> Timer:
+        if not isinstance(cast("object", time), datetime):
+            raise TypeError(f"time must be a datetime, not {shown_value(time)}")
+        if time.utcoffset() is None:
+            raise ValueError(
+                f"time must have a time zone, because the next leader may be in another one: {time}"
+            )
+        due = -((_EPOCH - time) // timedelta(milliseconds=1))  # rounded up
+        return Effects(self._invocation).start_timer(
+            ONCE, max(due, self._invocation.view.now), 0, msg, str(due)
+        )
+
+    def send_every(self, interval: float | timedelta, msg: Any) -> Timer:
+        return Effects(self._invocation).start_timer(EVERY, *self._due("interval", interval, 0.001), msg)
+
+    def send_when_idle(self, seconds: float | timedelta, msg: Any) -> Timer:
+        return Effects(self._invocation).start_timer(IDLE, *self._due("seconds", seconds, 0.001), msg)
+
+    def _due(self, name: str, duration: float | timedelta, least: float) -> tuple[int, int]:
+        """When a timer is due, and its duration in milliseconds."""
+        seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+        millis = math.ceil(1000 * checked_seconds(name, seconds, least=least))
+        if millis / 1000 < seconds:  # The product was rounded down to a whole number.
+            millis += 1
+        return due_after(self._invocation.view.now, millis), millis
+
+    def enqueue(self, job: Job[Any]) -> JobHandle:
+        return Effects(self._invocation).enqueue(job)
+
+
+class SystemContext(ActorContext):
+    """The context of leases and job queues, which also see their sender and keys outside their own state."""
+
+    __slots__ = ("address", "effects", "environment", "sender", "view")
+
+    def __init__(self, invocation: Invocation) -> None:
+        super().__init__(invocation)
+        self.address = invocation.address
+        self.sender = invocation.sender
+        self.view = invocation.view
+        self.environment = invocation.environment
+        self.effects = Effects(invocation)
+
+    def write(self, key: bytes, value: bytes) -> None:
+        """Set a store key when the transaction commits."""
+        self._invocation.writes.keys[key] = value
+
+    def depend_on(self, address: str) -> None:
+        """Make observers repeat this query when `address` changes."""
+        self._invocation.transaction.read[address] = None
+
+    def send_encoded(self, receiver: str, message: OutboxMessage) -> None:
+        """Add an already encoded message to the outbox."""
+        self._invocation.sent.append((Channel(receiver, self.address), message))
+
+    def add_dead_letter(self, receiver: str, letter: store_keys.DeadLetterRecord) -> None:
+        """Store a dead letter from this actor to `receiver`."""
+        stamp = self._invocation.new_stamp("report")
+        self.write(Channel(receiver, self.address).prefix(DEAD) + stamp, letter.encode())
+
+    def new_token(self) -> int:
+        """A fencing token for a lease: above all earlier ones, also those of a cluster before a restore."""
+        invocation = self._invocation
+        invocation.require_writable("take a lease")
+        token = max(int.from_bytes(invocation.read(LAST_TOKEN) or b"") + 1, invocation.view.commit_index)
+        invocation.writes.keys[LAST_TOKEN] = token.to_bytes(8)
+        return token
+
+
+class SystemActor(ReplicatedActor[list[Any]]):
+    """The base class of built-in actors, whose messages are plain arrays."""
+
+    context: SystemContext  # pyright: ignore[reportIncompatibleVariableOverride] (only the engine sets it)

@@ -1,0 +1,255 @@
+"""`Effects`: the messages, timers and jobs that `receive` creates, and the handles that refer to them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final, NoReturn, cast
+
+from casty.actor import Timer
+from casty.base.arguments import shown_value
+from casty.errors import MessageTooLargeError
+from casty.raft.types import Millis
+from casty.replicated.api.actor import ReplicatedRef
+from casty.replicated.api.jobs import Done, Failed, Job, JobHandle
+from casty.replicated.execution.invocation import Invocation, checked_address, current
+from casty.replicated.protocol import job_messages
+from casty.replicated.protocol.context import encode_context
+from casty.replicated.protocol.job_messages import Entry, Limits
+from casty.replicated.protocol.replies import reply_in
+from casty.replicated.store import ids
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.clock import due_after
+from casty.replicated.store.keys import (
+    DEAD,
+    IDLE,
+    JOBS,
+    ONCE,
+    REPEATING,
+    TIMERS,
+    Channel,
+    OutboxMessage,
+    TimerKind,
+)
+from casty.replicated.store.state_machine import STAMP_BYTES
+from casty.runtime.no_await import WAITS
+
+_IDLE: Final = IDLE.encode()
+
+JOB_SHARE: Final = 8
+"""A job, its result and its error may each take this fraction of an entry, so that all fit into `Failed`."""
+
+
+class TransactionRef[M](ReplicatedRef[M]):
+    """A ref inside `receive`. It asks in the transaction, and sends through the outbox."""
+
+    __slots__ = ()
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+
+    async def _send(self, msg: M, key: str | None) -> None:
+        Effects(_sender_without(key)).send(self, msg)
+
+    async def _ask(self, msg: M, timeout: float | None, key: str | None = None) -> Any:
+        return _sender_without(key).ask(self, msg)
+
+    def observe(self, query: Any) -> NoReturn:
+        raise RuntimeError(WAITS)
+
+    async def terminated(self) -> NoReturn:
+        raise RuntimeError(WAITS)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredTimer:
+    """A `Timer` that can be a part of the state."""
+
+    key: bytes
+    """`store_keys.TimerRecord.handle`."""
+
+    def cancel(self) -> None:
+        """Sends no further message."""
+        Effects(_running("a timer")).cancel_timer(self.key)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no further message will come."""
+        return Effects(_running("a timer")).timer(self.key) is None
+
+
+@dataclass(frozen=True, slots=True)
+class StoredJob:
+    """A `JobHandle` that can be a part of the state."""
+
+    id: str
+    key: bytes
+    """`store_keys.job_key`."""
+
+    def cancel(self) -> None:
+        Effects(_running("the handle of a job")).cancel_job(self.key)
+
+    @property
+    def is_over(self) -> bool:
+        return Effects(_running("the handle of a job")).queue_of(self.key) is None
+
+
+def _running(what: str) -> Invocation:
+    if (invocation := current.get()) is None or invocation.has_ended:
+        raise RuntimeError(f"{what} works only until `receive` returns")
+    return invocation
+
+
+def _sender_without(key: str | None) -> Invocation:
+    if key is not None:
+        raise TypeError("a message from `receive` takes effect exactly once, so it needs no idempotency_key")
+    return _running("a ref of a replicated actor")
+
+
+class Effects:
+    """Records sent messages, timers and jobs in an invocation, and derives their ids.
+
+    It has no state of its own and is created where needed, so a message without effects pays nothing.
+    """
+
+    __slots__ = ("_invocation",)
+
+    def __init__(self, invocation: Invocation) -> None:
+        self._invocation = invocation
+
+    def send(self, ref: ReplicatedRef[Any], message: object) -> None:
+        """See `ReplicatedContext.ref`."""
+        invocation = self._invocation
+        invocation.require_writable("send")
+        data = invocation.encode_message(checked_address(ref), message)
+        sent = OutboxMessage(
+            invocation.view.now, data, self._context(), self._new_id("send", message, ref.address)
+        )
+        invocation.sent.append((Channel(ref.address, invocation.address), sent))
+
+    def _new_id(self, purpose: str, value: object, *details: str) -> bytes:
+        """The id of a timer, a sent message or a job (spec JOB-2). A new one of another type changes none."""
+        invocation = self._invocation
+        kind = (purpose, type(value).__qualname__, *details)
+        number = invocation.counts.get(kind, 0)
+        invocation.counts = {**invocation.counts, kind: number + 1}
+        return ids.derive(invocation.transaction.cause, invocation.address, kind, number)
+
+    def _context(self) -> bytes | None:
+        invocation = self._invocation
+        return encode_context(invocation.environment.tracing, invocation.environment.replies)
+
+    def enqueue(self, job: Job[Any]) -> JobHandle:
+        invocation = self._invocation
+        stamp, own = invocation.new_stamp("enqueue a job"), invocation.environment.classes[invocation.name]
+        if not isinstance(cast("object", job), Job):
+            raise TypeError(f"enqueue() takes a Job, not {shown_value(job)}")
+        if fields := [name for name in Limits._fields if name in getattr(job, "__dict__", ())]:
+            raise TypeError(f"{type(job).__qualname__}.{fields[0]} must be a ClassVar, because it is a limit")
+        limits, data = Limits.of(type(job)), invocation.environment.states.encode(job)
+        queue = self.queue_for(invocation.environment.types.codec_for(type(job)).name)
+        if not store_keys.is_address(queue):
+            raise ValueError(f"the name of {type(job).__qualname__} is too long; see register_type")
+        job_id, key = self._new_id("job", job), store_keys.job_key(invocation.address, stamp)
+        with invocation.around("enqueue", TransactionRef[Any](invocation.address), job):
+            takes_done, takes_failed = own.takes(Done, job), own.takes(Failed, job)
+            entry = Entry(job_id, invocation.address, data, self._context(), takes_done, takes_failed, *limits)
+            self.check_job_size(f"the job {type(job).__qualname__}", data + (entry.context or b""))
+        invocation.enqueued.setdefault(queue, []).append((stamp, entry))
+        invocation.writes.keys[key] = queue.encode()
+        return StoredJob(ids.text_of(job_id), key)
+
+    def queue_for(self, name: str) -> str:
+        """The address of the queue for this class. A class that has moved keeps its queue (spec JOB-1)."""
+        invocation = self._invocation
+        data, prefix = invocation.view.data, store_keys.actor_key(job_messages.PREFIX)
+        if data.get(prefix + name.encode()) is None:
+            others = [key[len(prefix) :].decode() for key, _ in data.with_prefix(prefix)]
+            if len(found := invocation.environment.moves.meanings(name, others)) == 1:
+                name = found[0]
+        return job_messages.PREFIX + name
+
+    def check_job_size(self, what: str, data: bytes) -> None:
+        """Raises MessageTooLargeError."""
+        if len(data) > (limit := self._invocation.environment.bytes_max // JOB_SHARE):
+            raise MessageTooLargeError(f"{what} has {len(data):,} bytes; the limit is {limit:,}")
+
+    def queue_of(self, key: bytes) -> str | None:
+        """The address of the queue that has the job with this key; None if it is over."""
+        invocation = self._invocation
+        if not key.startswith(store_keys.prefix_of(JOBS, invocation.address)):
+            raise RuntimeError(f"the job belongs to another actor than {invocation.address}")
+        queue = invocation.read(key)
+        return None if queue is None else queue.decode()
+
+    def cancel_job(self, key: bytes) -> None:
+        invocation = self._invocation
+        invocation.require_writable("cancel a job")
+        if (queue := self.queue_of(key)) is None:
+            return
+        self.flush_jobs()
+        self.ask_queue(queue, job_messages.cancel(stamp := key[-STAMP_BYTES:]))
+        if (
+            invocation.view.data.get(letter := Channel(queue, invocation.address).prefix(DEAD) + stamp)
+            is not None
+        ):
+            invocation.writes.keys[letter] = invocation.writes.keys[key] = (
+                None  # so no operator can send it again
+            )
+
+    def flush_jobs(self) -> None:
+        invocation = self._invocation
+        while invocation.enqueued:
+            queue = next(iter(invocation.enqueued))
+            self.ask_queue(queue, job_messages.enqueue(*invocation.enqueued.pop(queue)))
+
+    def ask_queue(self, queue: str, message: bytes) -> object:
+        invocation = self._invocation
+        return reply_in(invocation.environment.replies, invocation.call(queue, message), queue, message)
+
+    def start_timer(self, kind: TimerKind, due: int, interval: int, message: object, *details: str) -> Timer:
+        invocation = self._invocation
+        timer = store_keys.TimerRecord(
+            invocation.address,
+            Millis(due),
+            invocation.new_stamp("start a timer"),
+            invocation.encode_message(invocation.address, message),
+            self._context(),
+            kind,
+            0 if kind == ONCE else interval,
+            self._new_id("timer", message, *details),
+        )
+        return StoredTimer(timer.write_to(invocation.writes))
+
+    def timer(self, handle: bytes) -> store_keys.TimerRecord | None:
+        """The timer of this actor with that handle; None if it is over."""
+        invocation = self._invocation
+        if not handle.startswith(
+            (
+                store_keys.prefix_of(TIMERS, invocation.address),
+                store_keys.prefix_of(REPEATING, invocation.address),
+            )
+        ):
+            raise RuntimeError(f"the timer belongs to another actor than {invocation.address}")
+        return store_keys.TimerRecord.find(handle, invocation.read)
+
+    def cancel_timer(self, handle: bytes) -> None:
+        invocation = self._invocation
+        if handle.startswith(
+            store_keys.prefix_of(TIMERS, invocation.address)
+        ):  # a one-shot timer's handle is its key
+            if invocation.read(handle) is not None:
+                invocation.writes.keys[handle] = None
+                invocation.writes.keys[store_keys.due_key(handle)] = None
+        elif (timer := self.timer(handle)) is not None:
+            timer.delete_in(invocation.writes)
+
+
+def restart_idle_timers(invocation: Invocation) -> None:
+    """Postpone the actor's idle timers, because it has just handled a message."""
+    prefix = store_keys.prefix_of(REPEATING, invocation.address) + _IDLE
+    if invocation.data.first(prefix) is None:
+        return
+    for handle, _ in invocation.data.with_prefix(prefix):
+        timer = store_keys.TimerRecord.find(handle, invocation.read)
+        if timer is not None:
+            timer.move_in(invocation.writes, due_after(invocation.view.now, timer.interval))
