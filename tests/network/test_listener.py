@@ -50,8 +50,9 @@ async def test_a_name_with_two_addresses_has_one_port() -> None:
                 _, writer = await asyncio.open_connection(place, a.listen.port)
                 writer.close()
                 reached += 1
-        assert mesh_of(a).listener is not None
-        assert reached == len(mesh_of(a).listener._sockets) > 0
+        listener = mesh_of(a).listener
+        assert listener is not None
+        assert reached == len(listener._sockets) > 0
 
 
 @pytest.mark.parametrize("left", [0, 1, 2], ids=["none", "IPv4", "both"])
@@ -124,14 +125,15 @@ async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> Non
     for tls in (None, authority(tmp_path).issue("a")):
         async with client(node_id="a", tls=tls) as a:
             pairs = [await asyncio.open_connection(*a.listen) for _ in range(3)]
-            assert mesh_of(a).listener is not None
+            listener = mesh_of(a).listener
+            assert listener is not None
             await until(lambda: mesh_of(a).gate.handshakes)
             await within(a.shutdown())
             for reader, writer in pairs:
                 with contextlib.suppress(ConnectionError):
                     assert await within(reader.read()) == b""
                 writer.close()
-            assert not mesh_of(a).listener._joining
+            assert not listener._joining
         assert {task for task in asyncio.all_tasks() if task is not asyncio.current_task()} == set()
 
 
@@ -180,7 +182,8 @@ async def test_a_pause_ends_with_its_listener(monkeypatch: pytest.MonkeyPatch) -
     async with client(node_id="a") as a:
         monkeypatch.setattr(socket.socket, "accept", accept)
         async with dialled_by(a.listen, 1):
-            assert mesh_of(a).listener is not None
-            await until(lambda: mesh_of(a).listener and mesh_of(a).listener._retries)
+            listener = mesh_of(a).listener
+            assert listener is not None
+            await until(lambda: listener._retries)
             await a.shutdown()
             await asyncio.sleep(0.03)

@@ -278,7 +278,9 @@ async def guide_skip() -> None:
 async def guide_tls() -> None:
     names = namespace(blocks(GUIDE)["tls"][0])
     system = names["secured"]("127.0.0.1", [])
-    assert mesh_of(system)._tls.cert.name == "n1.pem"
+    tls = mesh_of(system)._tls
+    assert tls is not None
+    assert Path(tls.cert).name == "n1.pem"
 
 
 def in_virtual_time(before: str, name: str, test: str) -> None:
