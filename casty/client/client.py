@@ -40,9 +40,9 @@ from casty.replicated.changes.client import read_changes
 from casty.replicated.client.refs import ActorClient, ForeignRef, ref_parts
 from casty.replicated.client.route import Route
 from casty.replicated.client.trusted_types import TrustedActors
-from casty.replicated.execution.builtin_types import new_registry
 from casty.replicated.jobs.worker import Workers
 from casty.replicated.leases.client import Lease, LeaseClient
+from casty.replicated.protocol.builtin_types import new_registry
 from casty.runtime.host import running_loop
 from casty.runtime.no_await import refuse_await
 from casty.runtime.tracing import tracing_of

@@ -40,7 +40,7 @@ from casty.network.options import (
 )
 from casty.network.tls import TLS
 from casty.raft.types import NodeId
-from casty.replicated.execution.builtin_types import new_registry
+from casty.replicated.protocol.builtin_types import new_registry
 from casty.runtime.message_types import message_hint
 
 logger = logger_of(__name__)

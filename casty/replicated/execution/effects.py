@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any, Final, NoReturn, cast
 
 from casty.actor import Timer
@@ -11,9 +10,10 @@ from casty.errors import MessageTooLargeError
 from casty.raft.types import Millis
 from casty.replicated.api.actor import ReplicatedRef
 from casty.replicated.api.jobs import Done, Failed, Job, JobHandle
-from casty.replicated.execution.invocation import Invocation, checked_address, current
+from casty.replicated.execution.invocation import Invocation, checked_address
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.context import encode_context
+from casty.replicated.protocol.handles import StoredJob, StoredTimer, running
 from casty.replicated.protocol.job_messages import Entry, Limits
 from casty.replicated.protocol.replies import reply_in
 from casty.replicated.store import ids
@@ -60,49 +60,10 @@ class TransactionRef[M](ReplicatedRef[M]):
         raise RuntimeError(WAITS)
 
 
-@dataclass(frozen=True, slots=True)
-class StoredTimer:
-    """A `Timer` that can be a part of the state."""
-
-    key: bytes
-    """`store_keys.TimerRecord.handle`."""
-
-    def cancel(self) -> None:
-        """Sends no further message."""
-        Effects(_running("a timer")).cancel_timer(self.key)
-
-    @property
-    def is_over(self) -> bool:
-        """Whether no further message will come."""
-        return Effects(_running("a timer")).timer(self.key) is None
-
-
-@dataclass(frozen=True, slots=True)
-class StoredJob:
-    """A `JobHandle` that can be a part of the state."""
-
-    id: str
-    key: bytes
-    """`store_keys.job_key`."""
-
-    def cancel(self) -> None:
-        Effects(_running("the handle of a job")).cancel_job(self.key)
-
-    @property
-    def is_over(self) -> bool:
-        return Effects(_running("the handle of a job")).queue_of(self.key) is None
-
-
-def _running(what: str) -> Invocation:
-    if (invocation := current.get()) is None or invocation.has_ended:
-        raise RuntimeError(f"{what} works only until `receive` returns")
-    return invocation
-
-
 def _sender_without(key: str | None) -> Invocation:
     if key is not None:
         raise TypeError("a message from `receive` takes effect exactly once, so it needs no idempotency_key")
-    return _running("a ref of a replicated actor")
+    return cast("Invocation", running("a ref of a replicated actor"))
 
 
 class Effects:

@@ -12,9 +12,8 @@ from casty.base import platform
 from casty.base.exceptions import safe_exception, text_of
 from casty.base.text import packable
 from casty.errors import ApplicationError, MessageTooLargeError, NotPermittedError, SerializationError
-from casty.log.entries import check_size
+from casty.log.entries import COMMAND_OVERHEAD, check_size
 from casty.log.members.poison_messages import Crashes
-from casty.log.proposals import COMMAND_OVERHEAD
 from casty.network.node import Node
 from casty.replicated.api.actor import is_query
 from casty.replicated.api.jobs import Internal
@@ -22,13 +21,15 @@ from casty.replicated.execution.actor_class import ActorClass
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.actor_state import ActorState
 from casty.replicated.execution.context import ActorContext, SystemContext
+from casty.replicated.execution.effects import Effects
 from casty.replicated.execution.guard import AbortedError, Guard
-from casty.replicated.execution.invocation import Environment, Invocation, current
+from casty.replicated.execution.invocation import Environment, Invocation
 from casty.replicated.execution.slow_state_warning import WATCHED_BYTES_MIN
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.time_limit import TimeLimit, TimeLimitExceeded
 from casty.replicated.execution.transaction import Transaction, UnreadableError
 from casty.replicated.protocol.context import restore_context
+from casty.replicated.protocol.handles import current
 from casty.replicated.protocol.replies import error_text
 from casty.replicated.protocol.requests import (
     FAILED,
@@ -113,6 +114,7 @@ class Executor:
             self.bytes_max,
             self._invoke_asked,
             cluster_id,
+            effects=Effects,
         )
         self._variables = contextvars.Context()
         self.adopt_context()

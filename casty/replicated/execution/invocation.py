@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from contextvars import ContextVar, copy_context
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
@@ -21,6 +21,7 @@ from casty.replicated.api.jobs import Done
 from casty.replicated.execution.actor_class import ActorClass
 from casty.replicated.execution.transaction import Step, Transaction
 from casty.replicated.protocol import job_results
+from casty.replicated.protocol.handles import HandleEffects, current
 from casty.replicated.protocol.job_messages import Entry
 from casty.replicated.protocol.replies import reply_in
 from casty.replicated.protocol.requests import NIL, OK, Owner, Response
@@ -42,9 +43,6 @@ ONLY_REPLICATED: Final = (
     "`receive` reaches only those; for an ordinary actor, enqueue a job whose worker asks it"
 )
 
-current: Final[ContextVar[Invocation | None]] = ContextVar("casty_invocation", default=None)
-"""The invocation whose code runs now."""
-
 
 @dataclass(frozen=True, slots=True)
 class Environment:
@@ -62,6 +60,7 @@ class Environment:
     invoke: Callable[[Invocation, bytes], Response]
     """Runs a message. Raises UnreadableError."""
     cluster_id: Callable[[], bytes | None]
+    effects: Callable[[Invocation], HandleEffects]
     checks_sharing: bool = field(default_factory=lambda: platform.current().checks_states)
 
 
@@ -133,6 +132,10 @@ class Invocation:
         """Return the value of a store key, taking this invocation's writes into account."""
         keys = self.writes.keys
         return keys[key] if key in keys else self.data.get(key)
+
+    def effects(self) -> HandleEffects:
+        """Return the object through which handles inspect and cancel this actor's timers and jobs."""
+        return self.environment.effects(self)
 
     def require_running(self) -> None:
         if current.get() is not self or self.has_ended:

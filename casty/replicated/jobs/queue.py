@@ -26,8 +26,8 @@ from casty.errors import ApplicationError, NotPermittedError, SerializationError
 from casty.replicated.api.actor import ReplicatedContext
 from casty.replicated.api.table import Table
 from casty.replicated.execution.context import SystemActor
-from casty.replicated.execution.effects import StoredTimer
 from casty.replicated.protocol import job_messages
+from casty.replicated.protocol.handles import StoredTimer
 from casty.replicated.protocol.job_messages import (
     DONE_TYPE,
     FAILED_TYPE,

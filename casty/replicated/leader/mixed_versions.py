@@ -15,10 +15,10 @@ from casty.log.host import RaftHost
 from casty.network.node import Node
 from casty.raft.types import ServerId
 from casty.replicated.execution.actor_registry import ActorRegistry
-from casty.replicated.execution.builtin_types import OWN_TYPES
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.name_collisions import stored_groups
 from casty.replicated.leader.pipeline import Leader
+from casty.replicated.protocol.builtin_types import OWN_TYPES
 from casty.replicated.store import change_index
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import (

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from casty import ApplyError, DistributedActorSystem, MessageTooLargeError
-from casty.log.proposals import COMMAND_OVERHEAD
+from casty.log.entries import COMMAND_OVERHEAD
 from tests.cluster.harness import Recorder, append, cluster, durable, leader_of, until, within
 from tests.log.harness import raft_of
 from tests.network.inside import node_of

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from casty.replicated.api.jobs import Done, Failed
-from casty.replicated.execution.effects import StoredJob, StoredTimer
+from casty.replicated.protocol.handles import StoredJob, StoredTimer
 from casty.replicated.protocol.job_messages import DONE_TYPE, FAILED_TYPE, HANDLE_TYPE
 from casty.replicated.protocol.job_results import LOOSE_TYPE, Loose
 from casty.replicated.store.keys import TIMER_TYPE

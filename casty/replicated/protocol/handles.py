@@ -1,0 +1,75 @@
+"""The handles of timers and jobs, which states, messages and replies can contain.
+
+Clients decode handles too, so this module reaches the running actor through protocols instead of importing the
+engine.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from casty.replicated.store.keys import TimerRecord
+
+
+class HandleEffects(Protocol):
+    """The operations of `Effects` that handles need."""
+
+    def timer(self, handle: bytes) -> TimerRecord | None: ...
+    def cancel_timer(self, handle: bytes) -> None: ...
+    def queue_of(self, key: bytes) -> str | None: ...
+    def cancel_job(self, key: bytes) -> None: ...
+
+
+class HandleOwner(Protocol):
+    """The part of `Invocation` that handles need."""
+
+    has_ended: bool
+
+    def effects(self) -> HandleEffects: ...
+
+
+current: Final[ContextVar[HandleOwner | None]] = ContextVar("casty_invocation", default=None)
+"""The invocation whose code runs now."""
+
+
+def running(what: str) -> HandleOwner:
+    """Return the current invocation. Outside `receive`, raise a RuntimeError that names `what`."""
+    invocation = current.get()
+    if invocation is None or invocation.has_ended:
+        raise RuntimeError(f"{what} works only until `receive` returns")
+    return invocation
+
+
+@dataclass(frozen=True, slots=True)
+class StoredTimer:
+    """A `Timer` that can be a part of the state."""
+
+    key: bytes
+    """`store_keys.TimerRecord.handle`."""
+
+    def cancel(self) -> None:
+        """Sends no further message."""
+        running("a timer").effects().cancel_timer(self.key)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no further message will come."""
+        return running("a timer").effects().timer(self.key) is None
+
+
+@dataclass(frozen=True, slots=True)
+class StoredJob:
+    """A `JobHandle` that can be a part of the state."""
+
+    id: str
+    key: bytes
+    """`store_keys.job_key`."""
+
+    def cancel(self) -> None:
+        running("the handle of a job").effects().cancel_job(self.key)
+
+    @property
+    def is_over(self) -> bool:
+        return running("the handle of a job").effects().queue_of(self.key) is None
