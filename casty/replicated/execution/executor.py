@@ -273,6 +273,8 @@ class Executor:
             began = self._node.loop.time()
             state.save(actor)
             self._telemetry.slow_states.note(actor_class, invocation.record, self._node.loop.time() - began)
+        # Tables refer back to the state. Breaking the cycle frees both without the garbage collector.
+        state.tables.clear()
 
     def _fail(self, invocation: Invocation, message: object, error: BaseException) -> Response:
         """Converts an exception to a response, and lets a running test keep its traceback."""
