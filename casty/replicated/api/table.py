@@ -109,7 +109,8 @@ state_of: Final[Callable[[Table[Any, Any]], TableState[Any, Any]]] = attrgetter(
 
 def open_table(state: TableState[Any, Any]) -> Table[Any, Any]:
     """Return a table that reads and changes `state`."""
-    table: Table[Any, Any] = Table.__new__(Table)
+    kind: type[Table[Any, Any]] = Table
+    table: Table[Any, Any] = object.__new__(kind)
     table._state = state  # pyright: ignore[reportPrivateUsage] (an alternative constructor)
     return table
 
