@@ -28,7 +28,7 @@ TAKE_SECONDS: Final = 15.0
 
 def idle_seconds(leader: Engine) -> float:
     """The time until a timer is due or a key expires; 0 while a job runs, or while a worker may take one."""
-    view = View(leader.leader.pending.data, leader.clock.now())  # `next_time` is ahead of the store, too
+    view = View(leader.pipeline.pending.data, leader.clock.now())  # `next_time` is ahead of the store, too
     for key, _ in view.data.with_prefix(store_keys.actor_key(PREFIX)):
         answer = leader.executor.run(view, key[len(store_keys.ACTORS) :].decode(), STATUS, None)
         status = Status(*cast("list[Any]", unpack(answer.data)))

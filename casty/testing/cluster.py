@@ -202,7 +202,7 @@ class Cluster:
         index = system.commit_index
         await asyncio.sleep(QUIET_SECONDS)
         replicas = parts_of(system).replicas
-        return idle_seconds(replicas) if replicas.leader.is_ready and system.commit_index == index else 0.0
+        return idle_seconds(replicas) if replicas.pipeline.is_ready and system.commit_index == index else 0.0
 
     def worker[J, R](self, job: Callable[..., JobOf[J, R]], handler: Handler[J, R]) -> None:
         """Lets this handler do all jobs of the class from now on, in place of the workers of the members.

@@ -100,6 +100,8 @@ async def _fill(system: DistributedActorSystem, actors: int) -> None:
     template = system.ref("meter/template")
     await template.ask(1, timeout=None)
     replicas = parts_of(system).replicas
+    # The baseline, version 0.3, calls the pipeline `leader`.
+    pipeline = vars(replicas).get("leader") or replicas.pipeline
     record = replicas.store.data.get(b"ameter/template")
 
     def copy(numbers: Sequence[int], pending: Any) -> None:
@@ -107,7 +109,7 @@ async def _fill(system: DistributedActorSystem, actors: int) -> None:
             pending.set(b"ameter/%09d" % number, record)
 
     for numbers in batched(range(actors - RARE_ACTORS - 1), BATCH_SIZE):
-        replicas.leader.change(partial(copy, numbers))
+        pipeline.change(partial(copy, numbers))
         await template.ask(1, timeout=None)  # commits after the copies
     await system.read_barrier()
     stored = replicas.store.data.count(b"ameter/")

@@ -28,7 +28,7 @@ from casty.raft.types import Index, Millis
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.idempotency import First
 from casty.replicated.jobs.queue_view import StoredQueue
-from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, Leader
+from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, Pipeline
 from casty.replicated.protocol import job_messages
 from casty.replicated.store import change_index
 from casty.replicated.store import keys as store_keys
@@ -74,10 +74,10 @@ class Erasure:
     """Runs one erasure at a time, for an operator or by `erase_every`."""
 
     def __init__(
-        self, node: Node, leader: Leader, store: Store, executor: Executor, now: Callable[[], int]
+        self, node: Node, pipeline: Pipeline, store: Store, executor: Executor, now: Callable[[], int]
     ) -> None:
         self._node = node
-        self._leader = leader
+        self._pipeline = pipeline
         self._store = store
         self._executor = executor
         self._now = now
@@ -89,8 +89,8 @@ class Erasure:
 
     def _tick(self) -> None:
         every = self._node.options.erase_every
-        if every is not None and self._leader.is_ready and not self._running.locked():
-            mark = Mark.find(self._leader.pending.data)
+        if every is not None and self._pipeline.is_ready and not self._running.locked():
+            mark = Mark.find(self._pipeline.pending.data)
             if mark is None or self._now() >= mark.began + 1000 * every:
                 self._node.create_task(self._run_by_itself(), eager=True)
 
@@ -106,7 +106,7 @@ class Erasure:
         Raises NotExecutedError if the disks are full or the leader changes, and CommitUncertainError.
         """
         async with self._running:
-            began = await self._leader.change(lambda pending: pending.now)
+            began = await self._pipeline.change(lambda pending: pending.now)
             before = self._store.data.copy()
             self._left = Counter(dict.fromkeys(("letters", "messages", "jobs", "keys"), 0))
             await asyncio.sleep(GRACE_SECONDS)
@@ -121,29 +121,30 @@ class Erasure:
             # Meanwhile a job may have become a message, and a message a dead letter.
             await self._sweep(self._store.data.copy(), OUTBOX, partial(self._count_message, began))
             await self._sweep(self._store.data.copy(), DEAD, self._count_letter)
-            return {"index": await self._leader.change(partial(_write_mark, began)), **self._left}
+            return {"index": await self._pipeline.change(partial(_write_mark, began)), **self._left}
 
     async def _sweep(self, data: SortedMap, prefix: bytes, erase: Erase) -> None:
         """Passes the keys with this prefix to the function, unless they have changed since the copy."""
         for keys, values in data.parts(prefix, end_of(prefix)):
-            if reason := await self._leader.change(partial(self._erase_all, erase, keys, values)):
+            if reason := await self._pipeline.change(partial(self._erase_all, erase, keys, values)):
                 raise NotExecutedError(reason)
 
     def _erase_all(self, erase: Erase, keys: list[bytes], values: list[bytes], pending: PendingState) -> str:
         """Returns why the disks do not take the writes; empty if they do."""
-        leader = self._leader
+        pipeline = self._pipeline
         for key, value in zip(keys, values, strict=True):
             if pending.data.get(key) == value and (writes := erase(key, value)):
                 size = pending.complete(writes)
-                if (error := leader.way_out_refusal(size, NO_GROWTH_SHARE)) is not None:
+                if (error := pipeline.way_out_refusal(size, NO_GROWTH_SHARE)) is not None:
                     return str(error)
-                leader.make_room(size)
-                leader.write(writes, size)
+                pipeline.make_room(size)
+                pipeline.write(writes, size)
         return ""
 
     def _is_deleted(self, address: str) -> bool:
         return (
-            not address.startswith("$") and self._leader.pending.data.get(store_keys.actor_key(address)) is None
+            not address.startswith("$")
+            and self._pipeline.pending.data.get(store_keys.actor_key(address)) is None
         )
 
     # ------------------------------------------------------------------------------- the kinds of leftovers
@@ -164,7 +165,7 @@ class Erasure:
 
     def _erase_expiry(self, key: bytes, value: bytes) -> Writes | None:
         """Those of deletions in a feed, and those that `retire` has left."""
-        data, expiring = self._leader.pending.data, key[len(EXPIRY) + TIME_BYTES :]
+        data, expiring = self._pipeline.pending.data, key[len(EXPIRY) + TIME_BYTES :]
         if expiring.startswith(CHANGES):
             writes = _deletion(key, expiring)
             change_index.note_forgotten(data, expiring, writes)
@@ -172,11 +173,11 @@ class Erasure:
         return _deletion(key) if data.get(expiring) is None else None
 
     def _erase_due_key(self, key: bytes, value: bytes) -> Writes | None:
-        return _deletion(key) if self._leader.pending.data.get(store_keys.timer_key(key)) is None else None
+        return _deletion(key) if self._pipeline.pending.data.get(store_keys.timer_key(key)) is None else None
 
     def _erase_job(self, address: str, key: bytes, value: bytes) -> Writes | None:
         """A job that has ended no longer waits for a late report."""
-        pending = self._leader.pending
+        pending = self._pipeline.pending
         queue = StoredQueue.at(pending.data, address)
         stamp = queue.stamp_in(value)
         if (job := queue.find(stamp)) is not None:

@@ -1,6 +1,6 @@
 """`Repairs`: the changes that an operator makes on the leader (spec REPLICA-12, REPAIR-1 to REPAIR-5).
 
-Each is a `Leader.change`, so it also works with full disks. None runs code of the user, so it also works for a
+Each is a `Pipeline.change`, so it works with full disks. None runs code of the user, so it also works for a
 state that cannot be read. A repair of many keys is a series of short steps. Each waits for its commit, and
 other work runs in between.
 """
@@ -23,7 +23,7 @@ from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.leader.client_writes import WHOLE_MARGIN
 from casty.replicated.leader.delivery import StoredMessages
 from casty.replicated.leader.mixed_versions import can_run
-from casty.replicated.leader.pipeline import Leader, LeaderObserver
+from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.lease_messages import PREFIX as LEASES
 from casty.replicated.store import keys as store_keys
@@ -65,30 +65,30 @@ class Progress(NamedTuple):
     """The key at which the next step begins; None at the end."""
 
 
-class Repairs(LeaderObserver):
-    """A method that takes the pending state is a job for `Leader.change`. The others raise like that."""
+class Repairs(PipelineObserver):
+    """A method that takes the pending state is a job for `Pipeline.change`. The others raise like that."""
 
     def __init__(
         self,
         node: Node,
         host: RaftHost,
-        leader: Leader,
+        pipeline: Pipeline,
         registry: ActorRegistry,
         stored: Sequence[StoredMessages],
     ) -> None:
         self._node = node
         self._host = host
-        self._leader = leader
+        self._pipeline = pipeline
         self._registry = registry
         self._stored = stored
         self._written = 0
         """The bytes of the present step."""
-        leader.subscribe(self)
+        pipeline.subscribe(self)
 
     def _write(self, writes: Writes, *sent: Channel) -> None:
-        size = self._leader.pending.complete(writes)
-        self._leader.make_room(size)
-        self._leader.write(writes, size, sent)
+        size = self._pipeline.pending.complete(writes)
+        self._pipeline.make_room(size)
+        self._pipeline.write(writes, size, sent)
         self._written += size
 
     # ------------------------------------------------------------------------------------------- many keys
@@ -102,7 +102,7 @@ class Repairs(LeaderObserver):
             if at is None:
                 break
             try:
-                step = await self._leader.change(partial(self._step, change, ranges, at, until))
+                step = await self._pipeline.change(partial(self._step, change, ranges, at, until))
             except NotExecutedError:
                 if at == start:
                     raise
@@ -114,7 +114,7 @@ class Repairs(LeaderObserver):
     def _step(
         self, change: KeyRepair, ranges: Ranges, start: bytes, until: bytes | None, pending: PendingState
     ) -> Progress | NotExecutedError:
-        if (error := self._leader.way_out_refusal(STEP_BYTES, WHOLE_MARGIN)) is not None:
+        if (error := self._pipeline.way_out_refusal(STEP_BYTES, WHOLE_MARGIN)) is not None:
             return error  # the log itself would not fit
         items = (pending.data.items(max(first, start), stop) for first, stop in ranges if start < stop)
         keys = [key for key, _ in islice(chain.from_iterable(items), STEP_KEYS + 1)]
@@ -141,7 +141,7 @@ class Repairs(LeaderObserver):
             kind = _kind_of(value)
         except Exception as error:  # a caller may send any bytes
             raise SerializationError(f"the value is {shown(value)}; expected an encoded value") from error
-        return await self._leader.change(partial(self._set, address, name, value, None if force else kind))
+        return await self._pipeline.change(partial(self._set, address, name, value, None if force else kind))
 
     def _set(
         self, address: str, name: str, value: bytes, kind: object, pending: PendingState
@@ -168,7 +168,7 @@ class Repairs(LeaderObserver):
         writes.keys[key] = pending.new_stamp() + pack(
             attributes | {store_keys.NOTES: notes} if notes else attributes
         )
-        if self._leader.too_large(pending.complete(writes)) is not None:
+        if self._pipeline.too_large(pending.complete(writes)) is not None:
             return {"refusal": "size"}
         self._write(writes)
         return {
@@ -225,7 +225,7 @@ class Repairs(LeaderObserver):
     # ---------------------------------------------------------------------------------------------- pauses
 
     def pending_state_begins(self) -> None:
-        if not (pauses := self._leader.pending.pauses):
+        if not (pauses := self._pipeline.pending.pauses):
             return
         what = "all replicated actors" if ALL in pauses else f"the actors {', '.join(map(shown, pauses))}"
         why = ", because the cluster was restored from a backup" if pauses.get(ALL) == BY_RESTORE else ""

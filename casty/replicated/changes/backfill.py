@@ -3,34 +3,34 @@
 from __future__ import annotations
 
 from casty.network.node import Node
-from casty.replicated.leader.pipeline import Leader, LeaderObserver
+from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store import change_index
 
 
-class IndexBuilder(LeaderObserver):
+class IndexBuilder(PipelineObserver):
     """It also completes an index that another leader has begun."""
 
-    def __init__(self, node: Node, leader: Leader, scheduler: Scheduler) -> None:
+    def __init__(self, node: Node, pipeline: Pipeline, scheduler: Scheduler) -> None:
         self.declared: set[str] = set()
-        self._leader = leader
+        self._pipeline = pipeline
         self._scheduler = scheduler
-        leader.subscribe(self)
+        pipeline.subscribe(self)
         node.on_tick(self.pending_state_begins)
 
     def pending_state_begins(self) -> None:
-        if self._leader.is_ready and (self.declared or self._leader.pending.indexed):
+        if self._pipeline.is_ready and (self.declared or self._pipeline.pending.indexed):
             self._scheduler.add(Kind.BACKGROUND, self._build_next)
 
     def _build_next(self) -> bool:
-        leader, pending = self._leader, self._leader.pending
+        pipeline, pending = self._pipeline, self._pipeline.pending
         for name in sorted(self.declared | {each.decode() for each in pending.indexed}):
             if writes := change_index.build(pending.data, name, pending.stamps):
                 size = writes.size()
-                if leader.limit.refusal(pending.data.size) or leader.disk_refusal(size, 0.0):
+                if pipeline.limit.refusal(pending.data.size) or pipeline.disk_refusal(size, 0.0):
                     return False
-                leader.make_room(size)
-                leader.write(writes, size)
+                pipeline.make_room(size)
+                pipeline.write(writes, size)
                 pending.indexed.add(name.encode())
                 return True
         return False

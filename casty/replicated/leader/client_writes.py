@@ -17,7 +17,7 @@ from casty.replicated.execution.idempotency import is_recorded, run_once
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.mixed_versions import Deploys
-from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, QUEUE_STORE_SHARE, Leader
+from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, QUEUE_STORE_SHARE, Pipeline
 from casty.replicated.leader.sessions import RECORD_BYTES, Session
 from casty.replicated.leader.timers import Timers
 from casty.replicated.protocol.lease_messages import PREFIX, is_take, renewal
@@ -60,7 +60,7 @@ class Messages:
     def __init__(
         self,
         node: Node,
-        leader: Leader,
+        pipeline: Pipeline,
         executor: Executor,
         registry: ActorRegistry,
         telemetry: Telemetry,
@@ -69,7 +69,7 @@ class Messages:
     ) -> None:
         self._node = node
         self._log = LimitedLogger(logger, node.log_limiter)
-        self._leader = leader
+        self._pipeline = pipeline
         self._executor = executor
         self._registry = registry
         self._telemetry = telemetry
@@ -80,8 +80,8 @@ class Messages:
         """Takes the acknowledgement of a frame at once. So messages that were given up in the queue do not
         run."""
         requests = frame.requests
-        if self._leader.is_ready and (session := self._session_of(frame)) is not None:
-            self._leader.sessions.acknowledge(session, requests.first_open)
+        if self._pipeline.is_ready and (session := self._session_of(frame)) is not None:
+            self._pipeline.sessions.acknowledge(session, requests.first_open)
             if session.party != frame.caller.share.party:
                 session.count_for(frame.caller.share.party)
 
@@ -90,9 +90,9 @@ class Messages:
         try:
             if isinstance(request, MessageRequest):
                 return self._run_message(frame, request)
-            self._leader.make_room(RECORD_BYTES)
+            self._pipeline.make_room(RECORD_BYTES)
             data = self._open(frame.caller) if frame.requests.kind == OPEN else self._close(frame)
-            self._leader.answer(frame.caller, (request.id, OK, data))
+            self._pipeline.answer(frame.caller, (request.id, OK, data))
         except CastyError as error:
             self._refuse(frame.caller, request.id, error)
         return True
@@ -100,18 +100,18 @@ class Messages:
     def renew(self, frame: OpenFrame, request: RenewRequest) -> bool:
         """Renews a lease (spec LEASE-4). See `callers.Run`."""
         number, address, token = request
-        leader, caller = self._leader, frame.caller
+        pipeline, caller = self._pipeline, frame.caller
         if not address.startswith(PREFIX) or not store_keys.is_address(address):
             frame.refuse_name(number, SerializationError(f"{shown(address)} is not the address of a lease"))
             return True
         status, data, writes, *_ = self._executor.run(
-            leader.pending, address, renewal(token), None, caller.owner
+            pipeline.pending, address, renewal(token), None, caller.owner
         )
         self._telemetry.report_if_failed(address, Response(status, data), None)
         size = writes.size()
-        leader.make_room(size, is_limited=False)
-        leader.write(writes, size)
-        leader.answer(caller, (number, status, data))
+        pipeline.make_room(size, is_limited=False)
+        pipeline.write(writes, size)
+        pipeline.answer(caller, (number, status, data))
         return True
 
     def _refuse(self, caller: Caller, number: int, error: CastyError) -> None:
@@ -123,12 +123,12 @@ class Messages:
     # ---------------------------------------------------------------------------------------------- sessions
 
     def _session_of(self, frame: OpenFrame) -> Session | None:
-        return self._leader.sessions.find(frame.requests.session, frame.caller.owner.name)
+        return self._pipeline.sessions.find(frame.requests.session, frame.caller.owner.name)
 
     def _open(self, caller: Caller) -> bytes:
-        if (error := self._leader.way_out_refusal(RECORD_BYTES, WHOLE_MARGIN)) is not None:
+        if (error := self._pipeline.way_out_refusal(RECORD_BYTES, WHOLE_MARGIN)) is not None:
             raise error
-        sessions = self._leader.sessions
+        sessions = self._pipeline.sessions
         if sessions.is_full:
             self._node.refused["sessions"] += 1
             text = "all sessions are in use, so the client that has the most loses its least recently used"
@@ -137,7 +137,7 @@ class Messages:
 
     def _close(self, frame: OpenFrame) -> bytes:
         if (session := self._session_of(frame)) is not None:
-            self._leader.sessions.close(session)
+            self._pipeline.sessions.close(session)
         return b""
 
     # ---------------------------------------------------------------------------------------------- messages
@@ -145,18 +145,18 @@ class Messages:
     def _run_message(self, frame: OpenFrame, request: MessageRequest) -> bool:
         """Raises the error of a refusal that uses no serial."""
         number, serial, after, address, message, context, key, _ = request
-        leader = self._leader
+        pipeline = self._pipeline
         caller = frame.caller
         session = self._session_of(frame)
         if session is None or serial <= session.last:
             response = (
-                Response(EXPIRED) if session is None else leader.sessions.stored_response(session, serial)
+                Response(EXPIRED) if session is None else pipeline.sessions.stored_response(session, serial)
             )
-            leader.make_room(0)
-            leader.answer(caller, (number, response.status, response.data))
+            pipeline.make_room(0)
+            pipeline.answer(caller, (number, response.status, response.data))
             return True
         if frame.requests.first_open > session.first_open:
-            leader.sessions.acknowledge(session, frame.requests.first_open)
+            pipeline.sessions.acknowledge(session, frame.requests.first_open)
         if address and not store_keys.is_address(address):
             raise SerializationError(f"the message is for {shown(address)}; expected the name of an actor")
         if key is not None and not 1 <= len(key.encode()) <= KEY_BYTES_MAX:
@@ -169,7 +169,7 @@ class Messages:
         if after > session.last and after >= session.first_open:
             caller.respond_soon((number, EARLY, b""))
             return True
-        arrived = min(frame.arrived, leader.pending.now)  # the clocks may have gone back since then
+        arrived = min(frame.arrived, pipeline.pending.now)  # the clocks may have gone back since then
         if arrived >= self._timers.next_time and self._timers.run_due(address, arrived):
             return False
         if frame.is_late(request, self._node.loop.time()) and self._may_shed(address, key):
@@ -178,15 +178,15 @@ class Messages:
             status, data = self._transact(caller, address, message, context, key)
             if status == FAILED:
                 self._telemetry.report_if_failed(address, Response(status, data), context)
-        leader.sessions.record(session, serial, status, data)
-        leader.answer(caller, (number, status, data))
+        pipeline.sessions.record(session, serial, status, data)
+        pipeline.answer(caller, (number, status, data))
         return True
 
     def _may_shed(self, address: str, key: str | None) -> bool:
         """Whether a late message may be shed. A retry of one that has run must get the original response."""
         if not address or self._registry.is_built_in(address):
             return False
-        return key is None or not is_recorded(self._leader.pending, address, key)
+        return key is None or not is_recorded(self._pipeline.pending, address, key)
 
     def _shed(self) -> Response:
         """Fail a late message. Unlike a refusal, a failure uses the serial, so no duplicate can run later."""
@@ -201,16 +201,23 @@ class Messages:
         self, caller: Caller, address: str, message: bytes, context: bytes | None, key: str | None
     ) -> Response:
         """Runs a message, and makes room for its response. Raises NotExecutedError if it is refused."""
-        leader = self._leader
+        pipeline = self._pipeline
         if not address:  # the empty request only uses its serial
-            leader.make_room(len(NIL))
+            pipeline.make_room(len(NIL))
             return Response(OK, NIL)
         try:
             if key is None or self._registry.is_built_in(address):
-                result = self._executor.run(leader.pending, address, message, context, caller.owner)
+                result = self._executor.run(pipeline.pending, address, message, context, caller.owner)
             else:
                 result = run_once(
-                    self._executor, self._registry, leader.pending, address, message, context, caller.owner, key
+                    self._executor,
+                    self._registry,
+                    pipeline.pending,
+                    address,
+                    message,
+                    context,
+                    caller.owner,
+                    key,
                 )
         except UnreadableError as error:
             if self._deploys.hand_over_for(address, message, error):
@@ -219,8 +226,8 @@ class Messages:
         status, data, writes, sent, _, _ = result
         if status == FAILED:
             return self._fail(Response(status, data))
-        size = leader.pending.complete(writes)
-        if failed := leader.too_large(size + len(data)) or (self._outbox_failure(sent) if sent else None):
+        size = pipeline.pending.complete(writes)
+        if failed := pipeline.too_large(size + len(data)) or (self._outbox_failure(sent) if sent else None):
             return self._fail(failed)
         if (refused := self._admission(address, message, writes, size + len(data), data)) is not None:
             if isinstance(refused, StoreFullError):
@@ -231,8 +238,8 @@ class Messages:
             failed = self._fail(failure(DISK_FULL, str(refused)))
             self._node.refused["disk_full"] += 1
             return failed
-        leader.make_room(size + len(data))
-        leader.write(writes, size, sent)
+        pipeline.make_room(size + len(data))
+        pipeline.write(writes, size, sent)
         if self._deploys.compatibility.may_differ:
             self._deploys.count_run(address, message)
         return Response(status, data)
@@ -241,24 +248,24 @@ class Messages:
         self, address: str, message: bytes, writes: Writes, size: int, reply: bytes
     ) -> NotExecutedError | None:
         if not address.startswith(PREFIX):
-            return self._leader.admission(address, writes, size, reply)
+            return self._pipeline.admission(address, writes, size, reply)
         if not is_take(message):
             return None
-        leader, is_own = self._leader, address.startswith(f"{PREFIX}$")  # such as that of a singleton
-        full = None if is_own else leader.limit.refusal(leader.pending.data.size, QUEUE_STORE_SHARE)
-        return full or leader.way_out_refusal(size, WHOLE_MARGIN)
+        pipeline, is_own = self._pipeline, address.startswith(f"{PREFIX}$")  # such as that of a singleton
+        full = None if is_own else pipeline.limit.refusal(pipeline.pending.data.size, QUEUE_STORE_SHARE)
+        return full or pipeline.way_out_refusal(size, WHOLE_MARGIN)
 
     def _fail(self, response: Response) -> Response:
         """Makes room for a failure. It is a write, too, so this raises the refusal of full disks."""
-        if (error := self._leader.disk_refusal(len(response.data), NO_GROWTH_SHARE)) is not None:
+        if (error := self._pipeline.disk_refusal(len(response.data), NO_GROWTH_SHARE)) is not None:
             raise error
-        self._leader.make_room(len(response.data))
+        self._pipeline.make_room(len(response.data))
         return response
 
     def _outbox_failure(self, sent: Sequence[Channel]) -> Response | None:
         """The result of a job is never refused."""
         for receiver in {channel.receiver: None for channel in sent if not channel.sender.startswith("$")}:
-            size = self._leader.pending.data.count(store_keys.prefix_of(OUTBOX, receiver))
+            size = self._pipeline.pending.data.count(store_keys.prefix_of(OUTBOX, receiver))
             if size >= OUTBOX_MAX:
                 return failure(OVERLOADED, f"{size:,} messages wait for {receiver}; see `casty actors outbox`")
         return None

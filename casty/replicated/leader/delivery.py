@@ -23,7 +23,7 @@ from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.mixed_versions import Deploys
-from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, Leader, LeaderObserver
+from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, Pipeline, PipelineObserver
 from casty.replicated.protocol.replies import error_text
 from casty.replicated.protocol.requests import FAILED, OK, SET_ASIDE, TIME_LIMIT, Response
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
@@ -51,13 +51,13 @@ type Problem = str | Lasting
 """Why a message must wait."""
 
 
-class StoredMessages(LeaderObserver, ABC):
+class StoredMessages(PipelineObserver, ABC):
     """The messages of one kind, on the leader."""
 
     def __init__(
         self,
         node: Node,
-        leader: Leader,
+        pipeline: Pipeline,
         scheduler: Scheduler,
         executor: Executor,
         telemetry: Telemetry,
@@ -73,7 +73,7 @@ class StoredMessages(LeaderObserver, ABC):
         self._code: object = None
         """`Deploys.common_code` when these were tried."""
         self._node = node
-        self._leader = leader
+        self._pipeline = pipeline
         self._scheduler = scheduler
         self._executor = executor
         self._telemetry = telemetry
@@ -84,8 +84,8 @@ class StoredMessages(LeaderObserver, ABC):
         self._slow: set[tuple[str, str | None]] = set()
         self._slow_attempts: Counter[bytes] = Counter()
         """By the ids of the messages. They outlast a change of the leader, which such a message may cause."""
-        leader.subscribe(self)
-        leader.store.subscribe(self._store_changed)
+        pipeline.subscribe(self)
+        pipeline.store.subscribe(self._store_changed)
         node.on_tick(self._tick)
 
     @abstractmethod
@@ -133,7 +133,7 @@ class StoredMessages(LeaderObserver, ABC):
             self._watched.clear()
         if self._watched:
             self._follow_code()
-        if self._leader.is_ready and self._to_retry:
+        if self._pipeline.is_ready and self._to_retry:
             self._retries_left = min(RETRIES, len(self._to_retry))
             self._scheduler.add(Kind.BACKGROUND, self._retry_next)
 
@@ -170,19 +170,19 @@ class StoredMessages(LeaderObserver, ABC):
 
         `consume` has the writes that remove the message, its own key first. `receive` may look at `before`.
         """
-        leader = self._leader
+        pipeline = self._pipeline
         if self._slow and not self._is_retrying and _kind_of(address, stored) in self._slow:
             return "another message of its type has met the time limit"
         if (crashes := self._crashes).are_known:
             number = id_of(address.partition("/")[0], address, stored.cause)
-            is_committed = leader.is_committed(next(iter(consume.keys)))
+            is_committed = pipeline.is_committed(next(iter(consume.keys)))
             if delay := crashes.delay(number, is_committed=is_committed):
                 if not is_committed:
-                    leader.when_applied(self._retry_after_commit)
+                    pipeline.when_applied(self._retry_after_commit)
                 return delay
         try:
             status, data, effects, sent, _, conversions = self._executor.run(
-                leader.pending, address, stored.message, stored.context, cause=stored.cause, before=before
+                pipeline.pending, address, stored.message, stored.context, cause=stored.cause, before=before
             )
         except UnreadableError as unreadable:
             self._deploys.report(address, stored.message, unreadable, is_repeated=self._is_retrying)
@@ -202,19 +202,19 @@ class StoredMessages(LeaderObserver, ABC):
         if self._slow_attempts:
             del self._slow_attempts[stored.cause]
         if status == FAILED and error.startswith(f"{SET_ASIDE}:") and isinstance(stored, TimerRecord):
-            stored.after(leader.pending.now).delete_in(consume)  # one that repeats would end more processes
+            stored.after(pipeline.pending.now).delete_in(consume)  # one that repeats would end more processes
         if status != OK:
             return self._set_aside(stored, consume, dead_key, error)
         # The order matters: if the actor has stopped, it deletes the next occurrence of a repeating timer.
         writes = Writes()
         writes.extend(consume)
         writes.extend(effects)
-        size = leader.pending.complete(writes)
-        if (too_large := leader.too_large(size)) is not None:
+        size = pipeline.pending.complete(writes)
+        if (too_large := pipeline.too_large(size)) is not None:
             if conversions:
                 return self._lasting(f"{_CONVERTING}: {error_text(too_large)}", consume, address)
             return self._set_aside(stored, consume, dead_key, error_text(too_large))
-        problem = self._write(writes, size, leader.admission(address, writes, size), sent)
+        problem = self._write(writes, size, pipeline.admission(address, writes, size), sent)
         if problem is None and self._deploys.compatibility.may_differ:
             self._deploys.count_run(address, stored.message)
         return problem
@@ -223,13 +223,13 @@ class StoredMessages(LeaderObserver, ABC):
         self, stored: TimerRecord | OutboxMessage, consume: Writes, dead_key: bytes, error: str
     ) -> str | None:
         """Replaces a message by its dead letter. Returns why it must wait, or None."""
-        size = self._leader.pending.complete(consume) + len(dead_key)
+        size = self._pipeline.pending.complete(consume) + len(dead_key)
         consume.keys[dead_key] = self._dead_letter(stored, size, error.encode(errors="replace"))
-        if not self._leader.fits(
+        if not self._pipeline.fits(
             size := consume.size()
         ):  # they also hold the actor of a timer, and its next message
             return f"it has failed, and its dead letter does not fit an entry: {shown(error)}"
-        if (problem := self._write(consume, size, self._leader.disk_refusal(size, NO_GROWTH_SHARE))) is None:
+        if (problem := self._write(consume, size, self._pipeline.disk_refusal(size, NO_GROWTH_SHARE))) is None:
             receiver, sender = Channel.of(dead_key)  # a failed job counts for its actor, not for its queue
             address = sender if receiver[:1] == "$" else receiver
             self._telemetry.report_failure(address, error, stored.context)
@@ -243,14 +243,14 @@ class StoredMessages(LeaderObserver, ABC):
     ) -> str | None:
         if refusal is not None:
             return str(refusal)
-        self._leader.make_room(size)
-        self._leader.write(writes, size, sent)
+        self._pipeline.make_room(size)
+        self._pipeline.write(writes, size, sent)
         return None
 
     def _dead_letter(self, stored: TimerRecord | OutboxMessage, other_bytes: int, error: bytes) -> bytes:
         """Its text is cut if the message almost fills an entry."""
-        letter = DeadLetterRecord(self._leader.pending.now, stored.message, stored.context, stored.cause, "")
-        room = max(0, self._leader.bytes_max - other_bytes - len(letter.encode()))
+        letter = DeadLetterRecord(self._pipeline.pending.now, stored.message, stored.context, stored.cause, "")
+        room = max(0, self._pipeline.bytes_max - other_bytes - len(letter.encode()))
         return letter._replace(error=error[:room].decode(errors="ignore")).encode()
 
 

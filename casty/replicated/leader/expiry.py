@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from casty.network.node import Node
 from casty.replicated.execution.idempotency import First
-from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, Leader
+from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, Pipeline
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store import change_index
 from casty.replicated.store import keys as store_keys
@@ -15,17 +15,17 @@ from casty.replicated.store.state_machine import TIME_BYTES, Writes
 class Expiry:
     """Keys that are not due cost nothing, because it looks only at the first."""
 
-    def __init__(self, node: Node, leader: Leader, scheduler: Scheduler) -> None:
-        self._leader = leader
+    def __init__(self, node: Node, pipeline: Pipeline, scheduler: Scheduler) -> None:
+        self._pipeline = pipeline
         self._scheduler = scheduler
         node.on_tick(self._tick)
 
     def _tick(self) -> None:
-        if self._leader.is_ready and self._leader.pending.data.first(EXPIRY) is not None:
+        if self._pipeline.is_ready and self._pipeline.pending.data.first(EXPIRY) is not None:
             self._scheduler.add(Kind.BACKGROUND, self._delete_next)
 
     def _delete_next(self) -> bool:
-        leader, pending = self._leader, self._leader.pending
+        pipeline, pending = self._pipeline, self._pipeline.pending
         due = pending.data.first(EXPIRY)
         if due is None or store_keys.time_of(due[len(EXPIRY) :]) > pending.now:
             return False
@@ -37,8 +37,8 @@ class Expiry:
         if key.startswith(CHANGES):
             change_index.note_forgotten(pending.data, key, writes)
         size = writes.size()
-        if leader.way_out_refusal(size, NO_GROWTH_SHARE) is not None:
+        if pipeline.way_out_refusal(size, NO_GROWTH_SHARE) is not None:
             return False
-        leader.make_room(size)
-        leader.write(writes, size)
+        pipeline.make_room(size)
+        pipeline.write(writes, size)
         return True

@@ -1,7 +1,7 @@
 """`StoreLimit` keeps the store within the memory of every member (spec REQUEST-10).
 
 Each member tells its limit to the others. The lowest one counts, and not that of a majority as with disks: a
-member with a full disk can wait, but one without memory is killed. `Leader.admission` applies the limit.
+member with a full disk can wait, but one without memory is killed. `Pipeline.admission` applies the limit.
 """
 
 from __future__ import annotations

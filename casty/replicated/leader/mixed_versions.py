@@ -17,7 +17,7 @@ from casty.raft.types import ServerId
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.name_collisions import stored_groups
-from casty.replicated.leader.pipeline import Leader
+from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.protocol.builtin_types import OWN_TYPES
 from casty.replicated.store import change_index
 from casty.replicated.store import keys as store_keys
@@ -47,13 +47,13 @@ START_TICKS = 2
 class Deploys:
     """Compares a message with what the other members have told of their classes."""
 
-    def __init__(self, node: Node, host: RaftHost, leader: Leader, registry: ActorRegistry) -> None:
+    def __init__(self, node: Node, host: RaftHost, pipeline: Pipeline, registry: ActorRegistry) -> None:
         self.retired: set[str] = set()
         """The names whose actors this version deletes."""
         self.compatibility = host.compatibility
         self._node = node
         self._host = host
-        self._leader = leader
+        self._pipeline = pipeline
         self._registry = registry
         self._runs = Counter[tuple[str, str | None]]()
         """The messages since the last tick, by the name of their actor and their type."""
@@ -91,7 +91,7 @@ class Deploys:
         runs = self._runs[kind] = self._runs[kind] + 1
         if runs.bit_count() == 1 and not self._registry.is_built_in(address):
             for code, schema in self.compatibility.other_codes().items():
-                if not can_run(schema, self._leader.pending.data, address, message, None):
+                if not can_run(schema, self._pipeline.pending.data, address, message, None):
                     self._host.policy.count(code, runs // 2 - runs)
 
     def hand_over_for(
@@ -103,13 +103,13 @@ class Deploys:
         Raises NotExecutedError while this program may be about to declare its first class.
         """
         policy = self._host.policy
-        codes = self._codes_for(self._leader.pending.data, address, message, error)
+        codes = self._codes_for(self._pipeline.pending.data, address, message, error)
         successor = policy.successor_for_message(codes)
         if not is_repeated:
             for code in codes:
                 policy.count(code, 1)
         if successor is not None:
-            self._leader.hand_over(successor, f"its version can run this: {error}")
+            self._pipeline.hand_over(successor, f"its version can run this: {error}")
         elif self._host.health.ticks < START_TICKS and not self._host.applier.is_active:
             raise NotExecutedError(f"the leader, {self._node.known_as}, has just started: {error}")
         return successor is not None
@@ -134,13 +134,13 @@ class Deploys:
         self.retired.add(name)
 
     def _delete_retired(self) -> None:
-        if self._leader.is_ready and self.compatibility.knows_all:
-            data = self._leader.pending.data
+        if self._pipeline.is_ready and self.compatibility.knows_all:
+            data = self._pipeline.pending.data
             for name in sorted(self.retired):
                 key = store_keys.actor_key(name)
                 is_stored = data.get(key) or data.first(key + b"/") or data.get(change_index.switch_key(name))
                 if is_stored and not self._others_have(name):
-                    self._leader.change(partial(_delete_actors, name))
+                    self._pipeline.change(partial(_delete_actors, name))
 
 
 def _delete_actors(name: str, pending: PendingState) -> None:

@@ -10,7 +10,7 @@ from typing import Any, cast
 from casty.base.sorted_map import SortedMap
 from casty.log.members.schemas import Compatibility
 from casty.network.node import Node
-from casty.replicated.leader.pipeline import Leader, LeaderObserver
+from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.store.keys import NAMESAKES
 from casty.values.packing import pack, unpack
 from casty.values.registry import qualname_in
@@ -22,15 +22,15 @@ def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
     return [] if stored is None else cast("list[list[str]]", unpack(stored))
 
 
-class Namesakes(LeaderObserver):
+class Namesakes(PipelineObserver):
     """A leader lists its namesakes before its first transaction, and later imports at the next tick."""
 
-    def __init__(self, node: Node, leader: Leader, compatibility: Compatibility, moves: Moves) -> None:
-        self._leader = leader
+    def __init__(self, node: Node, pipeline: Pipeline, compatibility: Compatibility, moves: Moves) -> None:
+        self._pipeline = pipeline
         self._compatibility = compatibility
         self._moves = moves
         self._listed: dict[str, list[str]] = {}
-        leader.subscribe(self)
+        pipeline.subscribe(self)
         node.on_tick(self.store)  # a program may import modules later
 
     def pending_state_begins(self) -> None:
@@ -39,21 +39,21 @@ class Namesakes(LeaderObserver):
 
     def store(self) -> None:
         """Appends the groups that the store lacks, if this node leads."""
-        leader = self._leader
-        if not leader.is_ready or not self._compatibility.here.classes:
+        pipeline = self._pipeline
+        if not pipeline.is_ready or not self._compatibility.here.classes:
             return
         if (own := self._moves.own_groups()) == self._listed:
             return
         self._listed, has_news = own, False
         for qualname, group in own.items():
-            groups = stored_groups(leader.pending.data, qualname)
+            groups = stored_groups(pipeline.pending.data, qualname)
             if not any(set(group) <= set(each) for each in groups):
                 key, value = NAMESAKES + qualname.encode(), pack([*groups, group])
-                leader.make_room(len(key) + len(value))
-                leader.pending.set(key, value)
+                pipeline.make_room(len(key) + len(value))
+                pipeline.pending.set(key, value)
                 has_news = True
         if has_news:
-            leader.change(lambda pending: None).add_done_callback(lambda it: it.cancelled() or it.exception())
+            pipeline.change(lambda pending: None).add_done_callback(lambda it: it.cancelled() or it.exception())
 
     def answer(self, data: SortedMap, name: str) -> dict[str, Any]:
         """For the op `namesakes`. A member that has not led yet may answer queries, so its types count, too."""

@@ -16,7 +16,7 @@ from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.leader.delivery import Problem, StoredMessages
 from casty.replicated.leader.mixed_versions import Deploys
-from casty.replicated.leader.pipeline import Leader
+from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store import keys as store_keys
@@ -30,14 +30,14 @@ class Outbox(StoredMessages):
     def __init__(
         self,
         node: Node,
-        leader: Leader,
+        pipeline: Pipeline,
         scheduler: Scheduler,
         executor: Executor,
         telemetry: Telemetry,
         crashes: Crashes,
         deploys: Deploys,
     ) -> None:
-        super().__init__(node, leader, scheduler, executor, telemetry, crashes, deploys)
+        super().__init__(node, pipeline, scheduler, executor, telemetry, crashes, deploys)
         self._ready: OrderedDict[Channel, None] = OrderedDict()
         """The channels that may have a message."""
         self._unseen = OUTBOX
@@ -53,18 +53,18 @@ class Outbox(StoredMessages):
         self._scheduler.add(Kind.BACKGROUND, self._find_next)
 
     def _find_next(self) -> bool:
-        if (key := self._leader.pending.data.first(OUTBOX, self._unseen)) is None:
+        if (key := self._pipeline.pending.data.first(OUTBOX, self._unseen)) is None:
             return False
         self._unseen = end_of(key[:-STAMP_BYTES])
         channel = Channel.of(key)
-        if self._leader.pending.pauses.holds(channel.receiver):  # its name may have a million channels
+        if self._pipeline.pending.pauses.holds(channel.receiver):  # its name may have a million channels
             name, slash, _ = channel.receiver.partition("/")
             self._unseen = end_of(OUTBOX + f"{name}/".encode() if slash else store_keys.prefix_of(OUTBOX, name))
         self.message_sent(channel)
         return True
 
     def message_sent(self, channel: Channel) -> None:
-        if (pauses := self._leader.pending.pauses) and pauses.holds(channel.receiver):
+        if (pauses := self._pipeline.pending.pauses) and pauses.holds(channel.receiver):
             return
         if not self.problems or channel.prefix() not in self.problems:
             self._ready[channel] = None
@@ -84,13 +84,13 @@ class Outbox(StoredMessages):
         channel = Channel.of(waiting)
         if waiting == channel.prefix():
             self._run_first(channel)
-        elif (value := self._leader.pending.data.get(waiting)) and (
+        elif (value := self._pipeline.pending.data.get(waiting)) and (
             problem := self._deliver(channel, waiting, OutboxMessage.decode(value))
         ):
             self._wait(waiting, problem)
 
     def _run_first(self, channel: Channel) -> None:
-        data, prefix = self._leader.pending.data, channel.prefix()
+        data, prefix = self._pipeline.pending.data, channel.prefix()
         if (key := data.first(prefix, self._starts.get(channel, b""))) is None:
             return
         if (problem := self._deliver(channel, key, OutboxMessage.decode(data.get(key) or b""))) is not None:
@@ -109,7 +109,7 @@ class Outbox(StoredMessages):
         consume.keys[key] = None
         if sent.job is None:
             return self._run(channel.receiver, sent, consume, dead_key, None)
-        pending, job_key = self._leader.pending, store_keys.job_key(channel.receiver, sent.job.stamp)
+        pending, job_key = self._pipeline.pending, store_keys.job_key(channel.receiver, sent.job.stamp)
         is_awaited = pending.data.get(job_key) is not None
         is_taken = is_awaited and bool(sent.message)
         if not is_taken and sent.job.enqueue is not None:  # the key stays, for the result of a second try
@@ -122,4 +122,4 @@ class Outbox(StoredMessages):
         if is_taken:
             return self._run(channel.receiver, sent, consume, dead_key, consume)
         size = pending.complete(consume)
-        return self._write(consume, size, self._leader.admission(channel.receiver, consume, size))
+        return self._write(consume, size, self._pipeline.admission(channel.receiver, consume, size))

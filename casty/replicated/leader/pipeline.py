@@ -1,5 +1,4 @@
-"""`Leader`: on the member that leads, it owns the pending state and appends its writes as batches (spec
-REPLICA-8).
+"""The write pipeline: owns the leader's pending state and appends its writes in batches (spec REPLICA-8).
 
 How it works.
 
@@ -73,11 +72,11 @@ LIMITED: Final = (Kind.CLIENTS, Kind.TIMERS, Kind.OUTBOX, Kind.BACKGROUND)
 WRITING: Final = (Kind.RENEWALS, *LIMITED)
 """The kinds of work that need the pending state. A renewal must not wait for the limit of open batches."""
 
-type Job[T] = Callable[[PendingState], T]
-"""Work of the leader itself."""
+type Operation[T] = Callable[[PendingState], T]
+"""A change that the leader makes outside any actor, such as a repair."""
 
 
-class LeaderObserver:
+class PipelineObserver:
     """Hears what the leader does. The default methods do nothing."""
 
     def pending_state_begins(self) -> None:
@@ -111,7 +110,7 @@ class _Waiters:
             callback(error)
 
 
-class Leader(SliceObserver):
+class Pipeline(SliceObserver):
     """Steps of the kinds in WRITING run only while there is a pending state. They may use it without a
     check."""
 
@@ -129,14 +128,14 @@ class Leader(SliceObserver):
         self.store = store
         self._clock = clock
         self._scheduler = scheduler
-        self._observers: list[LeaderObserver] = []
+        self._observers: list[PipelineObserver] = []
         self._first_index: Index | None = None
         """That of the term which `_stamps` belong to."""
         self._stamps: Iterator[bytes] = iter(())
         self._next = _Waiters()
         self._open = 0
         self._open_limited = 0
-        self._jobs: deque[tuple[Job[object], asyncio.Future[object]]] = deque()
+        self._operations: deque[tuple[Operation[object], asyncio.Future[object]]] = deque()
         self._pause = Timer(self._begin)
         self._catching_up: asyncio.Future[None] | None = None
         scheduler.pause(WRITING)
@@ -144,7 +143,7 @@ class Leader(SliceObserver):
         host.peers.on_leader(self._begin)
         node.on_tick(self._tick)
 
-    def subscribe(self, observer: LeaderObserver) -> None:
+    def subscribe(self, observer: PipelineObserver) -> None:
         self._observers.append(observer)
 
     def refusal(self) -> CastyError | None:
@@ -210,8 +209,8 @@ class Leader(SliceObserver):
             waiters.end(NotExecutedError("the leader has not appended it"))
 
     def _refuse_waiting(self, error: CastyError) -> None:
-        jobs, self._jobs = self._jobs, deque()
-        for _, outcome in jobs:
+        operations, self._operations = self._operations, deque()
+        for _, outcome in operations:
             fail(outcome, error)
         for observer in self._observers:
             observer.writes_refused(error)
@@ -316,27 +315,27 @@ class Leader(SliceObserver):
         """Calls the function with the outcome of the next batch: None if it has taken effect."""
         self._next.callbacks.append(callback)
 
-    def change[T](self, job: Job[T]) -> asyncio.Future[T]:
+    def change[T](self, operation: Operation[T]) -> asyncio.Future[T]:
         """Does a small change as background work, also if the disks are full.
 
-        The future has the result of the job when its batch is applied. It fails with NotExecutedError, or with
+        The future has the result when its batch is applied. It fails with NotExecutedError, or with
         CommitUncertainError if the term has ended meanwhile.
         """
         outcome = self._node.loop.create_future()
         if (error := self.refusal()) is not None:
             fail(outcome, error)
         else:
-            self._jobs.append((job, outcome))
-            self._scheduler.add(Kind.BACKGROUND, self._run_job)
+            self._operations.append((operation, outcome))
+            self._scheduler.add(Kind.BACKGROUND, self._run_operation)
         return outcome
 
-    def _run_job(self) -> bool:
-        if self._jobs:
-            job, outcome = self._jobs.popleft()
+    def _run_operation(self) -> bool:
+        if self._operations:
+            operation, outcome = self._operations.popleft()
             self.make_room(0)
-            result = job(self.pending)
+            result = operation(self.pending)
             self.when_applied(lambda error: settle(outcome, error or result))
-        return bool(self._jobs)
+        return bool(self._operations)
 
     # ----------------------------------------------------------------------------------------------- batches
 

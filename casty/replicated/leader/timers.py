@@ -21,7 +21,7 @@ from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.leader.delivery import StoredMessages
 from casty.replicated.leader.mixed_versions import Deploys
-from casty.replicated.leader.pipeline import Leader
+from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.scheduling.scheduler import Kind, Scheduler, SliceObserver
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import DEAD, DUE, TIMERS, Channel, TimerRecord
@@ -37,14 +37,14 @@ class Timers(StoredMessages, SliceObserver):
     def __init__(
         self,
         node: Node,
-        leader: Leader,
+        pipeline: Pipeline,
         scheduler: Scheduler,
         executor: Executor,
         telemetry: Telemetry,
         crashes: Crashes,
         deploys: Deploys,
     ) -> None:
-        super().__init__(node, leader, scheduler, executor, telemetry, crashes, deploys)
+        super().__init__(node, pipeline, scheduler, executor, telemetry, crashes, deploys)
         self.next_time = inf
         """No timer that can run is due before this time, except those of the present time slice."""
         self._is_next_held = False
@@ -71,7 +71,7 @@ class Timers(StoredMessages, SliceObserver):
 
     def overdue_seconds(self, now: Millis) -> float:
         """How long the oldest timer has been due. Only the leader knows it; on other members it is 0."""
-        if not self._leader.is_ready:
+        if not self._pipeline.is_ready:
             return 0.0
         skipped = [store_keys.due_time(key) for key in islice(self._skipped, 1)]
         next_time = now if self._is_next_held else self.next_time or now
@@ -85,13 +85,13 @@ class Timers(StoredMessages, SliceObserver):
             self._wake()
 
     def _wake(self) -> None:
-        if self._leader.is_ready:
+        if self._pipeline.is_ready:
             self._scheduler.add(Kind.TIMERS, self._run_next)
 
     def slice_ends(self) -> None:
-        if not self._leader.is_ready:
+        if not self._pipeline.is_ready:
             return
-        pending, loop = self._leader.pending, self._node.loop
+        pending, loop = self._pipeline.pending, self._node.loop
         due = pending.data.first(DUE, self._start)
         self._is_next_held = False
         if pending.pauses and due is not None:
@@ -106,7 +106,7 @@ class Timers(StoredMessages, SliceObserver):
             self._alarm.set(loop, None if due is None else loop.time() + (self.next_time - pending.now) / 1000)
 
     def _run_next(self) -> bool:
-        pending = self._leader.pending
+        pending = self._pipeline.pending
         due = pending.data.first(DUE, self._start)
         if due is None or store_keys.time_of(due[len(DUE) :]) > pending.now:
             return False
@@ -123,16 +123,16 @@ class Timers(StoredMessages, SliceObserver):
 
     def _skip_held(self, due: bytes) -> None:
         """Skips this timer, and the held ones that are due and follow it in its leaf of the store."""
-        pending = self._leader.pending
+        pending = self._pipeline.pending
         keys, _ = next(pending.data.parts(due, DUE + (pending.now + 1).to_bytes(TIME_BYTES)))
         self._start = keys[pending.pauses.first_free(keys) - 1] + b"\0"
 
     def run_due(self, address: str, time: int) -> bool:
         """Runs the next timer of this actor that was due at that time. Returns False if there is none."""
-        key = self._leader.pending.data.first(
+        key = self._pipeline.pending.data.first(
             store_keys.prefix_of(TIMERS, address), self._starts.get(address, b"")
         )
-        if key is None or store_keys.due_time(key) > time or self._leader.pending.pauses.holds(address):
+        if key is None or store_keys.due_time(key) > time or self._pipeline.pending.pauses.holds(address):
             return False
         self._run_timer(key)
         return True
@@ -143,9 +143,9 @@ class Timers(StoredMessages, SliceObserver):
             self._skipped.pop(waiting, None)
 
     def _run_timer(self, key: bytes) -> None:
-        pending = self._leader.pending
+        pending = self._pipeline.pending
         if (timer := TimerRecord.find(key, pending.data.get)) is None:  # its actor was deleted
-            self._leader.make_room(len(key))
+            self._pipeline.make_room(len(key))
             pending.set(store_keys.due_key(key), None)
             return
         address, consume = timer.address, Writes()

@@ -14,7 +14,7 @@ from casty.base import platform
 from casty.base.timer import Timer
 from casty.network.node import Node
 from casty.replicated.execution.executor import Executor
-from casty.replicated.leader.pipeline import Leader, LeaderObserver
+from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.leases.timing import free_at
 from casty.replicated.protocol.lease_messages import PREFIX, expiry
 from casty.replicated.store import keys as store_keys
@@ -39,22 +39,22 @@ class Grant(NamedTuple):
     """By the uptime of this computer."""
 
 
-class HeldLeases(LeaderObserver):
+class HeldLeases(PipelineObserver):
     """Follows the store."""
 
-    def __init__(self, node: Node, store: Store, leader: Leader, executor: Executor) -> None:
+    def __init__(self, node: Node, store: Store, pipeline: Pipeline, executor: Executor) -> None:
         self.grants: dict[str, Grant] = {}
         """By the name of the lease."""
         self._node = node
         self._store = store
-        self._leader = leader
+        self._pipeline = pipeline
         self._executor = executor
         self._now = platform.current().uptime
         self._changes: dict[str, asyncio.Future[None]] = {}
         self._expiring: set[str] = set()
         self._timer = Timer(self._free_overdue)
         store.subscribe(self._note_writes)
-        leader.subscribe(self)
+        pipeline.subscribe(self)
 
     def next_change(self, name: str) -> asyncio.Future[None]:
         """A future that is done when the lease changes in this store. It is shared."""
@@ -97,17 +97,17 @@ class HeldLeases(LeaderObserver):
     def _look_at(self, uptime: float) -> None:
         loop = self._node.loop
         when = loop.time() + max(uptime - self._now(), SEARCH_SECONDS_MIN)
-        if self._leader.is_ready and when < self._timer.when:
+        if self._pipeline.is_ready and when < self._timer.when:
             self._timer.set(loop, when)
 
     def _free_overdue(self) -> None:
         now, soonest = self._now(), inf
-        for name, grant in self.grants.items() if self._leader.is_ready else ():
+        for name, grant in self.grants.items() if self._pipeline.is_ready else ():
             if grant.free_at > now:
                 soonest = min(soonest, grant.free_at)
             elif name not in self._expiring:
                 self._expiring.add(name)
-                self._leader.change(partial(self._free, name, grant)).add_done_callback(
+                self._pipeline.change(partial(self._free, name, grant)).add_done_callback(
                     partial(self._end, name)
                 )
         self._look_at(soonest)
@@ -115,7 +115,7 @@ class HeldLeases(LeaderObserver):
     def _free(self, name: str, grant: Grant, pending: PendingState) -> None:
         """Has no effect if a later renewal is on its way."""
         writes = self._executor.run(pending, PREFIX + name, expiry(grant.token, grant.renewals), None).writes
-        self._leader.write(writes, writes.size())
+        self._pipeline.write(writes, writes.size())
 
     def _end(self, name: str, outcome: asyncio.Future[None]) -> None:
         self._expiring.discard(name)

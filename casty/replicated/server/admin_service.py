@@ -26,7 +26,7 @@ from casty.replicated.admin.inspection import (
     value_or_size,
 )
 from casty.replicated.admin.repairs import Ranges
-from casty.replicated.leader.pipeline import Job
+from casty.replicated.leader.pipeline import Operation
 from casty.replicated.protocol.requests import ACTOR
 from casty.replicated.scheduling.scheduler import Kind
 from casty.replicated.server.engine import Engine
@@ -161,9 +161,9 @@ class ReplicaService(Service):
         self._host.proposals.require_leading()
         await self._replicas.reads.barrier()
 
-    async def _repair[T](self, job: Job[T]) -> T:
+    async def _repair[T](self, job: Operation[T]) -> T:
         await self._require_leading()
-        return await self._replicas.leader.change(job)
+        return await self._replicas.pipeline.change(job)
 
     async def _migrate(self, name: str, *, begins: bool) -> Message:
         migrations = self._replicas.migrations
@@ -171,7 +171,7 @@ class ReplicaService(Service):
         if begins:
             if refusal := migrations.refusal(name):
                 return {"refusal": refusal}
-            await self._replicas.leader.change(partial(migrations.begin, name))
+            await self._replicas.pipeline.change(partial(migrations.begin, name))
         return migrations.progress(self._data, name)
 
     def _count(self, request: Message) -> Message:
@@ -190,7 +190,7 @@ class ReplicaService(Service):
         if (key := await self._find(name.removeprefix(DEAD_MARK), spaces)) is None:
             return False
         repairs = self._replicas.repairs
-        return await self._replicas.leader.change(
+        return await self._replicas.pipeline.change(
             partial(repairs.send_again if is_retry else repairs.drop, key)
         )
 

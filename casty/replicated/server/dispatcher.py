@@ -14,7 +14,7 @@ from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.network.x509 import Caller as Certified
 from casty.replicated.leader.client_writes import Messages
-from casty.replicated.leader.pipeline import Leader, LeaderObserver
+from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.protocol.requests import FEED, FORWARD, OBSERVE, READS, RENEW, Answer, Owner, RequestFrame
 from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, OpenFrame
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
@@ -24,7 +24,7 @@ from casty.values.packing import LIGHT_BYTES_MAX, pack
 from casty.wire.messages import Requests, Responses
 
 
-class RequestHandler(MeshObserver, LeaderObserver):
+class RequestHandler(MeshObserver, PipelineObserver):
     """Has a `Caller` for each connection that has sent requests."""
 
     def __init__(
@@ -33,7 +33,7 @@ class RequestHandler(MeshObserver, LeaderObserver):
         mesh: Mesh,
         clock: LogClock,
         scheduler: Scheduler,
-        leader: Leader,
+        pipeline: Pipeline,
         messages: Messages,
         reads: Reads,
     ) -> None:
@@ -41,14 +41,14 @@ class RequestHandler(MeshObserver, LeaderObserver):
         self._mesh = mesh
         self._clock = clock
         self._scheduler = scheduler
-        self._leader = leader
+        self._pipeline = pipeline
         self._messages = messages
         self._reads = reads
         self._callers: dict[Connection, Caller] = {}
         self._writers: OrderedSet[Caller] = OrderedSet()
         """The callers whose requests may wait for the pending state, also after the end of their connection."""
         self._own: Caller | None = None
-        leader.subscribe(self)
+        pipeline.subscribe(self)
         node.on_tick(self._tick)
 
     def take(self, connection: Connection, message: Requests) -> None:
@@ -102,7 +102,7 @@ class RequestHandler(MeshObserver, LeaderObserver):
             return SerializationError(text)
         if not frame.account.has_room(frame.size):
             return OverloadedError(share.refuse_more(frame.account))
-        return None if kind in READS else self._leader.refusal()
+        return None if kind in READS else self._pipeline.refusal()
 
     def writes_refused(self, error: CastyError) -> None:
         writers, self._writers = self._writers, OrderedSet()

@@ -31,7 +31,7 @@ from casty.replicated.leader.expiry import Expiry
 from casty.replicated.leader.mixed_versions import Deploys
 from casty.replicated.leader.name_collisions import Namesakes
 from casty.replicated.leader.outbox import Outbox
-from casty.replicated.leader.pipeline import Leader
+from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.leader.timers import Timers
 from casty.replicated.leases.actor import LeaseActor
 from casty.replicated.leases.expiry import HeldLeases
@@ -77,20 +77,20 @@ class Engine:
         self.clock = clock = LogClock(store, host.health.agreed_time)
         self.scheduler = scheduler = Scheduler(node)
         scheduler.subscribe(self.time_limit)
-        self.leader = leader = Leader(node, host, store, clock, scheduler)
-        self.deploys = deploys = Deploys(node, host, leader, registry)
-        self.namesakes = Namesakes(node, leader, host.compatibility, registry.moves)
-        self.timers = Timers(node, leader, scheduler, executor, telemetry, host.crashes, deploys)
-        self.outbox = Outbox(node, leader, scheduler, executor, telemetry, host.crashes, deploys)
-        self.repairs = Repairs(node, host, leader, registry, (self.timers, self.outbox))
-        self._expiry = Expiry(node, leader, scheduler)
-        self._indexes = IndexBuilder(node, leader, scheduler)
-        self.erasure = Erasure(node, leader, store, executor, clock.now)
+        self.pipeline = pipeline = Pipeline(node, host, store, clock, scheduler)
+        self.deploys = deploys = Deploys(node, host, pipeline, registry)
+        self.namesakes = Namesakes(node, pipeline, host.compatibility, registry.moves)
+        self.timers = Timers(node, pipeline, scheduler, executor, telemetry, host.crashes, deploys)
+        self.outbox = Outbox(node, pipeline, scheduler, executor, telemetry, host.crashes, deploys)
+        self.repairs = Repairs(node, host, pipeline, registry, (self.timers, self.outbox))
+        self._expiry = Expiry(node, pipeline, scheduler)
+        self._indexes = IndexBuilder(node, pipeline, scheduler)
+        self.erasure = Erasure(node, pipeline, store, executor, clock.now)
         self.file_erasure = FileErasure(node, host, store)
-        self.leases = HeldLeases(node, store, leader, executor)
+        self.leases = HeldLeases(node, store, pipeline, executor)
         self.reader = reader = StoreReader(executor, registry, deploys.retired)
         self.check = StoreCheck(node, host, remote, store, scheduler, registry, reader)
-        self.migrations = Migrations(node, leader, scheduler, registry, reader, self.check)
+        self.migrations = Migrations(node, pipeline, scheduler, registry, reader, self.check)
         self._largest = Largest(node, store, scheduler)
         sender = RequestSender(node.wire)
         self.reads = Reads(
@@ -108,8 +108,8 @@ class Engine:
             sender,
             self._indexes.declared,
         )
-        messages = Messages(node, leader, executor, registry, telemetry, self.timers, deploys)
-        self.handler = RequestHandler(node, host.mesh, clock, scheduler, leader, messages, self.reads)
+        messages = Messages(node, pipeline, executor, registry, telemetry, self.timers, deploys)
+        self.handler = RequestHandler(node, host.mesh, clock, scheduler, pipeline, messages, self.reads)
         self.route = NodeRoute(node, to_leader, sender, host, self.handler, lambda: self.reads.is_able)
         host.mesh.handle({p.REQUESTS: self.handler.take})
         host.mesh.handle({p.RESPONSES: sender.take})
@@ -163,7 +163,7 @@ class Engine:
 
     def end(self, error: CastyError) -> None:
         """Ends the leader's work, and the requests that this node has given itself."""
-        self.leader.end(error)
+        self.pipeline.end(error)
         self.route.end()
         self.timers.end()
         self.leases.end()

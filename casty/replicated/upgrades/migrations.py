@@ -19,7 +19,7 @@ from casty.network.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.jobs.queue_view import StoredQueue
-from casty.replicated.leader.pipeline import Leader, LeaderObserver
+from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store import keys as store_keys
@@ -51,26 +51,26 @@ class Migration(NamedTuple):
         return cls(*cast("list[Any]", unpack(value)))
 
 
-class Migrations(LeaderObserver):
+class Migrations(PipelineObserver):
     """Runs one migration after the other, as background work."""
 
     def __init__(
         self,
         node: Node,
-        leader: Leader,
+        pipeline: Pipeline,
         scheduler: Scheduler,
         registry: ActorRegistry,
         reader: StoreReader,
         check: StoreCheck,
     ) -> None:
-        self._leader = leader
+        self._pipeline = pipeline
         self._scheduler = scheduler
         self._registry = registry
         self._reader = reader
         self._check = check
         self._problem = ""
         """Why all migrations wait until the next tick."""
-        leader.subscribe(self)
+        pipeline.subscribe(self)
         node.on_tick(self.pending_state_begins)
 
     def refusal(self, name: str) -> str:
@@ -83,7 +83,7 @@ class Migrations(LeaderObserver):
         return "" if name in self._registry.classes else f"no replicated actors have the name {shown(name)}"
 
     def begin(self, name: str, pending: PendingState) -> None:
-        """A job for `Leader.change`. A migration that has not ended goes on."""
+        """A job for `Pipeline.change`. A migration that has not ended goes on."""
         stored = pending.data.get(key := MIGRATIONS + name.encode())
         if stored is None or Migration.decode(stored).key is None:
             pending.set(key, pack(Migration()))
@@ -107,7 +107,7 @@ class Migrations(LeaderObserver):
         }
 
     def pending_state_begins(self) -> None:
-        if self._leader.is_ready and (found := self._next()) is not None:
+        if self._pipeline.is_ready and (found := self._next()) is not None:
             try:
                 self._problem = self.refusal(found[0])
             except NotExecutedError as error:
@@ -115,7 +115,7 @@ class Migrations(LeaderObserver):
             self._scheduler.add(Kind.BACKGROUND, self._step)
 
     def _next(self) -> tuple[str, Migration] | None:
-        for key, value in self._leader.pending.data.with_prefix(MIGRATIONS):
+        for key, value in self._pipeline.pending.data.with_prefix(MIGRATIONS):
             name, migration = key[len(MIGRATIONS) :].decode(), Migration.decode(value)
             if migration.key is not None and name in self._registry.classes:
                 code = self._check.code
@@ -125,22 +125,22 @@ class Migrations(LeaderObserver):
     def _step(self) -> bool:
         if self._problem or (found := self._next()) is None:
             return False
-        name, leader = found[0], self._leader
+        name, pipeline = found[0], self._pipeline
         migration, writes = self._rewrite(*found)
-        if leader.too_large(leader.pending.complete(writes)) is not None:
+        if pipeline.too_large(pipeline.pending.complete(writes)) is not None:
             writes = Writes()
             migration = migration._replace(done=found[1].done, skipped=found[1].skipped + 1)
         writes.keys[MIGRATIONS + name.encode()] = pack(migration)
-        if (error := leader.admission(name, writes, size := writes.size())) is not None:
+        if (error := pipeline.admission(name, writes, size := writes.size())) is not None:
             self._problem = str(error)
             return False
-        leader.make_room(size)
-        leader.write(writes, size)
+        pipeline.make_room(size)
+        pipeline.write(writes, size)
         return True
 
     def _rewrite(self, name: str, migration: Migration) -> tuple[Migration, Writes]:
         """One step: the migration after it, and its other writes."""
-        pending = self._leader.pending
+        pending = self._pipeline.pending
         if (key := _first_key(pending.data, name, migration.key or b"")) is None:
             return migration._replace(key=None, row=None), Writes()
         after, subject = migration._replace(key=key + b"\0", row=None), self._reader.subject(pending.data, key)

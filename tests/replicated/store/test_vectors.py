@@ -196,7 +196,7 @@ async def test_a_leader_continues_from_the_keys_of_jobs(cluster: Cluster) -> Non
 
     async def write(leader: DistributedActorSystem) -> None:
         replicas = engine_of(leader)
-        await replicas.leader.change(lambda pending: pending.add(batch.writes, batch.writes.size()))
+        await replicas.pipeline.change(lambda pending: pending.add(batch.writes, batch.writes.size()))
 
     system = await cluster.start(3, setup)
     order = system.ref("order/7", Outcomes)

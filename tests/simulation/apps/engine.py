@@ -15,7 +15,7 @@ from casty.log.proposals import Done as Applied
 from casty.raft.types import ClusterId
 from casty.replicated.client.route import Route
 from casty.replicated.client.transport import OutgoingRequest
-from casty.replicated.leader.pipeline import OPEN_BATCHES_MAX, LeaderObserver
+from casty.replicated.leader.pipeline import OPEN_BATCHES_MAX, PipelineObserver
 from casty.replicated.leader.sessions import SESSIONS_MAX, Session
 from casty.replicated.protocol.job_messages import take
 from casty.replicated.protocol.requests import EXPIRED, MESSAGE, OutcomeCallback, Response
@@ -38,7 +38,7 @@ REFUSAL_SECONDS = 0.0004
 """Until the leader learns that the core has refused a batch. It is less than any commit takes."""
 
 
-class Engine(LeaderObserver):
+class Engine(PipelineObserver):
     def __init__(self, node: Node, parts: Parts) -> None:
         self.last_asked: Run | None = None
         """The run that has ended last inside another one."""
@@ -47,7 +47,7 @@ class Engine(LeaderObserver):
         self._depth = 0
         self._node = node
         self._world = node.world
-        self._leader = parts.replicas.leader
+        self._pipeline = parts.replicas.pipeline
         self._store = parts.replicas.store
         self._runs: list[Run] = []
         """Those of the next batch."""
@@ -55,16 +55,16 @@ class Engine(LeaderObserver):
         """The stamps of the batches with runs that are not applied yet."""
         self._futile = 0
         self._on_refusal: Callable[[], object] | None = None
-        self._leader.subscribe(self)
+        self._pipeline.subscribe(self)
         self._store.subscribe(self._note_batch)
-        wrap(self._leader, "write", self._write)
+        wrap(self._pipeline, "write", self._write)
         wrap(self._store, "apply", self._apply)
         wrap(parts.raft_host.proposals, "propose", self._propose)
 
     def pending_state_begins(self) -> None:
         self._runs = []
         self._open.clear()
-        wrap(self._leader.sessions, "record", self._record)
+        wrap(self._pipeline.sessions, "record", self._record)
 
     def _note_batch(self, writes: Writes | None) -> None:
         self._futile = 0
@@ -160,24 +160,24 @@ class Engine(LeaderObserver):
         """Ends all sessions but `kept` ones, as an idle hour does."""
 
         def end(pending: PendingState) -> None:
-            sessions = self._leader.sessions
+            sessions = self._pipeline.sessions
             for key, _ in list(pending.data.with_prefix(SESSIONS))[kept:]:
                 if (session := sessions.find(key.removeprefix(SESSIONS), "")) is not None:
                     sessions.close(session)
 
-        await self._leader.change(end)
+        await self._pipeline.change(end)
 
     async def evict_sessions(self) -> None:
         """So many other clients come and go that all sessions end."""
 
         def evict(pending: PendingState) -> None:
-            sessions = self._leader.sessions
+            sessions = self._pipeline.sessions
             for number in range(SESSIONS_MAX):
                 sessions.open("", f"host {number}")  # of equal parties, the oldest loses its session
             for session in list(sessions._open.values()):
                 sessions.close(session)
 
-        await self._leader.change(evict)
+        await self._pipeline.change(evict)
 
 
 def watch_requests(node: Node, route: Route) -> None:

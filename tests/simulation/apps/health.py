@@ -202,7 +202,7 @@ def _parts_with_tables(node: Node) -> list[object]:
     parts = node_parts(node.started)
     host, replicas, handler = parts.raft_host, parts.replicas, parts.replicas.handler
     calls = parts.replica_client.session, parts.barriers, parts.node.deadlines, parts.leader, parts.leases
-    of_leader = replicas.leader, replicas.timers, replicas.outbox, replicas.leases
+    of_leader = replicas.pipeline, replicas.timers, replicas.outbox, replicas.leases
     for_others = (
         replicas.reads,
         replicas.reads._observers,
