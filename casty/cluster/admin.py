@@ -277,7 +277,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
         "disk": node.options.directory is not None,
         "version": __version__,
         **host.disks.status(),
-        "memory": replicas.pipeline.limit.status() | {"refusing": replicas.pipeline.limit.refusing},
+        "memory": replicas.pipeline.limit.status() | {"refusing": str(replicas.pipeline.limit.refusing or "")},
         "refusing": (host.disks.refusing or "") if host.proposals.leads else "",
         "failure": str(node.failure.error) if node.failure.error is not None else None,
         "impaired": host.health.impairment or "",

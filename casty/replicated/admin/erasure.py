@@ -28,7 +28,8 @@ from casty.raft.types import Index, Millis
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.idempotency import First
 from casty.replicated.jobs.queue_view import StoredQueue
-from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, Pipeline
+from casty.replicated.leader.admission import Priority
+from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.protocol import job_messages
 from casty.replicated.store import change_index
 from casty.replicated.store import keys as store_keys
@@ -129,17 +130,18 @@ class Erasure:
             if reason := await self._pipeline.change(partial(self._erase_all, erase, keys, values)):
                 raise NotExecutedError(reason)
 
-    def _erase_all(self, erase: Erase, keys: list[bytes], values: list[bytes], pending: PendingState) -> str:
-        """Returns why the disks do not take the writes; empty if they do."""
+    def _erase_all(
+        self, erase: Erase, keys: list[bytes], values: list[bytes], pending: PendingState
+    ) -> str | None:
+        """Returns why the disks do not take the writes; None if they do."""
         pipeline = self._pipeline
         for key, value in zip(keys, values, strict=True):
             if pending.data.get(key) == value and (writes := erase(key, value)):
-                size = pending.complete(writes)
-                if (error := pipeline.way_out_refusal(size, NO_GROWTH_SHARE)) is not None:
+                try:
+                    pipeline.commit(writes, Priority.CLEANUP)
+                except NotExecutedError as error:
                     return str(error)
-                pipeline.make_room(size)
-                pipeline.write(writes, size)
-        return ""
+        return None
 
     def _is_deleted(self, address: str) -> bool:
         return (

@@ -20,10 +20,10 @@ from casty.log.host import RaftHost
 from casty.network.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.jobs.queue_view import StoredQueue
-from casty.replicated.leader.client_writes import WHOLE_MARGIN
+from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.delivery import StoredMessages
 from casty.replicated.leader.mixed_versions import can_run
-from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
+from casty.replicated.leader.pipeline import Pipeline, PipelineObserver, WriteTooLargeError
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.lease_messages import PREFIX as LEASES
 from casty.replicated.store import keys as store_keys
@@ -86,10 +86,7 @@ class Repairs(PipelineObserver):
         pipeline.subscribe(self)
 
     def _write(self, writes: Writes, *sent: Channel) -> None:
-        size = self._pipeline.pending.complete(writes)
-        self._pipeline.make_room(size)
-        self._pipeline.write(writes, size, sent)
-        self._written += size
+        self._written += self._pipeline.commit(writes, Priority.EXEMPT, sent=sent)
 
     # ------------------------------------------------------------------------------------------- many keys
 
@@ -114,7 +111,9 @@ class Repairs(PipelineObserver):
     def _step(
         self, change: KeyRepair, ranges: Ranges, start: bytes, until: bytes | None, pending: PendingState
     ) -> Progress | NotExecutedError:
-        if (error := self._pipeline.way_out_refusal(STEP_BYTES, WHOLE_MARGIN)) is not None:
+        try:
+            self._pipeline.require_space(STEP_BYTES, Priority.ESSENTIAL)
+        except NotExecutedError as error:
             return error  # the log itself would not fit
         items = (pending.data.items(max(first, start), stop) for first, stop in ranges if start < stop)
         keys = [key for key, _ in islice(chain.from_iterable(items), STEP_KEYS + 1)]
@@ -168,9 +167,10 @@ class Repairs(PipelineObserver):
         writes.keys[key] = pending.new_stamp() + pack(
             attributes | {store_keys.NOTES: notes} if notes else attributes
         )
-        if self._pipeline.too_large(pending.complete(writes)) is not None:
+        try:
+            self._pipeline.commit(writes, Priority.EXEMPT, max_bytes=self._pipeline.bytes_max)
+        except WriteTooLargeError:
             return {"refusal": "size"}
-        self._write(writes)
         return {
             "old": old,
             "readable": can_run(self._host.compatibility.here, pending.data, address, None, None),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from casty.errors import NotExecutedError
 from casty.network.node import Node
+from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store import change_index
@@ -26,11 +28,10 @@ class IndexBuilder(PipelineObserver):
         pipeline, pending = self._pipeline, self._pipeline.pending
         for name in sorted(self.declared | {each.decode() for each in pending.indexed}):
             if writes := change_index.build(pending.data, name, pending.stamps):
-                size = writes.size()
-                if pipeline.limit.refusal(pending.data.size) or pipeline.disk_refusal(size, 0.0):
+                try:
+                    pipeline.commit(writes, Priority.BACKFILL)
+                except NotExecutedError:
                     return False
-                pipeline.make_room(size)
-                pipeline.write(writes, size)
                 pending.indexed.add(name.encode())
                 return True
         return False

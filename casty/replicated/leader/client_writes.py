@@ -4,7 +4,6 @@ SESSION-2)."""
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
@@ -16,11 +15,12 @@ from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.idempotency import is_recorded, run_once
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.leader.admission import Priority, priority_of
 from casty.replicated.leader.mixed_versions import Deploys
-from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, QUEUE_STORE_SHARE, Pipeline
+from casty.replicated.leader.pipeline import Pipeline, WriteTooLargeError
 from casty.replicated.leader.sessions import RECORD_BYTES, Session
 from casty.replicated.leader.timers import Timers
-from casty.replicated.protocol.lease_messages import PREFIX, is_take, renewal
+from casty.replicated.protocol.lease_messages import PREFIX, renewal
 from casty.replicated.protocol.requests import (
     DISK_FULL,
     EARLY,
@@ -49,9 +49,6 @@ logger = logger_of(__name__)
 
 OUTBOX_MAX = 10_000
 """If so many messages wait for one receiver, a client's message that would add one fails (ACTOR-57)."""
-
-WHOLE_MARGIN: Final = 1.0
-"""New sessions and leases may use it, so that a new client can delete, and a singleton can move."""
 
 
 class Messages:
@@ -90,7 +87,6 @@ class Messages:
         try:
             if isinstance(request, MessageRequest):
                 return self._run_message(frame, request)
-            self._pipeline.make_room(RECORD_BYTES)
             data = self._open(frame.caller) if frame.requests.kind == OPEN else self._close(frame)
             self._pipeline.answer(frame.caller, (request.id, OK, data))
         except CastyError as error:
@@ -108,9 +104,7 @@ class Messages:
             pipeline.pending, address, renewal(token), None, caller.owner
         )
         self._telemetry.report_if_failed(address, Response(status, data), None)
-        size = writes.size()
-        pipeline.make_room(size, is_limited=False)
-        pipeline.write(writes, size)
+        pipeline.commit(writes, Priority.RENEWAL)
         pipeline.answer(caller, (number, status, data))
         return True
 
@@ -126,8 +120,7 @@ class Messages:
         return self._pipeline.sessions.find(frame.requests.session, frame.caller.owner.name)
 
     def _open(self, caller: Caller) -> bytes:
-        if (error := self._pipeline.way_out_refusal(RECORD_BYTES, WHOLE_MARGIN)) is not None:
-            raise error
+        self._pipeline.commit(Writes(), Priority.ESSENTIAL, reply_bytes=RECORD_BYTES)
         sessions = self._pipeline.sessions
         if sessions.is_full:
             self._node.refused["sessions"] += 1
@@ -136,6 +129,7 @@ class Messages:
         return sessions.open(caller.owner.name, caller.share.party).id
 
     def _close(self, frame: OpenFrame) -> bytes:
+        self._pipeline.commit(Writes(), Priority.EXEMPT, reply_bytes=RECORD_BYTES)
         if (session := self._session_of(frame)) is not None:
             self._pipeline.sessions.close(session)
         return b""
@@ -152,7 +146,7 @@ class Messages:
             response = (
                 Response(EXPIRED) if session is None else pipeline.sessions.stored_response(session, serial)
             )
-            pipeline.make_room(0)
+            pipeline.commit(Writes(), Priority.EXEMPT)
             pipeline.answer(caller, (number, response.status, response.data))
             return True
         if frame.requests.first_open > session.first_open:
@@ -203,7 +197,7 @@ class Messages:
         """Runs a message, and makes room for its response. Raises NotExecutedError if it is refused."""
         pipeline = self._pipeline
         if not address:  # the empty request only uses its serial
-            pipeline.make_room(len(NIL))
+            pipeline.commit(Writes(), Priority.EXEMPT, reply_bytes=len(NIL))
             return Response(OK, NIL)
         try:
             if key is None or self._registry.is_built_in(address):
@@ -226,40 +220,29 @@ class Messages:
         status, data, writes, sent, _, _ = result
         if status == FAILED:
             return self._fail(Response(status, data))
-        size = pipeline.pending.complete(writes)
-        if failed := pipeline.too_large(size + len(data)) or (self._outbox_failure(sent) if sent else None):
-            return self._fail(failed)
-        if (refused := self._admission(address, message, writes, size + len(data), data)) is not None:
-            if isinstance(refused, StoreFullError):
-                self._node.refused["store_full"] += 1
-                return self._fail(failure(STORE_FULL, str(refused)))
-            if not isinstance(refused, DiskFullError):
-                raise refused
-            failed = self._fail(failure(DISK_FULL, str(refused)))
+        overloaded = self._outbox_failure(sent) if sent else None
+        # An oversized transaction reports its size instead, because retrying it would not help.
+        if overloaded and pipeline.pending.complete(writes) + len(data) <= pipeline.bytes_max:
+            return self._fail(overloaded)
+        priority = priority_of(address, message)
+        try:
+            pipeline.commit(writes, priority, reply_bytes=len(data), sent=sent, max_bytes=pipeline.bytes_max)
+        except WriteTooLargeError as error:
+            return self._fail(error.response)
+        except StoreFullError as error:
+            self._node.refused["store_full"] += 1
+            return self._fail(failure(STORE_FULL, str(error)))
+        except DiskFullError as error:
+            failed = self._fail(failure(DISK_FULL, str(error)))
             self._node.refused["disk_full"] += 1
             return failed
-        pipeline.make_room(size + len(data))
-        pipeline.write(writes, size, sent)
         if self._deploys.compatibility.may_differ:
             self._deploys.count_run(address, message)
         return Response(status, data)
 
-    def _admission(
-        self, address: str, message: bytes, writes: Writes, size: int, reply: bytes
-    ) -> NotExecutedError | None:
-        if not address.startswith(PREFIX):
-            return self._pipeline.admission(address, writes, size, reply)
-        if not is_take(message):
-            return None
-        pipeline, is_own = self._pipeline, address.startswith(f"{PREFIX}$")  # such as that of a singleton
-        full = None if is_own else pipeline.limit.refusal(pipeline.pending.data.size, QUEUE_STORE_SHARE)
-        return full or pipeline.way_out_refusal(size, WHOLE_MARGIN)
-
     def _fail(self, response: Response) -> Response:
         """Makes room for a failure. It is a write, too, so this raises the refusal of full disks."""
-        if (error := self._pipeline.disk_refusal(len(response.data), NO_GROWTH_SHARE)) is not None:
-            raise error
-        self._pipeline.make_room(len(response.data))
+        self._pipeline.commit(Writes(), Priority.FAILURE, reply_bytes=len(response.data))
         return response
 
     def _outbox_failure(self, sent: Sequence[Channel]) -> Response | None:

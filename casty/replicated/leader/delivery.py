@@ -16,14 +16,15 @@ from typing import Final, NamedTuple
 
 from casty.base import platform
 from casty.base.text import shown
-from casty.errors import CastyError
+from casty.errors import CastyError, NotExecutedError
 from casty.log.members.poison_messages import Crashes, id_of
 from casty.network.node import Node
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.leader.admission import Priority, priority_of
 from casty.replicated.leader.mixed_versions import Deploys
-from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, Pipeline, PipelineObserver
+from casty.replicated.leader.pipeline import Pipeline, PipelineObserver, WriteTooLargeError
 from casty.replicated.protocol.replies import error_text
 from casty.replicated.protocol.requests import FAILED, OK, SET_ASIDE, TIME_LIMIT, Response
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
@@ -209,12 +210,12 @@ class StoredMessages(PipelineObserver, ABC):
         writes = Writes()
         writes.extend(consume)
         writes.extend(effects)
-        size = pipeline.pending.complete(writes)
-        if (too_large := pipeline.too_large(size)) is not None:
+        try:
+            problem = self._try_commit(writes, priority_of(address), sent, pipeline.bytes_max)
+        except WriteTooLargeError as too_large:
             if conversions:
-                return self._lasting(f"{_CONVERTING}: {error_text(too_large)}", consume, address)
-            return self._set_aside(stored, consume, dead_key, error_text(too_large))
-        problem = self._write(writes, size, pipeline.admission(address, writes, size), sent)
+                return self._lasting(f"{_CONVERTING}: {error_text(too_large.response)}", consume, address)
+            return self._set_aside(stored, consume, dead_key, error_text(too_large.response))
         if problem is None and self._deploys.compatibility.may_differ:
             self._deploys.count_run(address, stored.message)
         return problem
@@ -225,11 +226,11 @@ class StoredMessages(PipelineObserver, ABC):
         """Replaces a message by its dead letter. Returns why it must wait, or None."""
         size = self._pipeline.pending.complete(consume) + len(dead_key)
         consume.keys[dead_key] = self._dead_letter(stored, size, error.encode(errors="replace"))
-        if not self._pipeline.fits(
-            size := consume.size()
-        ):  # they also hold the actor of a timer, and its next message
+        try:
+            problem = self._try_commit(consume, Priority.FAILURE)
+        except WriteTooLargeError:  # the writes also hold the actor of a timer, and its next message
             return f"it has failed, and its dead letter does not fit an entry: {shown(error)}"
-        if (problem := self._write(consume, size, self._pipeline.disk_refusal(size, NO_GROWTH_SHARE))) is None:
+        if problem is None:
             receiver, sender = Channel.of(dead_key)  # a failed job counts for its actor, not for its queue
             address = sender if receiver[:1] == "$" else receiver
             self._telemetry.report_failure(address, error, stored.context)
@@ -238,13 +239,14 @@ class StoredMessages(PipelineObserver, ABC):
                 observer.message_failed(address, error)
         return problem
 
-    def _write(
-        self, writes: Writes, size: int, refusal: CastyError | None, sent: Sequence[Channel] = ()
+    def _try_commit(
+        self, writes: Writes, priority: Priority, sent: Sequence[Channel] = (), max_bytes: int | None = None
     ) -> str | None:
-        if refusal is not None:
-            return str(refusal)
-        self._pipeline.make_room(size)
-        self._pipeline.write(writes, size, sent)
+        """Commit the writes and return None, or return why the message must wait for space."""
+        try:
+            self._pipeline.commit(writes, priority, sent=sent, max_bytes=max_bytes)
+        except NotExecutedError as error:
+            return str(error)
         return None
 
     def _dead_letter(self, stored: TimerRecord | OutboxMessage, other_bytes: int, error: bytes) -> bytes:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from casty.errors import NotExecutedError
 from casty.network.node import Node
 from casty.replicated.execution.idempotency import First
-from casty.replicated.leader.pipeline import NO_GROWTH_SHARE, Pipeline
+from casty.replicated.leader.admission import Priority
+from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store import change_index
 from casty.replicated.store import keys as store_keys
@@ -36,9 +38,8 @@ class Expiry:
             del writes.keys[key]  # `retire` has deleted the first one, and this key came later
         if key.startswith(CHANGES):
             change_index.note_forgotten(pending.data, key, writes)
-        size = writes.size()
-        if pipeline.way_out_refusal(size, NO_GROWTH_SHARE) is not None:
+        try:
+            pipeline.commit(writes, Priority.CLEANUP)
+        except NotExecutedError:
             return False
-        pipeline.make_room(size)
-        pipeline.write(writes, size)
         return True

@@ -1,7 +1,7 @@
 """`StoreLimit` keeps the store within the memory of every member (spec REQUEST-10).
 
 Each member tells its limit to the others. The lowest one counts, and not that of a majority as with disks: a
-member with a full disk can wait, but one without memory is killed. `Pipeline.admission` applies the limit.
+member with a full disk can wait, but one without memory is killed. `Pipeline.commit` applies the limit.
 """
 
 from __future__ import annotations
@@ -78,6 +78,6 @@ class StoreLimit(MeshObserver):
         return StoreFullError(f"the store has reached its limit of {in_units(self.least)} on {names}; {REMEDY}")
 
     @property
-    def refusing(self) -> str:
-        """Why a leader must refuse all that adds data; empty if it need not."""
-        return str(self.refusal(self._store.data.size) or "")
+    def refusing(self) -> StoreFullError | None:
+        """Why a leader must refuse all that adds data; None if it need not."""
+        return self.refusal(self._store.data.size)

@@ -10,8 +10,10 @@ from typing import Any, cast
 from casty.base.sorted_map import SortedMap
 from casty.log.members.schemas import Compatibility
 from casty.network.node import Node
+from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.store.keys import NAMESAKES
+from casty.replicated.store.state_machine import Writes
 from casty.values.packing import pack, unpack
 from casty.values.registry import qualname_in
 from casty.values.relocation import Moves, groups_in
@@ -48,9 +50,9 @@ class Namesakes(PipelineObserver):
         for qualname, group in own.items():
             groups = stored_groups(pipeline.pending.data, qualname)
             if not any(set(group) <= set(each) for each in groups):
-                key, value = NAMESAKES + qualname.encode(), pack([*groups, group])
-                pipeline.make_room(len(key) + len(value))
-                pipeline.pending.set(key, value)
+                writes = Writes()
+                writes.keys[NAMESAKES + qualname.encode()] = pack([*groups, group])
+                pipeline.commit(writes, Priority.EXEMPT)
                 has_news = True
         if has_news:
             pipeline.change(lambda pending: None).add_done_callback(lambda it: it.cancelled() or it.exception())

@@ -14,6 +14,7 @@ from casty.log.members.poison_messages import Crashes
 from casty.network.node import Node
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
+from casty.replicated.leader.admission import priority_of
 from casty.replicated.leader.delivery import Problem, StoredMessages
 from casty.replicated.leader.mixed_versions import Deploys
 from casty.replicated.leader.pipeline import Pipeline
@@ -121,5 +122,4 @@ class Outbox(StoredMessages):
             store_keys.note_change(consume, channel.receiver, record, pending.new_stamp())
         if is_taken:
             return self._run(channel.receiver, sent, consume, dead_key, consume)
-        size = pending.complete(consume)
-        return self._write(consume, size, self._pipeline.admission(channel.receiver, consume, size))
+        return self._try_commit(consume, priority_of(channel.receiver))

@@ -24,7 +24,6 @@ from typing import Final
 
 from casty.base import platform
 from casty.base.futures import fail, settle
-from casty.base.sorted_map import KEY_BYTES
 from casty.base.timer import Timer
 from casty.errors import CastyError, DiskFullError, NotExecutedError
 from casty.log.calls.leader_route import PAUSE_SECONDS
@@ -32,11 +31,10 @@ from casty.log.calls.log_service import UnsupportedError
 from casty.log.host import RaftHost
 from casty.network.node import Node
 from casty.raft.types import Index, NodeId
+from casty.replicated.leader.admission import AdmissionPolicy, Priority
 from casty.replicated.leader.memory_quota import StoreLimit
 from casty.replicated.leader.sessions import Sessions
-from casty.replicated.protocol.job_messages import PREFIX as QUEUES
-from casty.replicated.protocol.lease_messages import PREFIX as LEASES
-from casty.replicated.protocol.requests import Answer, Response, failure, refusal
+from casty.replicated.protocol.requests import Answer, failure, refusal
 from casty.replicated.scheduling.request_queues import Caller
 from casty.replicated.scheduling.scheduler import Kind, Scheduler, SliceObserver
 from casty.replicated.store.clock import LogClock
@@ -56,24 +54,20 @@ HEAD_BYTES: Final = 64
 """What a batch needs besides its writes: the stamps and the time."""
 
 
-SMALL_REPLY_BYTES: Final = 1024
-"""A reply up to this size does not count as growth, so a message that deletes can still answer."""
-
-NO_GROWTH_SHARE: Final = 0.5
-"""Of the disks' margin, for transactions that add nothing. The rest is for sessions and leases."""
-
-QUEUE_SHARE: Final = NO_GROWTH_SHARE / 2
-"""For attempts and results of jobs, so that a backlog can drain."""
-
-QUEUE_STORE_SHARE: Final = 1.125
-"""For the same reason, job queues and leases may fill the store up to this share of its limit."""
-
 LIMITED: Final = (Kind.CLIENTS, Kind.TIMERS, Kind.OUTBOX, Kind.BACKGROUND)
 WRITING: Final = (Kind.RENEWALS, *LIMITED)
 """The kinds of work that need the pending state. A renewal must not wait for the limit of open batches."""
 
 type Operation[T] = Callable[[PendingState], T]
 """A change that the leader makes outside any actor, such as a repair."""
+
+
+class WriteTooLargeError(Exception):
+    """A write exceeds its size limit. `response` is the failure to report to the sender."""
+
+    def __init__(self, size: int, limit: int) -> None:
+        super().__init__(f"its changes and its reply have {size:,} bytes; the limit is {limit:,}")
+        self.response = failure("MessageTooLargeError", str(self))
 
 
 class PipelineObserver:
@@ -222,7 +216,7 @@ class Pipeline(SliceObserver):
 
     def _end_idle_session(self) -> bool:
         if (session := self.sessions.first_idle(self.pending.now)) is not None:
-            self.make_room(0)
+            self.commit(Writes(), Priority.EXEMPT)
             self.sessions.close(session)
         return session is not None
 
@@ -244,65 +238,68 @@ class Pipeline(SliceObserver):
     def is_committed(self, key: bytes) -> bool:
         return self.store.data.get(key) is not None
 
-    def fits(self, size: int) -> bool:
-        """Whether a batch with `size` bytes of writes fits an entry."""
-        return size + HEAD_BYTES <= self._host.proposals.bytes_max
+    def commit(
+        self,
+        writes: Writes,
+        priority: Priority,
+        *,
+        reply_bytes: int = 0,
+        sent: Sequence[Channel] = (),
+        max_bytes: int | None = None,
+    ) -> int:
+        """Admit `writes` and add them to the next batch. They are durable only once that batch is applied.
 
-    def too_large(self, size: int) -> Response | None:
-        """The failure of a transaction whose writes and reply take `size` bytes; None if it fits an entry."""
-        if size <= self.bytes_max:
-            return None
-        text = f"its changes and its reply have {size:,} bytes; the limit is {self.bytes_max:,}"
-        return failure("MessageTooLargeError", text)
+        Args:
+            writes: The changes, to which this adds the entries of change feeds. May be empty.
+            priority: Determines whether the write proceeds when space runs out.
+            reply_bytes: Space for the reply or session record that the caller adds to the same batch.
+            sent: The outbox channels to which `writes` adds messages.
+            max_bytes: Size limit for the writes and the reply. Defaults to the capacity of a log entry.
 
-    def admission(self, address: str, writes: Writes, size: int, reply: bytes = b"") -> NotExecutedError | None:
-        """Why this transaction is refused now; None if it is not (spec REQUEST-9, REQUEST-10).
+        Returns:
+            The size of the writes in bytes.
 
-        `size` is that of the writes and the reply. With a full store or full disks, only a transaction that
-        adds nothing is admitted. Job queues may add a little. So deleting, expiring and draining go on.
+        Raises:
+            WriteTooLargeError: The size limit is exceeded. Nothing changed.
+            NotExecutedError: Memory or disks are too full for this priority. Nothing changed.
         """
-        stored_reply = len(reply) if len(reply) > SMALL_REPLY_BYTES else 0
-        if self.pending.data.size >= self.limit.least and not address.startswith(LEASES):
-            share = QUEUE_STORE_SHARE if address.startswith(QUEUES) else 1.0
-            error = self.limit.refusal(self.pending.data.size, share)
-            if error is not None and self.pending.adds_more_than(writes, -stored_reply, KEY_BYTES):
-                return error
-        if self._host.disks.has_room(self.pending.size + size):
-            return None
-        if address.startswith(LEASES) or not self.pending.adds_more_than(writes, -stored_reply - size):
-            return self.way_out_refusal(size, NO_GROWTH_SHARE)
-        if not self.pending.adds_more_than(writes, -stored_reply):
-            return self.disk_refusal(size, NO_GROWTH_SHARE)
-        return self.disk_refusal(size, QUEUE_SHARE if address.startswith(QUEUES) else 0.0)
-
-    def disk_refusal(self, size: int, margin_share: float) -> NotExecutedError | None:
-        """Why the disks do not take `size` more bytes, which may use that share of their margin."""
-        return self._host.disks.refusal(self.pending.size + size, margin_share)
-
-    def way_out_refusal(self, size: int, margin_share: float) -> NotExecutedError | None:
-        """The same for a session, a lease, or a transaction that frees more than it writes.
-
-        Another program may have taken the space for the snapshot. Then only a smaller state helps, so these go
-        on while they fit.
-        """
-        error = self.disk_refusal(size, margin_share)
-        is_way_out = isinstance(error, DiskFullError) and self._host.disks.fits(self.pending.size + size)
-        return None if is_way_out else error
-
-    def make_room(self, size: int, *, is_limited: bool = True) -> None:
-        """Ends the batch if `size` more bytes do not fit it. Call it before each change of the pending
-        state."""
-        assert self.fits(size), "no follower could take this batch"
-        if self.pending.size + size > min(BATCH_BYTES, self.bytes_max) and self.pending.size:
+        pending = self.pending
+        size = pending.complete(writes)
+        total = size + reply_bytes
+        if max_bytes is None:
+            max_bytes = self._host.proposals.bytes_max - HEAD_BYTES
+        if total > max_bytes:
+            raise WriteTooLargeError(total, max_bytes)
+        if pending.data.size >= self.limit.least or not self._host.disks.has_room(pending.size + total):
+            self._enforce(AdmissionPolicy(pending, writes, priority, reply_bytes), total)
+        if pending.size and pending.size + total > min(BATCH_BYTES, self.bytes_max):
             self._append_batch()
-        self._next.is_limited |= is_limited
-
-    def write(self, writes: Writes, size: int, sent: Sequence[Channel] = ()) -> None:
-        """Makes a transaction a part of the next batch. `size` is `writes.size()`, for which there is room."""
-        self.pending.add(writes, size)
+        self._next.is_limited |= priority is not Priority.RENEWAL
+        if size:
+            pending.add(writes, size)
         for channel in sent:
             for observer in self._observers:
                 observer.message_sent(channel)
+        return size
+
+    def require_space(self, size: int, priority: Priority) -> None:
+        """Raise NotExecutedError unless `size` bytes would be admitted, for work that cannot stop halfway."""
+        self._enforce(AdmissionPolicy(self.pending, Writes(), priority, size), size)
+
+    def _enforce(self, policy: AdmissionPolicy, size: int) -> None:
+        share = policy.memory_share()
+        if share is not None and (store_full := self.limit.refusal(self.pending.data.size, share)):
+            raise store_full
+        allowance = policy.disk_allowance(size)
+        if allowance is None:
+            return
+        disks = self._host.disks
+        batch_size = self.pending.size + size
+        error = disks.refusal(batch_size, allowance.reserve_share)
+        if isinstance(error, DiskFullError) and allowance.while_it_fits and disks.fits(batch_size):
+            return
+        if error is not None:
+            raise error
 
     def answer(self, caller: Caller, answer: Answer) -> None:
         """Sends the answer when the next batch is applied."""
@@ -332,7 +329,7 @@ class Pipeline(SliceObserver):
     def _run_operation(self) -> bool:
         if self._operations:
             operation, outcome = self._operations.popleft()
-            self.make_room(0)
+            self.commit(Writes(), Priority.EXEMPT)
             result = operation(self.pending)
             self.when_applied(lambda error: settle(outcome, error or result))
         return bool(self._operations)

@@ -19,6 +19,7 @@ from casty.network.node import Node
 from casty.raft.types import Millis
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
+from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.delivery import StoredMessages
 from casty.replicated.leader.mixed_versions import Deploys
 from casty.replicated.leader.pipeline import Pipeline
@@ -145,8 +146,9 @@ class Timers(StoredMessages, SliceObserver):
     def _run_timer(self, key: bytes) -> None:
         pending = self._pipeline.pending
         if (timer := TimerRecord.find(key, pending.data.get)) is None:  # its actor was deleted
-            self._pipeline.make_room(len(key))
-            pending.set(store_keys.due_key(key), None)
+            writes = Writes()
+            writes.keys[store_keys.due_key(key)] = None
+            self._pipeline.commit(writes, Priority.EXEMPT)
             return
         address, consume = timer.address, Writes()
         timer.fire_in(consume, pending.now)

@@ -14,6 +14,7 @@ from casty.base import platform
 from casty.base.timer import Timer
 from casty.network.node import Node
 from casty.replicated.execution.executor import Executor
+from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.leases.timing import free_at
 from casty.replicated.protocol.lease_messages import PREFIX, expiry
@@ -115,7 +116,7 @@ class HeldLeases(PipelineObserver):
     def _free(self, name: str, grant: Grant, pending: PendingState) -> None:
         """Has no effect if a later renewal is on its way."""
         writes = self._executor.run(pending, PREFIX + name, expiry(grant.token, grant.renewals), None).writes
-        self._pipeline.write(writes, writes.size())
+        self._pipeline.commit(writes, Priority.EXEMPT)
 
     def _end(self, name: str, outcome: asyncio.Future[None]) -> None:
         self._expiring.discard(name)

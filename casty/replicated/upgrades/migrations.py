@@ -19,6 +19,7 @@ from casty.network.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.jobs.queue_view import StoredQueue
+from casty.replicated.leader.admission import priority_of
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
@@ -73,14 +74,16 @@ class Migrations(PipelineObserver):
         pipeline.subscribe(self)
         node.on_tick(self.pending_state_begins)
 
-    def refusal(self, name: str) -> str:
-        """Why these actors cannot be migrated now; empty if they can. Raises NotExecutedError."""
+    def refusal(self, name: str) -> str | None:
+        """Why these actors cannot be migrated now; None if they can. Raises NotExecutedError."""
         others, silent = self._check.differing()
         if others:
             return f"the code of {', '.join(others)} differs from the leader's; first end the deploy"
         if silent:
             raise NotExecutedError(f"the code of {', '.join(silent)} is not known; all members must run")
-        return "" if name in self._registry.classes else f"no replicated actors have the name {shown(name)}"
+        if name in self._registry.classes:
+            return None
+        return f"no replicated actors have the name {shown(name)}"
 
     def begin(self, name: str, pending: PendingState) -> None:
         """A job for `Pipeline.change`. A migration that has not ended goes on."""
@@ -109,7 +112,7 @@ class Migrations(PipelineObserver):
     def pending_state_begins(self) -> None:
         if self._pipeline.is_ready and (found := self._next()) is not None:
             try:
-                self._problem = self.refusal(found[0])
+                self._problem = self.refusal(found[0]) or ""
             except NotExecutedError as error:
                 self._problem = str(error)
             self._scheduler.add(Kind.BACKGROUND, self._step)
@@ -127,15 +130,15 @@ class Migrations(PipelineObserver):
             return False
         name, pipeline = found[0], self._pipeline
         migration, writes = self._rewrite(*found)
-        if pipeline.too_large(pipeline.pending.complete(writes)) is not None:
+        if pipeline.pending.complete(writes) > pipeline.bytes_max:
             writes = Writes()
             migration = migration._replace(done=found[1].done, skipped=found[1].skipped + 1)
         writes.keys[MIGRATIONS + name.encode()] = pack(migration)
-        if (error := pipeline.admission(name, writes, size := writes.size())) is not None:
+        try:
+            pipeline.commit(writes, priority_of(name))
+        except NotExecutedError as error:
             self._problem = str(error)
             return False
-        pipeline.make_room(size)
-        pipeline.write(writes, size)
         return True
 
     def _rewrite(self, name: str, migration: Migration) -> tuple[Migration, Writes]:

@@ -57,7 +57,7 @@ class Engine(PipelineObserver):
         self._on_refusal: Callable[[], object] | None = None
         self._pipeline.subscribe(self)
         self._store.subscribe(self._note_batch)
-        wrap(self._pipeline, "write", self._write)
+        wrap(self._pipeline, "commit", self._commit)
         wrap(self._store, "apply", self._apply)
         wrap(parts.raft_host.proposals, "propose", self._propose)
 
@@ -106,9 +106,10 @@ class Engine(PipelineObserver):
             self._depth -= 1
             self.last_asked = run
 
-    def _write(self, write: Callable[..., None], writes: Writes, *others: object) -> None:
+    def _commit(self, commit: Callable[..., int], writes: Writes, *others: object, **options: object) -> int:
+        size = commit(writes, *others, **options)
         self._take_run(b"".join(filter(None, writes.keys.values())))
-        write(writes, *others)
+        return size
 
     def _record(
         self, record: Callable[..., None], session: Session, serial: int, status: str, data: bytes

@@ -1,0 +1,98 @@
+"""Decides which writes may proceed when memory or disk space runs out (spec REQUEST-9, REQUEST-10)."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from casty.base.sorted_map import KEY_BYTES
+from casty.replicated.protocol.job_messages import PREFIX as QUEUES
+from casty.replicated.protocol.lease_messages import PREFIX as LEASES
+from casty.replicated.protocol.lease_messages import is_take
+from casty.replicated.store.pending import PendingState
+from casty.replicated.store.state_machine import Writes
+
+SMALL_REPLY_BYTES: Final = 1024
+"""A reply up to this size does not count as growth, so a message that deletes can still answer."""
+
+
+class Priority(Enum):
+    """The purpose of a write, which determines how much of the reserves it may use."""
+
+    BACKFILL = auto()  # builds an index, which can wait
+    ACTOR = auto()  # a transaction of a user's actor
+    JOB_QUEUE = auto()  # may grow a little, so that a backlog can drain
+    FAILURE = auto()  # a failed response or a dead letter
+    CLEANUP = auto()  # frees space
+    LEASE = auto()  # acquires a user's lease
+    ESSENTIAL = auto()  # a session, a repair or a singleton's lease, all needed to free space
+    EXEMPT = auto()  # never refused
+    RENEWAL = auto()  # never refused, and does not count towards the limit of batches in flight
+
+
+def priority_of(address: str, client_message: bytes | None = None) -> Priority:
+    """Return the priority of a transaction of the actor at `address`."""
+    if address.startswith(QUEUES):
+        return Priority.JOB_QUEUE
+    if not address.startswith(LEASES):
+        return Priority.ACTOR
+    if client_message is None:
+        return Priority.CLEANUP
+    if not is_take(client_message):
+        return Priority.EXEMPT
+    return Priority.ESSENTIAL if address.startswith(f"{LEASES}$") else Priority.LEASE
+
+
+class DiskAllowance(NamedTuple):
+    """The fraction of the disks' reserve that a write may use."""
+
+    reserve_share: float
+    while_it_fits: bool = False
+    """Admit the write as long as it physically fits: another program may have taken the reserve."""
+
+
+_MEMORY_SHARES: Final = {
+    Priority.BACKFILL: 1.0,
+    Priority.ACTOR: 1.0,
+    Priority.JOB_QUEUE: 1.125,
+    Priority.LEASE: 1.125,
+}
+_NO_GROWTH_SHARE: Final = 0.5
+_DISK_ALLOWANCES: Final = {
+    Priority.BACKFILL: DiskAllowance(0.0),
+    Priority.ACTOR: DiskAllowance(0.0),
+    Priority.JOB_QUEUE: DiskAllowance(_NO_GROWTH_SHARE / 2),
+    Priority.FAILURE: DiskAllowance(_NO_GROWTH_SHARE),
+    Priority.CLEANUP: DiskAllowance(_NO_GROWTH_SHARE, while_it_fits=True),
+    Priority.LEASE: DiskAllowance(1.0, while_it_fits=True),
+    Priority.ESSENTIAL: DiskAllowance(1.0, while_it_fits=True),
+}
+
+
+class AdmissionPolicy:
+    """The limits that apply to one write. It reads the pending state and has no side effects."""
+
+    def __init__(self, pending: PendingState, writes: Writes, priority: Priority, reply_bytes: int) -> None:
+        self._pending = pending
+        self._writes = writes
+        self._priority = priority
+        self._reply_growth = reply_bytes if reply_bytes > SMALL_REPLY_BYTES else 0
+        self._depends_on_growth = priority in (Priority.ACTOR, Priority.JOB_QUEUE)
+
+    def memory_share(self) -> float | None:
+        """Return the fraction of the memory quota at which the write is refused, or None if it never is."""
+        if self._depends_on_growth and not self._frees_less_than(0, KEY_BYTES):
+            return None
+        return _MEMORY_SHARES.get(self._priority)
+
+    def disk_allowance(self, size: int) -> DiskAllowance | None:
+        """Return the allowance of a write that appends `size` bytes, or None if it is never refused."""
+        if self._depends_on_growth:
+            if not self._frees_less_than(size):
+                return _DISK_ALLOWANCES[Priority.CLEANUP]
+            if not self._frees_less_than(0):
+                return DiskAllowance(_NO_GROWTH_SHARE)
+        return _DISK_ALLOWANCES.get(self._priority)
+
+    def _frees_less_than(self, size: int, key_bytes: int = 0) -> bool:
+        return self._pending.adds_more_than(self._writes, -self._reply_growth - size, key_bytes)
