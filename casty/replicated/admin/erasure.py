@@ -127,7 +127,8 @@ class Erasure:
     async def _sweep(self, data: SortedMap, prefix: bytes, erase: Erase) -> None:
         """Passes the keys with this prefix to the function, unless they have changed since the copy."""
         for keys, values in data.parts(prefix, end_of(prefix)):
-            if reason := await self._pipeline.change(partial(self._erase_all, erase, keys, values)):
+            reason = await self._pipeline.change(partial(self._erase_all, erase, keys, values))
+            if reason is not None:
                 raise NotExecutedError(reason)
 
     def _erase_all(
