@@ -19,6 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
+from casty.base.addresses import is_reserved
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.sorted_map import SortedMap, end_of
@@ -146,8 +147,7 @@ class Erasure:
 
     def _is_deleted(self, address: str) -> bool:
         return (
-            not address.startswith("$")
-            and self._pipeline.pending.data.get(store_keys.actor_key(address)) is None
+            not is_reserved(address) and self._pipeline.pending.data.get(store_keys.actor_key(address)) is None
         )
 
     # ------------------------------------------------------------------------------- the kinds of leftovers

@@ -13,6 +13,7 @@ from itertools import chain, islice
 from typing import Any, Final, NamedTuple, cast
 
 from casty.base import _protocol as p
+from casty.base.addresses import actor_type_of, is_reserved
 from casty.base.logs import logger_of
 from casty.base.text import shown
 from casty.errors import NotExecutedError, SerializationError
@@ -148,7 +149,7 @@ class Repairs(PipelineObserver):
         """`kind` is the type that the old value must have; None for any."""
         if (record := pending.data.get(key := store_keys.actor_key(address))) is None:
             return {"refusal": "actor"}
-        head, (attributes, notes) = address.partition("/")[0], store_keys.split_record(record)
+        head, (attributes, notes) = actor_type_of(address), store_keys.split_record(record)
         known = self._registry.classes[head].types if head in self._registry.classes else {}
         stored_name = name + KEPT if name + KEPT in attributes else name
         old = attributes.get(stored_name)
@@ -281,7 +282,7 @@ def _job_key_of(key: bytes, value: bytes) -> bytes | None:
     if key.startswith(DEAD):
         return (
             store_keys.job_key(sender, key[-STAMP_BYTES:])
-            if receiver != sender and receiver.startswith("$")
+            if receiver != sender and is_reserved(receiver)
             else None
         )
     end = OutboxMessage.decode(value).job

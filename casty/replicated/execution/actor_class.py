@@ -11,6 +11,7 @@ from functools import cache, partial
 from types import MemberDescriptorType
 from typing import Any, cast, get_origin
 
+from casty.base.addresses import is_reserved
 from casty.base.arguments import checked_seconds
 from casty.base.exceptions import text_of
 from casty.errors import ActorStartError, SerializationError
@@ -68,7 +69,7 @@ class ActorClass:
         """A value of the constructor's class fits, and needs no note. Only a table has more to compare."""
         self.eager = [name for name in first if not can_load_lazily(self.kind, name)]
         """The attributes that must be decoded before `receive` runs."""
-        self.is_built_in = name.startswith("$")
+        self.is_built_in = is_reserved(name)
         self.shape = self._compute_shape()
         """A hash of the attributes' names and types, or "". A record that carries it is loaded lazily."""
         self._first = self.snapshot(first)

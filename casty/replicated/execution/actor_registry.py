@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, cast
 
+from casty.base.addresses import actor_type_of
 from casty.errors import SerializationError
 from casty.replicated.api.actor import ReplicatedActor
 from casty.replicated.api.jobs import Done
@@ -56,7 +57,7 @@ class ActorRegistry:
 
     def is_built_in(self, address: str) -> bool:
         """Whether this is a lease or a job queue."""
-        return address.partition("/")[0] in self.built_in
+        return actor_type_of(address) in self.built_in
 
     def describe(self, types: Mapping[str, type]) -> dict[str, ClassSchema]:
         """The classes as other members learn them. `types` are this node's types by their names on the wire."""

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, cast, get_origin
 
 from casty.actor import Timer
+from casty.base.addresses import is_reserved, split_address
 from casty.base.arguments import checked_seconds, shown_value
 from casty.errors import ActorNotFoundError, SerializationError
 from casty.replicated.api.actor import ReplicatedActor, ReplicatedContext, ReplicatedRef
@@ -48,8 +49,8 @@ class ActorContext(ReplicatedContext[Any]):
 
     def ref(self, name: str, actor: Callable[..., ReplicatedActor[Any]] | None = None) -> ReplicatedRef[Any]:
         check_name(name)
-        head, _, key = name.partition("/")
-        if head.startswith("$"):
+        head, key = split_address(name)
+        if is_reserved(head):
             raise ValueError(f"names with $ belong to Casty; no actor of yours is {name!r}")
         if (actor_class := self._invocation.environment.classes.get(head)) is None:
             raise ActorNotFoundError(f"no replicated actors have the name {head!r}: {ONLY_REPLICATED}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from casty.base.addresses import actor_type_of
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.text import shown
@@ -92,5 +93,5 @@ class Guard:
             self._interrupted = f"{_kind_in(message)} for {address}"
 
     def _abort(self, address: str, kind: str, text: str) -> AbortedError:
-        self._log.error(f"{text}; nothing has changed", key=(kind, address.partition("/")[0]), actor=address)
+        self._log.error(f"{text}; nothing has changed", key=(kind, actor_type_of(address)), actor=address)
         return AbortedError(kind, text)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any, NamedTuple, cast
 
+from casty.base.addresses import actor_type_of
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.executor import Executor, Result
 from casty.replicated.protocol.requests import KEY_REUSED, LOST, OK, REJECTED, Owner, failure
@@ -68,7 +69,7 @@ def run_once(
     cause = ids.derive("key", address, key, ids.fingerprint(message))
     result = executor.run(view, address, message, context, sender, cause=cause)
     if result.status in (OK, REJECTED):
-        expires = view.now + math.ceil(1000 * registry.classes[address.partition("/")[0]].idempotency_seconds)
+        expires = view.now + math.ceil(1000 * registry.classes[actor_type_of(address)].idempotency_seconds)
         if first is not None:
             result.writes.keys[store_keys.expiry_key(first.expires, place)] = None
         result.writes.keys[place] = pack(First(expires, message, result.status, result.data))

@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 
 from casty.actor import ActorRef, Operation
 from casty.base import platform
+from casty.base.addresses import actor_type_of, is_reserved
 from casty.replicated.api.actor import ReplicatedRef, is_query
 from casty.replicated.api.jobs import Done
 from casty.replicated.execution.actor_class import ActorClass
@@ -99,7 +100,7 @@ class Invocation:
         self.sender = sender
         self.has_caller = sender is not None
         """Whether the reply goes to a client or an asking actor. False for timers and outbox messages."""
-        self.name, _, self.key = address.partition("/")
+        self.name, _, self.key = address.partition("/")  # `split_address`, inlined on the hot path
         self.view = view = transaction.view
         self.data, self.counts = transaction.state_of(address)
         self.actor_key = store_keys.actor_key(address)
@@ -178,7 +179,7 @@ class Invocation:
 
     def encode_message(self, address: str, message: object) -> bytes:
         """A stored message that its receiver cannot take would hold up all later ones, so it fails here."""
-        receiver = self.environment.classes.get(address.partition("/")[0])
+        receiver = self.environment.classes.get(actor_type_of(address))
         if receiver is not None and (refusal := receiver.refusal(message)):
             raise TypeError(f"the message for {address} is not sent: {refusal}")
         if type(message) is Done:  # an actor passes it on
@@ -196,6 +197,6 @@ class Invocation:
 def checked_address(ref: ReplicatedRef[Any]) -> str:
     """A ref in a message may hold any text."""
     check_name(ref.address)
-    if ref.address.startswith("$") or not store_keys.is_address(ref.address):
+    if is_reserved(ref.address) or not store_keys.is_address(ref.address):
         raise ValueError(f"no replicated actor of yours can have the name {ref.address!r}")
     return ref.address

@@ -13,6 +13,7 @@ from contextvars import Context
 from time import perf_counter
 from typing import Final
 
+from casty.base.addresses import actor_type_of
 from casty.base.exceptions import for_log, line_of
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
@@ -106,7 +107,7 @@ class Telemetry:
 
     def report_failure_here(self, address: str, error: str) -> None:
         """Reports a failure with the caller's context variables."""
-        actor_class = self._classes.get(address.partition("/")[0])
+        actor_class = self._classes.get(actor_type_of(address))
         kind, _, text = error.partition(": ")
         self.failures[None if actor_class is None else actor_class.kind, CAUSES.get(kind, OTHER_CAUSE)] += 1
         if actor_class is not None and (meter := self._node.registry.meter) is not None:
@@ -120,7 +121,7 @@ class Telemetry:
 
     def log_error(self, address: str, message: object, error: BaseException) -> None:
         """Logs once for each class and type of error, because a client may repeat its message."""
-        key = ("receive", address.partition("/")[0], type(error))
+        key = ("receive", actor_type_of(address), type(error))
         suffix = self._node.log_limiter.allow(key, "", self._node.loop.time())
         level = logging.DEBUG if suffix is None else logging.ERROR
         if logger.isEnabledFor(level):

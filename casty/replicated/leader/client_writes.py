@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from casty.base.addresses import is_reserved
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.text import shown
@@ -247,7 +248,7 @@ class Messages:
 
     def _outbox_failure(self, sent: Sequence[Channel]) -> Response | None:
         """The result of a job is never refused."""
-        for receiver in {channel.receiver: None for channel in sent if not channel.sender.startswith("$")}:
+        for receiver in {channel.receiver: None for channel in sent if not is_reserved(channel.sender)}:
             size = self._pipeline.pending.data.count(store_keys.prefix_of(OUTBOX, receiver))
             if size >= OUTBOX_MAX:
                 return failure(OVERLOADED, f"{size:,} messages wait for {receiver}; see `casty actors outbox`")

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from casty.base import platform
+from casty.base.addresses import actor_type_of, is_reserved
 from casty.base.text import shown
 from casty.errors import CastyError, NotExecutedError
 from casty.log.members.poison_messages import Crashes, id_of
@@ -175,7 +176,7 @@ class StoredMessages(PipelineObserver, ABC):
         if self._slow and not self._is_retrying and _kind_of(address, stored) in self._slow:
             return "another message of its type has met the time limit"
         if (crashes := self._crashes).are_known:
-            number = id_of(address.partition("/")[0], address, stored.cause)
+            number = id_of(actor_type_of(address), address, stored.cause)
             is_committed = pipeline.is_committed(next(iter(consume.keys)))
             if delay := crashes.delay(number, is_committed=is_committed):
                 if not is_committed:
@@ -232,7 +233,7 @@ class StoredMessages(PipelineObserver, ABC):
             return f"it has failed, and its dead letter does not fit an entry: {shown(error)}"
         if problem is None:
             receiver, sender = Channel.of(dead_key)  # a failed job counts for its actor, not for its queue
-            address = sender if receiver[:1] == "$" else receiver
+            address = sender if is_reserved(receiver) else receiver
             self._telemetry.report_failure(address, error, stored.context)
             observer = platform.current().failure_observer
             if observer is not None:
@@ -257,4 +258,4 @@ class StoredMessages(PipelineObserver, ABC):
 
 
 def _kind_of(address: str, stored: TimerRecord | OutboxMessage) -> tuple[str, str | None]:
-    return address.partition("/")[0], type_name_of(stored.message)
+    return actor_type_of(address), type_name_of(stored.message)

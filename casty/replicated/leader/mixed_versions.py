@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
+from casty.base.addresses import actor_type_of
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.sorted_map import SortedMap, end_of
@@ -87,7 +88,7 @@ class Deploys:
         That takes as long as the message. So only the 1st, 2nd, 4th, ... of a kind and a tick is compared, and
         stands for those since the last one.
         """
-        kind = address.partition("/")[0], type_name_of(message)
+        kind = actor_type_of(address), type_name_of(message)
         runs = self._runs[kind] = self._runs[kind] + 1
         if runs.bit_count() == 1 and not self._registry.is_built_in(address):
             for code, schema in self.compatibility.other_codes().items():
@@ -122,7 +123,7 @@ class Deploys:
         except NotExecutedError:
             return
         text = f"messages or timers for {address} wait, see `casty actors outbox`: {error}"
-        self._log.error(text, key=("unreadable", address.partition("/")[0], error.kind), actor=address)
+        self._log.error(text, key=("unreadable", actor_type_of(address), error.kind), actor=address)
 
     def common_code(self) -> int | None:
         """A checksum of this member's classes and types; None while another member tells other ones."""
@@ -162,7 +163,7 @@ def can_run(schema: Schema, data: SortedMap, address: str, message: bytes | None
     """
     record = data.get(store_keys.actor_key(address))
     attributes = None if record is None else store_keys.attributes_of(record)
-    actor = schema.classes.get(address.partition("/")[0])
+    actor = schema.classes.get(actor_type_of(address))
     if actor is None or (
         attributes and not actor.migrates and store_keys.looks_renamed(attributes, actor.attributes)
     ):

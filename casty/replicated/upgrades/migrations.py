@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple, cast
 
+from casty.base.addresses import actor_type_of
 from casty.base.sorted_map import SortedMap, end_of
 from casty.base.text import shown
 from casty.errors import NotExecutedError
@@ -147,7 +148,7 @@ class Migrations(PipelineObserver):
         if (key := _first_key(pending.data, name, migration.key or b"")) is None:
             return migration._replace(key=None, row=None), Writes()
         after, subject = migration._replace(key=key + b"\0", row=None), self._reader.subject(pending.data, key)
-        if subject is None or subject.actor.partition("/")[0] != name:
+        if subject is None or actor_type_of(subject.actor) != name:
             return after, Writes()
         try:
             row, writes = self._reader.read(pending, subject, (key == migration.key and migration.row) or key)

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, cast
 from zlib import crc32
 
 from casty.base import platform
+from casty.base.addresses import is_reserved, split_address
 from casty.base.disk import Disk
 from casty.base.exceptions import line_of
 from casty.base.logs import logger_of
@@ -186,8 +187,8 @@ class StoreReader:
             return None
         space = key[:1]
         address = key[1:].decode() if space == ACTORS else store_keys.address_in(key)
-        name, _, job_class = address.partition("/")
-        if not name.startswith("$") and name not in self._retired:
+        name, job_class = split_address(address)
+        if not is_reserved(name) and name not in self._retired:
             return Subject(name, KINDS[space], address, store_keys.actor_key(address) if space == ROWS else key)
         if name == job_messages.NAME and space == ROWS:
             queue = StoredQueue.at(data, address)
