@@ -173,7 +173,7 @@ class LeaderCalls:
 
     def _candidate(self, attempt: int) -> NodeId | None:
         """The node to ask: the leader if it is known, then each connected member, then all again."""
-        connections, leader = self._host.mesh.routes.all(), self._host.peers.leader_id
+        connections, leader = self._host.mesh.routes.all(), self._host.cluster.leader_id
         nodes = sorted({each.node_id for each in connections if each.hello and each.hello.member} - {leader})
         candidates = [leader, *nodes] if leader is not None else nodes
         return candidates[attempt % len(candidates)] if candidates else None
@@ -273,7 +273,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
         "node": identity.node_id,
         "address": str(node.advertise),
         "cluster": identity.cluster,
-        "cluster_id": host.peers.cluster_id,
+        "cluster_id": host.cluster.cluster_id,
         "disk": node.options.directory is not None,
         "version": __version__,
         **host.disks.status(),
@@ -287,7 +287,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
         "expires": mesh.certificates and mesh.certificates.expires,
         "warns": mesh.certificates and mesh.certificates.warns,
         "expiring": mesh.certificates and mesh.certificates.warning,
-        "leader": host.peers.leader_id,
+        "leader": host.cluster.leader_id,
         "role": "none",
         "store": identity.store_id,
         "servers": sorted(server.node_id for server in mesh.address_book.discovered(node.loop.time())),

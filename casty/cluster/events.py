@@ -72,7 +72,7 @@ class Events(MeshObserver):
         """The leader with which this node has become ready."""
         self._awaits_readiness = False
         mesh.subscribe(self)
-        host.peers.on_leader(self.changed)
+        host.cluster.on_leader(self.changed)
         host.node.on_tick(self.changed)
 
     async def iterate(self, *, include_cli: bool = True) -> AsyncIterator[ClusterEvent]:
@@ -90,7 +90,7 @@ class Events(MeshObserver):
                 await self._changed.wait()
 
     def _view(self, *, include_cli: bool) -> View:
-        routes, configuration = self._mesh.routes, self._host.peers.configuration
+        routes, configuration = self._mesh.routes, self._host.cluster.configuration
         members = MembersChanged(())
         if configuration is not None:
             lists = configuration.voters, configuration.learners
@@ -103,14 +103,14 @@ class Events(MeshObserver):
         return View(
             frozenset(str(connection.node_id) for connection in here),
             frozenset(str(connection.node_id) for connection in here if connection.boot_id in self._leaving),
-            self._host.peers.leader_id,
+            self._host.cluster.leader_id,
             members,
             self._ready_with is not None,
         )
 
     def changed(self) -> None:
         """Something may have changed."""
-        leader = self._host.peers.leader_id
+        leader = self._host.cluster.leader_id
         if leader != self._ready_with:
             self._ready_with = None
             if leader is not None and self._host.raft is not None and self._is_read:
@@ -127,7 +127,7 @@ class Events(MeshObserver):
     async def _become_ready(self) -> None:
         try:
             await self._host.readiness.wait(None)
-            self._ready_with = self._host.peers.leader_id
+            self._ready_with = self._host.cluster.leader_id
         except CastyError as error:  # Raft has ended here, or the node shuts down
             logger.debug("this node does not become ready: %s", error)
             return

@@ -199,7 +199,7 @@ class ElectionMixin(ClusterSystem):
     def leader_id(self) -> NodeId | None:
         """The leader's node id, as far as this node knows; None if it knows no leader, before the start and
         after the end. Any thread may read it."""
-        return self._parts.raft_host.peers.leader_id
+        return self._parts.raft_host.cluster.leader_id
 
     async def wait_ready(self, timeout: float | None = None) -> None:
         """Waits until this node knows a leader and has applied all that was committed before this call.

@@ -333,10 +333,10 @@ async def test_only_a_member_speaks_as_one(role: str, ca: Authority, monkeypatch
             squatter.say(p.PEER_LIST, "n2", gossip)
             assert "value" in await squatter.ask("$cluster", {"op": "status"})
             assert mesh.address_book.address_of(NodeId("n7")) is None
-            assert raft_host_of(n1).peers._reported_leader is None
+            assert raft_host_of(n1).cluster._reported_leader is None
             async with peer_of(n1, "n2", tls=context(ca.issue("n2")), member=True) as n2:
                 await squatter.refused()
-                monkeypatch.setattr(type(raft_host_of(n1).peers), "member_ids", ["n1", "away"])
+                monkeypatch.setattr(type(raft_host_of(n1).cluster), "member_ids", ["n1", "away"])
                 hellos: list[tuple[str, dict[str, Any]]] = [
                     ("x", {"member": True}),
                     ("x", {"member": True, "light": True, "requests": 4}),

@@ -96,7 +96,7 @@ async def _run(arguments: argparse.Namespace, settings: Settings) -> int:
             await asyncio.sleep(PAUSE_SECONDS / 10)  # a slower seed may belong to another cluster
         while parts.mesh.has_untried_seeds and time.monotonic() < end:
             await asyncio.sleep(PAUSE_SECONDS / 10)  # the first node to answer may not have joined yet
-        seeds = {cluster: str(seed) for seed, cluster in parts.raft_host.peers.binding.at_seeds.items()}
+        seeds = {cluster: str(seed) for seed, cluster in parts.raft_host.cluster.binding.at_seeds.items()}
         if len(seeds) < 2:
             return await COMMANDS[arguments.command](system, arguments)
     return await _report_clusters(arguments, settings, seeds.values())

@@ -158,7 +158,7 @@ def is_checking(system: DistributedActorSystem, seconds: float) -> bool:
     The check needs a leader, but the first node of a cluster must start before the others.
     """
     parts = parts_of(system)
-    may_find_leader = parts.raft_host.peers.configuration is not None and seconds < LEADER_SECONDS
+    may_find_leader = parts.raft_host.cluster.configuration is not None and seconds < LEADER_SECONDS
     return bool(parts.replicas.check.obstacle) and (system.leader_id is not None or may_find_leader)
 
 

@@ -49,7 +49,7 @@ class StoreLimit(MeshObserver):
             self._keep_members()
 
     def _keep_members(self) -> None:
-        configuration = self._host.peers.configuration
+        configuration = self._host.cluster.configuration
         members = () if configuration is None else configuration.servers
         self._told = {server: limit for server, limit in self._told.items() if server in members}
         self.least = min([self._own, *self._told.values()])

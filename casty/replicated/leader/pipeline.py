@@ -134,7 +134,7 @@ class Pipeline(SliceObserver):
         self._catching_up: asyncio.Future[None] | None = None
         scheduler.pause(WRITING)
         scheduler.subscribe(self)
-        host.peers.on_leader(self._begin)
+        host.cluster.on_leader(self._begin)
         node.on_tick(self._tick)
 
     def subscribe(self, observer: PipelineObserver) -> None:

@@ -70,7 +70,7 @@ class Engine:
         self.telemetry = telemetry = Telemetry(node, registry, replies)
         self.time_limit = TimeLimit(node.options.transaction_seconds)
         self.executor = executor = Executor(
-            node, registry, telemetry, self.time_limit, host.crashes, replies, lambda: host.peers.home
+            node, registry, telemetry, self.time_limit, host.crashes, replies, lambda: host.cluster.home
         )
         registry.add_built_in(lease_messages.NAME, LeaseActor)
         registry.add_built_in(job_messages.NAME, JobQueue)

@@ -101,7 +101,7 @@ class Reads:
         self._sender = sender
         self._observers = Observers(node, store, scheduler, self._queue)
         self._feeds = Feeds(
-            store, clock, executor, telemetry, self._observers, feeds, lambda: host.peers.home, self._forward
+            store, clock, executor, telemetry, self._observers, feeds, lambda: host.cluster.home, self._forward
         )
         self._arrived: dict[int, list[OpenFrame]] = {}
         self._shared: dict[EncodedQuery, _Shared] = {}
@@ -111,7 +111,7 @@ class Reads:
     @property
     def is_able(self) -> bool:
         """Whether this node should answer its own reads. Otherwise it asks the leader."""
-        return self._host.proposals.leads or (self._host.peers.gets_log and bool(self._registry.classes))
+        return self._host.proposals.leads or (self._host.cluster.gets_log and bool(self._registry.classes))
 
     async def barrier(self) -> None:
         """Waits until the store has all that was committed. Raises NotExecutedError."""

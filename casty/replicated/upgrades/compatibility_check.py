@@ -111,7 +111,7 @@ class StoreCheck(MeshObserver):
         self._stamp = b""
         """That of the store which the last pass has read."""
         host.mesh.subscribe(self)
-        host.peers.on_leader(self.tick)
+        host.cluster.on_leader(self.tick)
         store.subscribe(self._note_writes)
         node.on_tick(self.tick)
 
@@ -164,7 +164,7 @@ class StoreCheck(MeshObserver):
 
     @property
     def _others(self) -> frozenset[ServerId]:
-        configuration = self._host.peers.configuration
+        configuration = self._host.cluster.configuration
         return frozenset() if configuration is None else configuration.servers - {self._node.server}
 
     def _has_same_code(self, server: ServerId | None) -> bool:

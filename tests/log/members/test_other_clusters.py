@@ -37,11 +37,11 @@ async def test_a_leader_does_not_add_a_server_that_has_joined_another_cluster() 
         node(ours, node_id="new", join_only=True) as new,
     ):
         await until(lambda: ("new", "raft") in routes_of(ours).dialled)
-        before = raft_host_of(ours).peers.configuration
+        before = raft_host_of(ours).cluster.configuration
         mesh_of(new).learn([("theirs", str(theirs.listen))])
         mesh_of(theirs).learn([("new", str(new.listen))])
         await theirs.change_members(["new"])
         await until(lambda: all(connection.node_id != "new" for connection in routes_of(ours).all()))
         with pytest.raises(ChangeRefusedError, match="new"):
             await ours.change_members(["new"], timeout=0.2)
-        assert raft_host_of(ours).peers.configuration == before
+        assert raft_host_of(ours).cluster.configuration == before
