@@ -10,10 +10,9 @@ from typing import Any, Final, cast, get_origin
 from casty.actor import Timer
 from casty.base.addresses import is_reserved, split_address
 from casty.base.arguments import checked_seconds, shown_value
-from casty.errors import ActorNotFoundError, SerializationError
+from casty.errors import ActorNotFoundError
 from casty.replicated.api.actor import ReplicatedActor, ReplicatedContext, ReplicatedRef
 from casty.replicated.api.jobs import Job, JobHandle
-from casty.replicated.api.table import Table
 from casty.replicated.execution.effects import Effects, TransactionRef
 from casty.replicated.execution.invocation import ONLY_REPLICATED, Invocation
 from casty.replicated.store import keys as store_keys
@@ -60,19 +59,10 @@ class ActorContext(ReplicatedContext[Any]):
         return TransactionRef(store_keys.address_of(head, key))
 
     def reply(self, value: object, to: object = None) -> None:
-        invocation = self._invocation
-        invocation.require_running()
-        if invocation.answer is None:
-            try:
-                invocation.answer = invocation.environment.replies.encode(value)
-            except SerializationError as error:
-                hint = "; use dict(table)" if Table.__module__ in str(error) else ""
-                raise SerializationError(f"the reply cannot be sent: {error}{hint}") from None
+        self._invocation.reply(value)
 
     def stop(self) -> None:
-        invocation = self._invocation
-        invocation.require_running()
-        invocation.is_stopped = True
+        self._invocation.stop_actor()
 
     def send_after(self, delay: float | timedelta, msg: Any) -> Timer:
         seconds = max(0.0, delay.total_seconds()) if isinstance(delay, timedelta) else delay

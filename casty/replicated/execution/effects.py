@@ -91,8 +91,7 @@ class Effects:
         """The id of a timer, a sent message or a job (spec JOB-2). A new one of another type changes none."""
         invocation = self._invocation
         kind = (purpose, type(value).__qualname__, *details)
-        number = invocation.counts.get(kind, 0)
-        invocation.counts = {**invocation.counts, kind: number + 1}
+        number = invocation.next_number(kind)
         return ids.derive(invocation.transaction.cause, invocation.address, kind, number)
 
     def _context(self) -> bytes | None:

@@ -266,7 +266,7 @@ class Executor:
         if invocation.answer is None and invocation.has_caller:
             _check_reply_is_optional(actor_class.kind, type(message))
         if invocation.is_read_only:
-            invocation.writes = Writes()  # a query's changes are discarded
+            invocation.discard_writes()
         elif invocation.record is None or len(invocation.record) < WATCHED_BYTES_MIN:
             state.save(actor)
         else:

@@ -17,8 +17,10 @@ from typing import Any, Final, cast
 from casty.actor import ActorRef, Operation
 from casty.base import platform
 from casty.base.addresses import actor_type_of, is_reserved
+from casty.errors import SerializationError
 from casty.replicated.api.actor import ReplicatedRef, is_query
 from casty.replicated.api.jobs import Done
+from casty.replicated.api.table import Table
 from casty.replicated.execution.actor_class import ActorClass
 from casty.replicated.execution.transaction import Step, Transaction
 from casty.replicated.protocol import job_results
@@ -128,6 +130,32 @@ class Invocation:
     def begin_with(self, writes: Writes) -> None:
         """Lets the invocation see and include these changes of its timers and jobs."""
         self.writes.keys |= writes.keys
+
+    def discard_writes(self) -> None:
+        """Drop the changes that a query has made, such as cancelling a timer."""
+        self.writes = Writes()
+
+    def reply(self, value: object) -> None:
+        """Encode the reply, unless there already is one. Raises SerializationError."""
+        self.require_running()
+        if self.answer is None:
+            try:
+                self.answer = self.environment.replies.encode(value)
+            except SerializationError as error:
+                hint = "; use dict(table)" if Table.__module__ in str(error) else ""
+                raise SerializationError(f"the reply cannot be sent: {error}{hint}") from None
+
+    def stop_actor(self) -> None:
+        """Mark the actor for deletion when `receive` returns."""
+        self.require_running()
+        self.is_stopped = True
+
+    def next_number(self, kind: tuple[str, ...]) -> int:
+        """Count a new timer, message or job, and return how many of its kind came before it."""
+        number = self.counts.get(kind, 0)
+        # The actor's previous step shares the mapping, and needs it unchanged after a rollback.
+        self.counts = {**self.counts, kind: number + 1}
+        return number
 
     def read(self, key: bytes) -> bytes | None:
         """Return the value of a store key, taking this invocation's writes into account."""
