@@ -46,6 +46,9 @@ def _keywords(function: Callable[..., object], described: object) -> Iterator[st
         for item in items
         for name in re.findall(r"`(\w+)", re.split(r"`(?!, | and ) ", item)[0])
     }
+    section = re.search(r"(?m)^Args:\n((?:    .*\n?)+)", inspect.getdoc(described) or "")
+    for name, text in re.findall(r"(?m)^    (\w+): (.*(?:\n     .*)*)", section[1] if section else ""):
+        meanings[name] = " ".join(text.split())
     rows = (
         (f"`{name}`", "required" if of.default is of.empty else f"`{of.default!r}`", meanings[name])
         for name, of in inspect.signature(function).parameters.items()

@@ -65,6 +65,24 @@ async def embedded(
         OSError: The node could not listen on `port`.
         TypeError: An argument has the wrong type, or an option does not apply to embedded mode.
         ValueError: An option has an invalid value.
+
+    Example:
+        >>> import asyncio
+        >>> import casty
+        >>> class Counter(casty.ReplicatedActor[int]):
+        ...     def __init__(self):
+        ...         self.total = 0
+        ...
+        ...     async def receive(self, msg, ctx):
+        ...         self.total += msg
+        ...         ctx.reply(self.total)
+        >>> async def main():
+        ...     async with casty.embedded("data", lambda system: system.replicate("count", Counter)) as system:
+        ...         return await system.ref("count/visits", Counter).ask(1)
+        >>> asyncio.run(main())
+        1
+        >>> asyncio.run(main())
+        2
     """
     _check_arguments(setup, options)
     path = absolute(directory, "directory")

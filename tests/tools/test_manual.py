@@ -8,7 +8,7 @@ from pathlib import Path
 from casty import DistributedActorSystem
 from manual import api
 from manual.pages import Site
-from tests.support import DOCS, ROOT
+from tests.support import DOCS
 
 REFERENCE = DOCS / "reference"
 
@@ -18,21 +18,10 @@ def test_the_reference_describes_each_public_name_once() -> None:
     assert sorted(" ".join(blocks).split()) == sorted(api.PUBLIC)
 
 
-def test_a_node_shows_the_methods_of_its_mixins_with_their_source() -> None:
+def test_a_node_shows_the_methods_of_its_mixins() -> None:
     """Those of `ActorSystem` are on its own page."""
-    shown = api.members("casty.DistributedActorSystem").keys() | api.members("casty.ActorSystem")
+    shown = api.public_members("casty.DistributedActorSystem").keys() | api.public_members("casty.ActorSystem")
     assert shown == {name for name in dir(DistributedActorSystem) if not name.startswith("_")}
-    file, line = api.source_of("casty", "DistributedActorSystem.replicate")
-    assert "def replicate" in (ROOT / file).read_text().splitlines()[line - 1]
-
-
-def test_a_signature_shows_values_and_keywords_instead_of_private_names() -> None:
-    text = api.describe(["casty.DistributedActorSystem", "casty.connect", "casty.Mailbox"])
-    assert "max_frame_size: int=16777216" in text
-    assert "connect(seeds: Iterable[str], *, tls: TLS | None = ..., " in text
-    assert "when_full: Literal['wait', " in text
-    assert "{py:method} singleton[T](name: str, " in text
-    assert "field(" not in api.describe(["casty.Changed"])
 
 
 def test_the_glossary_is_sorted_and_each_term_is_used_where_it_points() -> None:

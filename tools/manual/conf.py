@@ -2,19 +2,41 @@
 
 from __future__ import annotations
 
+import builtins
+import os
+
 from casty import __version__
-from manual.api import source_of
 
 project = "Casty"
 release = __version__
-extensions = ["myst_parser", "sphinx.ext.linkcode"]
+extensions = [
+    "myst_parser",
+    "sphinx.ext.autodoc",
+    "sphinx.ext.intersphinx",
+    "sphinx.ext.napoleon",
+    "sphinx.ext.viewcode",
+]
 source_suffix = {".md": "markdown"}
 
 nitpicky = True
-nitpick_ignore_regex = [("py:class", ".*")]  # types in signatures: those of Python have no page here
+# Signatures mention type variables, and backticks in docstrings also mark parameters and literals.
+nitpick_ignore_regex = [("py:(class|obj|data)", ".*")]
 myst_heading_anchors = 6
 smartquotes = False  # it would make a dash of --option
 highlight_language = "text"
+
+default_role = "py:obj"
+autodoc_member_order = "bysource"
+napoleon_numpy_docstring = False
+napoleon_use_ivar = True
+
+# Links to Python's documentation are opt-in, so that the site also builds offline. The variable holds the URL
+# or the path of an objects.inv file.
+_python_inventory = os.environ.get("CASTY_PYTHON_INVENTORY")
+if _python_inventory:
+    intersphinx_mapping = {"python": ("https://docs.python.org/3", _python_inventory)}
+else:
+    nitpick_ignore = [("py:exc", name) for name in dir(builtins)]
 
 add_module_names = False
 maximum_signature_line_length = 80
@@ -27,9 +49,3 @@ html_css_files = ["casty.css"]
 html_theme_options: dict[str, object] = {"top_of_page_buttons": []}
 html_copy_source = False
 html_show_copyright = False
-
-
-def linkcode_resolve(_domain: str, info: dict[str, str]) -> str:
-    """The link from a page in reference/api to the line that defines a name."""
-    path, line = source_of(info["module"], info["fullname"])
-    return f"../../source/{path}.html#L-{line}"

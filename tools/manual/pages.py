@@ -5,7 +5,7 @@ The pages have no directives, so that they read well without the site. This modu
 - The table of contents. An item of a list in an index page that begins with a link makes that page a child. A
   page that no list names comes last under the nearest index page.
 - A page for each source file and folder that a link leads to.
-- The text of the API, in place of each block of the language `api`.
+- autodoc directives, in place of each block of the language `api`.
 """
 
 from __future__ import annotations
@@ -107,10 +107,7 @@ class Site:
             return f"]({self._link(page, path)}{match['anchor'] or ''})"
 
         def described(match: re.Match[str]) -> str:
-            names = match[1].split()
-            for file in api.files_of(names):
-                self._link(page, self.root / file)
-            return api.describe(names)
+            return api.describe(match[1].split())
 
         text = LINK.sub(moved, page.read_text(encoding="utf-8"))
         text = re.sub(r"^```sequence.*", "```text", text, flags=re.M)  # the diagrams of the specification
