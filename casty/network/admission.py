@@ -40,7 +40,7 @@ from casty.network.roles import (
     role_for,
     role_for_name,
 )
-from casty.values.packing import LIGHT_BYTES_MAX, too_heavy, weight_limit, weight_of
+from casty.values.packing import CHEAP_BYTES_MAX, decoding_cost, decoding_cost_limit, too_expensive_error
 from casty.wire.frames import Frame
 from casty.wire.messages import ActorMessage, AskRequest, AskResponse, ErrorFrame, Peers, Undecodable
 
@@ -137,7 +137,7 @@ class Gate:
             self._close(idlest, "connections", f"clients have {most:,} connections, and its party has the most")
         self.clients.add(connection, party)
         connection.share = self._share(
-            party, self._pools, refuse, weight_limit(self._node.options.max_frame_size)
+            party, self._pools, refuse, decoding_cost_limit(self._node.options.max_frame_size)
         )
         connection.limit(self._note_buffered)
 
@@ -241,9 +241,9 @@ class Gate:
                 share.refuse("name", text)
                 self._answer(connection, frame, "ACTOR_NOT_FOUND", text)
                 return None
-            if size > LIGHT_BYTES_MAX and share.weight_max is not None:
+            if size > CHEAP_BYTES_MAX and share.weight_max is not None:
                 if (weight := self._weigh(payload, share.weight_max)) > share.weight_max:
-                    return self._unread(connection, frame, too_heavy(share.weight_max))
+                    return self._unread(connection, frame, too_expensive_error(share.weight_max))
                 size += VALUE_BYTES * weight
             if kind == p.ASK_REQ:
                 account = share.observers if name == "$actors" else share.requests
@@ -331,11 +331,11 @@ class Gate:
         most = connection.share.weight_max
         if most is None or self._weigh(data, most) <= most:
             return True
-        connection.share.refuse("decoding", str(too_heavy(most)))
+        connection.share.refuse("decoding", str(too_expensive_error(most)))
         return False
 
     def _weigh(self, data: bytes, weight_max: int) -> int:
-        weight = weight_of(data, weight_max)
+        weight = decoding_cost(data, weight_max)
         self._weight += weight
         if self._weight >= REST_WEIGHT:
             # The rest begins after this frame is handled, however long that takes.
@@ -385,7 +385,7 @@ class Gate:
 
 
 def _is_large(frame: Frame) -> bool:
-    return len(frame.payload) > LIGHT_BYTES_MAX
+    return len(frame.payload) > CHEAP_BYTES_MAX
 
 
 def log_call(actor: str, message: object, who: str) -> None:

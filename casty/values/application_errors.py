@@ -67,7 +67,7 @@ def text_only_warning(source: str, error: ApplicationError, problem: BaseExcepti
     )
 
 
-def text_in(data: bytes) -> str:
+def describe_encoded_error(data: bytes) -> str:
     """The type and the text of an encoded error. It needs none of the classes."""
     try:
         _, fields = cast("list[Any]", unpack(cast("Any", unpack(data)).data))

@@ -35,12 +35,12 @@ from typing import Any
 
 from casty.base import _protocol as p
 from casty.values.application_errors import ERROR_TYPE
-from casty.values.dataclass_codec import ABSENT, OPTIONAL, DataclassCodec, unmade
+from casty.values.dataclass_codec import ABSENT, OPTIONAL, DataclassCodec, construction_error
 from casty.values.field_types import Check, field_checks
 from casty.values.packing import Extension, extension
 from casty.values.record_codecs import NamedTupleCodec, PydanticCodec
 from casty.values.records import LOOSE, UNSET
-from casty.values.stored_errors import loose_in
+from casty.values.stored_errors import violations_in
 
 type Decode = Callable[[dict[Any, Any]], object]
 """Creates an instance from the fields on the wire. It may change the dict."""
@@ -86,7 +86,7 @@ def _encoder_lines(
         yield "if loose:"
         yield "    fields[LOOSE] = loose"
     if stored and codec.name == ERROR_TYPE:
-        yield "if loose := loose_in(value, fields):"
+        yield "if loose := violations_in(value, fields):"
         yield "    fields[LOOSE] = loose"
     yield "body = level.pack([codec.name, fields])"  # `register` may change the name
     for at in range(len(codec.keys)):
@@ -102,7 +102,7 @@ def _encoder_lines(
 
 def _field_lines(at: int, *, has_hint: bool, has_default: bool) -> Iterator[str]:
     if has_hint:
-        yield f"if {_misfit(at)}:"
+        yield f"if {_mismatch_test(at)}:"
         yield f"    loose.append(key{at})"
     if has_default:  # its value is packed, so a reader that lacks the field need not know its type (COMMIT-8)
         is_default = f"type(v{at}) is type(default{at}) and v{at} == default{at}"
@@ -154,7 +154,7 @@ def _decoder_lines(
         yield "    return fit(fields)"
     for at, key in enumerate(codec.keys):
         if key in checks:
-            yield f"if {_misfit(at)}:"
+            yield f"if {_mismatch_test(at)}:"
             yield "    return fit(fields)"
     if codec.round_trips and not is_pydantic:
         yield "try:"
@@ -162,7 +162,7 @@ def _decoder_lines(
             yield f"    if cls.__init__ is init: return cls({_variables(codec)})"
         yield "    return cls(**fields)"
         yield "except Exception as error:"  # the class may be abstract
-        yield "    raise unmade(codec.name, error) from error"
+        yield "    raise construction_error(codec.name, error) from error"
     elif not stored:
         yield "return codec.build(fields, exact=exact)"
     elif is_pydantic:
@@ -183,7 +183,7 @@ def _is_positional(codec: DataclassCodec) -> bool:
     return code.co_varnames[1 : code.co_argcount] == codec.keys
 
 
-def _misfit(at: int) -> str:
+def _mismatch_test(at: int) -> str:
     return f"type(v{at}) not in fitting{at} and not fits{at}(v{at})"
 
 
@@ -199,11 +199,11 @@ def _scope(codec: DataclassCodec, checks: Mapping[str, Check]) -> dict[str, Any]
     """The globals that encoders and decoders have in common."""
     scope: dict[str, Any] = {"codec": codec, "names": codec.names}
     scope |= {"ABSENT": ABSENT, "LOOSE": LOOSE, "UNSET": UNSET}
-    scope |= {"extension": extension, "loose_in": loose_in, "unmade": unmade}
+    scope |= {"extension": extension, "violations_in": violations_in, "construction_error": construction_error}
     for at, key in enumerate(codec.keys):
         scope |= {f"key{at}": key, f"marked{at}": key + OPTIONAL}
         if key in checks:
-            scope |= {f"fitting{at}": checks[key].fitting, f"fits{at}": checks[key].fits_and_notes}
+            scope |= {f"fitting{at}": checks[key].fitting, f"fits{at}": checks[key].fits_and_caches}
     return scope
 
 

@@ -33,7 +33,7 @@ ABSENT: Final = object()
 """Stands for a field that has no value."""
 
 _BUILTINS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset, deque)
-_SAME_EACH_TIME: Final = frozenset({*_BUILTINS, bool, Counter})
+_CONSTANT_FACTORIES: Final = frozenset({*_BUILTINS, bool, Counter})
 """Default factories with the same result on every node and at any time."""
 
 
@@ -42,7 +42,7 @@ class DataclassCodec:
 
     __slots__ = (
         "_defaults",
-        "_made",
+        "_varying",
         "at_init",
         "cls",
         "constants",
@@ -68,7 +68,7 @@ class DataclassCodec:
         """Returns the values of the fields. One that the constructor does not need may be `ABSENT`."""
         self.required = tuple(field.name for field in fields if field.init and _has_no_default(field))
         self._defaults = tuple(field for field in fields if not _has_no_default(field))
-        self._made = tuple(field.name for field in fields if field.init and has_varying_default(field))
+        self._varying = tuple(field.name for field in fields if field.init and has_varying_default(field))
         self.constants = constant_defaults(cls)
         self.round_trips = self._inspect(cls)
         """Whether decoding surely returns an equal instance. If not, each value is tried before it is sent."""
@@ -111,7 +111,7 @@ class DataclassCodec:
         except (SerializationError, KeyboardInterrupt):
             raise
         except BaseException as error:  # no exception of a user class may end the node, not even SystemExit
-            raise unmade(self.name, error) from error
+            raise construction_error(self.name, error) from error
 
     def restore(self, fields: dict[str, Any]) -> object:
         """An instance with exactly these values, whatever the constructor does. Missing fields get any default.
@@ -130,7 +130,7 @@ class DataclassCodec:
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            raise unmade(self.name, error) from error
+            raise construction_error(self.name, error) from error
 
     def reject_other_attributes(self, value: object) -> None:
         """Raises `SerializationError` for an attribute that is no field, unless `restore` gives it back."""
@@ -193,7 +193,7 @@ class DataclassCodec:
         """Rejects fields that would make the states of members differ for ever: a field that some members do
         not know, or a default that is different on each member. Constant defaults are allowed."""
         unknown = [key for key in fields if key not in self.names]
-        made = [key for key in self._made if key not in fields]
+        made = [key for key in self._varying if key not in fields]
         if unknown or made:
             why = f"does not know {listed(unknown)}" if unknown else f"makes a new default for {listed(made)}"
             raise SerializationError(
@@ -232,7 +232,9 @@ class EnumCodec:
             raise
         except BaseException as error:
             here: Iterable[object] = getattr(self.cls, "_value2member_map_", ())
-            raise SerializationError(f"{unmade(self.name, error)}; it has {listed(here)}") from error
+            raise SerializationError(
+                f"{construction_error(self.name, error)}; it has {listed(here)}"
+            ) from error
 
     def name_of(self, member: Any) -> str | list[str | int] | None:
         """The name of a member, or the names of flags. None for a member that `_missing_` has created."""
@@ -289,7 +291,7 @@ def deep_copy(value: object) -> object:
         return value
 
 
-def unmade(name: str, error: BaseException) -> SerializationError:
+def construction_error(name: str, error: BaseException) -> SerializationError:
     """The error for an exception of a user's class."""
     return SerializationError(f"{name} could not be created: {type(error).__name__}: {clipped(text_of(error))}")
 
@@ -332,7 +334,7 @@ def has_varying_default(field: dataclasses.Field[Any]) -> bool:
     """Whether the field's default may differ between nodes or over time."""
     factory = field.default_factory
     made = typing.get_origin(factory) or factory
-    return factory is not dataclasses.MISSING and made not in _SAME_EACH_TIME
+    return factory is not dataclasses.MISSING and made not in _CONSTANT_FACTORIES
 
 
 def _round_trips(cls: Any, keys: frozenset[str]) -> bool:

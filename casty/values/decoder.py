@@ -1,4 +1,4 @@
-"""`ValueReader`: decodes user values from msgpack bytes, with all checks of the specification."""
+"""`ValueDecoder`: decodes user values from msgpack bytes, with all checks of the specification."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from casty.values.application_errors import ERROR_TYPE
 from casty.values.codegen import Decode, record_decoder
 from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec, listed
 from casty.values.extensions import DECODERS, BodyError, array_of
-from casty.values.migration import build_stored, fitted_reply, has_migrate
+from casty.values.migration import build_stored, convert_reply, has_migrate
 from casty.values.packing import (
     TIMESTAMP,
     UnusualKeyError,
@@ -25,14 +25,14 @@ from casty.values.packing import (
     unpack_checked,
     unpack_small,
 )
-from casty.values.relocation import Moves
+from casty.values.relocation import Relocations
 from casty.values.stored_errors import build_error
 
 
-class ValueReader:
+class ValueDecoder:
     """Decodes values. `find` returns the codec of a class by its name on the wire.
 
-    `exact` and `has_marks` are for commands, and `stored` and `moves` are for replicated actors; see
+    `exact` and `has_marks` are for commands, and `stored` and `relocations` are for replicated actors; see
     `CodecMode`. `encode` is that of `build_stored`, and `is_request` that of `build_error`.
     """
 
@@ -44,7 +44,7 @@ class ValueReader:
         exact: bool,
         has_marks: bool = False,
         stored: bool = False,
-        moves: Moves | None = None,
+        relocations: Relocations | None = None,
         encode: Callable[[object], bytes] | None = None,
         is_request: bool = False,
     ) -> None:
@@ -53,7 +53,7 @@ class ValueReader:
         self._exact = exact
         self._has_marks = has_marks or stored
         self._stored = stored
-        self._moves = moves
+        self._relocations = relocations
         self._encode = encode
         self._is_request = is_request
         self._hook = self._decode_extension
@@ -120,27 +120,27 @@ class ValueReader:
         if built is None or built[0] is not codec:
             if not isinstance(codec, DataclassCodec):
                 raise BodyError(f"{codec.name} is an enum")
-            fit, unmarked = partial(self._fit, codec), self._unmarked if self._has_marks else None
+            fit, unmarked = partial(self._convert, codec), self._unmarked if self._has_marks else None
             decode = record_decoder(codec, fit, unmarked, stored=self._stored, exact=self._exact)
             built = self._records[codec.name] = codec, decode
         return built[1](body[1])
 
-    def _fit(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
+    def _convert(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
         """An instance from fields that another version of the class may have written."""
-        if codec.name == ERROR_TYPE and self._moves is not None:
-            self._moves.follow_error(fields.get("value"))
+        if codec.name == ERROR_TYPE and self._relocations is not None:
+            self._relocations.follow_error(fields.get("value"))
         if self._stored:
             return self._decode_stored(codec, fields)
         if self._has_marks:
             self._unmark(codec, fields)
-        elif self._moves is not None and fields.keys() != codec.names:
-            return codec.build(fitted_reply(codec, fields))
+        elif self._relocations is not None and fields.keys() != codec.names:
+            return codec.build(convert_reply(codec, fields))
         return codec.build(fields, exact=self._exact)
 
     def _moved(self, name: str, error: UnknownTypeError) -> DataclassCodec | EnumCodec:
-        if self._moves is None:
+        if self._relocations is None:
             raise error from None
-        return self._find(self._moves.class_for(name, error))
+        return self._find(self._relocations.class_for(name, error))
 
     def _unmark(self, codec: DataclassCodec, fields: dict[Any, Any]) -> dict[str, bytes]:
         """Decodes the known marked fields in place. Removes and returns the others (COMMIT-8)."""

@@ -22,7 +22,7 @@ class Parts(NamedTuple):
     """Each part with its step of the path: `.price`, `[3]`."""
 
 
-def find_fault(
+def locate_error(
     value: object, parts_of: Callable[[object], Parts | None], encode: Callable[[object], object]
 ) -> str | None:
     """The path to the innermost part that cannot be encoded, with the reason; None if every part can.
@@ -37,16 +37,16 @@ def find_fault(
                 encode(value)
                 return None
         except Exception as error:
-            return _sentence(path, _reason(error))
+            return _format_error(path, _reason(error))
         if depth + found.levels > DEPTH_MAX:
-            return _sentence(path, f"nested deeper than {DEPTH_MAX} levels; perhaps it contains itself")
+            return _format_error(path, f"nested deeper than {DEPTH_MAX} levels; perhaps it contains itself")
         for step, part in found.parts:
             if fault := search(part, path + step, depth + found.levels):
                 return fault
         try:
             encode(value)  # every part can be encoded, but perhaps not the whole
         except Exception as error:
-            return _sentence(path, _reason(error))
+            return _format_error(path, _reason(error))
         return None
 
     root = type(value).__name__
@@ -61,6 +61,6 @@ def _reason(error: Exception) -> str:
     return text_of(error)
 
 
-def _sentence(path: str, text: str) -> str:
+def _format_error(path: str, text: str) -> str:
     shown = path if len(path) <= _PATH_SHOWN_MAX else f"{path[:_PATH_SHOWN_MAX]}…"
     return f"{shown}: {text}"

@@ -55,7 +55,7 @@ def _text(body: object) -> str:
     return body
 
 
-def _same[T](made: T, again: object, body: object) -> T:
+def _require_canonical[T](made: T, again: object, body: object) -> T:
     """`made`, if it would be encoded as the same body. Raises `BodyError`."""
     if again != body:
         raise BodyError("its body is not in the standard form of its value")
@@ -140,7 +140,7 @@ def _to_moment[M: (datetime, time)](kind: type[M]) -> Callable[[object], M]:
             made = made.replace(tzinfo=timezone(timedelta(microseconds=int(offset[1] + offset[2]))))
         if key is not None:
             made = made.replace(tzinfo=_zone(key))
-        return _same(made, _moment_body(made), body)
+        return _require_canonical(made, _moment_body(made), body)
 
     return make
 
@@ -163,7 +163,7 @@ def _zone(key: str) -> ZoneInfo:
 
 def _to_date(body: object) -> date:
     made = date.fromisoformat(_text(body))
-    return _same(made, made.isoformat(), body)
+    return _require_canonical(made, made.isoformat(), body)
 
 
 def _timedelta_body(value: timedelta) -> list[int]:
@@ -172,7 +172,7 @@ def _timedelta_body(value: timedelta) -> list[int]:
 
 def _to_timedelta(body: object) -> timedelta:
     made = timedelta(*array_of(body, int, int, int))
-    return _same(made, _timedelta_body(made), body)
+    return _require_canonical(made, _timedelta_body(made), body)
 
 
 # Numbers.
@@ -186,7 +186,7 @@ _DECIMALS: Final = Context(
 
 def _to_decimal(body: object) -> Decimal:
     made = Decimal(_text(body), _DECIMALS)
-    return _same(made, _DECIMALS.to_sci_string(made), body)
+    return _require_canonical(made, _DECIMALS.to_sci_string(made), body)
 
 
 def _bigint_body(value: int) -> bytes:
@@ -198,7 +198,7 @@ def _to_bigint(body: bytes) -> int:
     made = int.from_bytes(body, signed=True)
     if -(1 << 63) <= made < 1 << 64:
         raise BodyError(f"{made} fits msgpack's own formats")
-    return _same(made, _bigint_body(made), body)
+    return _require_canonical(made, _bigint_body(made), body)
 
 
 def _to_complex(body: object) -> complex:

@@ -31,7 +31,7 @@ class Check:
         self.fitting: set[type] = set()
         """Classes whose values all fit."""
 
-    def fits_and_notes(self, value: object) -> bool:
+    def fits_and_caches(self, value: object) -> bool:
         """As `fits`. Adds the class to `fitting` if only that counts."""
         is_fitting = self.fits(value)
         if is_fitting and not self.is_deep:
@@ -39,7 +39,7 @@ class Check:
         return is_fitting
 
     def fits_all(self, values: Collection[object]) -> bool:
-        return self.fitting.issuperset(map(type, values)) or all(map(self.fits_and_notes, values))
+        return self.fitting.issuperset(map(type, values)) or all(map(self.fits_and_caches, values))
 
 
 _ANY: Final = Check(lambda value: True)
@@ -100,7 +100,7 @@ def field_checks(codec: DataclassCodec) -> dict[str, Check]:
     return {name: check for name, hint in hints.items() if (check := check_of(hint)) is not _ANY}
 
 
-def misfits(codec: DataclassCodec, fields: Mapping[str, object]) -> list[str]:
+def mismatched_fields(codec: DataclassCodec, fields: Mapping[str, object]) -> list[str]:
     """The names of the fields whose values do not fit."""
     checks = field_checks(codec).items()
     return [name for name, check in checks if name in fields and not check.fits_all((fields[name],))]

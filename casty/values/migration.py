@@ -15,7 +15,7 @@ from typing import Any, cast
 from casty.base.text import clipped, text_of
 from casty.errors import SerializationError
 from casty.values.dataclass_codec import DataclassCodec, deep_copy, has_varying_default, listed
-from casty.values.field_types import misfits
+from casty.values.field_types import mismatched_fields
 from casty.values.packing import is_array
 from casty.values.records import EXTRA, LOOSE, UNSET, record_fields
 
@@ -87,22 +87,22 @@ def build_stored(
     could give another value.
     """
     unset = fields.pop(UNSET) if UNSET in fields else None
-    retyped = misfits(codec, fields)
+    retyped = mismatched_fields(codec, fields)
     if LOOSE in fields:
         loose = fields.pop(LOOSE)
         retyped = [key for key in retyped if not is_array(loose) or key not in loose]
     if not marked and not retyped and fields.keys() == codec.names:
         value = codec.restore(fields)
     elif encode is None or not _may_differ(codec, fields):
-        value = codec.restore(_fitted(codec, fields, marked, retyped))
+        value = codec.restore(_convert_fields(codec, fields, marked, retyped))
     else:
-        value = _steady(codec, fields, marked, retyped, encode)
+        value = _build_stable(codec, fields, marked, retyped, encode)
     if unset is not None:
         codec.mark_unset(value, unset)
     return value
 
 
-def fitted_reply(codec: DataclassCodec, fields: dict[str, Any]) -> dict[str, Any]:
+def convert_reply(codec: DataclassCodec, fields: dict[str, Any]) -> dict[str, Any]:
     """The fields of a reply, after the class's `migrate`. A client may ignore unknown ones.
 
     Raises `SerializationError` if they look like a rename: a default would take the place of the value.
@@ -117,7 +117,7 @@ def fitted_reply(codec: DataclassCodec, fields: dict[str, Any]) -> dict[str, Any
     return fields | marks
 
 
-def fitted_attributes(codec: DataclassCodec, stored: dict[str, Any], loose: Collection[str]) -> dict[str, Any]:
+def convert_attributes(codec: DataclassCodec, stored: dict[str, Any], loose: Collection[str]) -> dict[str, Any]:
     """The attributes of an error, after `migrate` and with the defaults. Unknown ones stay."""
     fields = _migrated(codec, stored, list(stored)) if has_migrate(codec.cls) else stored
     missing = [key for key in codec.keys if key not in fields and key not in loose]
@@ -125,7 +125,7 @@ def fitted_attributes(codec: DataclassCodec, stored: dict[str, Any], loose: Coll
         why = "that looks like a rename"
     elif required := [key for key in missing if key not in codec.constants]:
         why = f"{listed(required)} is missing and has no constant default"
-    elif wrong := [key for key in misfits(codec, fields) if key in stored and key not in loose]:
+    elif wrong := [key for key in mismatched_fields(codec, fields) if key in stored and key not in loose]:
         why = f"{listed(wrong)} does not fit the type that this field has now"
     else:
         return fields | {key: deep_copy(codec.constants[key]) for key in missing}
@@ -138,7 +138,7 @@ def _may_differ(codec: DataclassCodec, fields: dict[str, Any]) -> bool:
     return has_migrate(codec.cls) or bool(missing - codec.constants.keys() if codec.round_trips else missing)
 
 
-def _steady(
+def _build_stable(
     codec: DataclassCodec,
     fields: dict[str, Any],
     marked: Collection[str],
@@ -152,9 +152,11 @@ def _steady(
     """
     stored = [*fields, *marked]
     copy = {key: deep_copy(field) for key, field in fields.items()}
-    value = codec.restore(fitted := _fitted(codec, fields, marked, retyped))
-    again = codec.restore(_fitted(codec, copy, marked, retyped))
-    differs = any(has_varying_default(field) for field in record_fields(codec.cls) if field.name not in fitted)
+    value = codec.restore(converted := _convert_fields(codec, fields, marked, retyped))
+    again = codec.restore(_convert_fields(codec, copy, marked, retyped))
+    differs = any(
+        has_varying_default(field) for field in record_fields(codec.cls) if field.name not in converted
+    )
     with suppress(SerializationError):  # then it cannot be saved either, and that error says why
         differs = differs or encode(value) != encode(again)
     if differs:
@@ -167,7 +169,7 @@ def _steady(
     return value
 
 
-def _fitted(
+def _convert_fields(
     codec: DataclassCodec, fields: dict[str, Any], marked: Collection[str], retyped: Collection[str]
 ) -> dict[str, Any]:
     stored = dict.fromkeys([*fields, *marked])
@@ -181,7 +183,7 @@ def _fitted(
         why = f"{listed(missing)} is missing and has no default"
     elif marked and (new := _renamed(codec, fields, undecoded)):
         why = f"that looks like a rename, and {listed(new)} would get a default instead of the stored value"
-    elif retyped and (wrong := [key for key in misfits(codec, fields) if key in retyped]):
+    elif retyped and (wrong := [key for key in mismatched_fields(codec, fields) if key in retyped]):
         kind = type(fields[wrong[0]]).__qualname__  # pyright: ignore[reportUnknownMemberType]
         why = f"the {kind} in {wrong[0]!r} does not fit the type that this field has now"
     else:

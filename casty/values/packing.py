@@ -328,16 +328,16 @@ def _open(data: bytes, at: int) -> tuple[int, int, int]:
     return int(code in _PACKED), start, start + length
 
 
-LIGHT_BYTES_MAX: Final = 256
-"""Data of this size needs no call of `weight_of`."""
+CHEAP_BYTES_MAX: Final = 256
+"""Data of this size needs no call of `decoding_cost`."""
 
 _FLAT_BYTES_MAX: Final = 4096
 _FLAT_SETS_MAX: Final = 8
 """Data of this size is decoded in milliseconds, unless it has more frozensets inside each other."""
 
-_CONTAINER_WEIGHT: Final = 3
-_EXTENSION_WEIGHT: Final = 8
-_TIMESTAMP_WEIGHT: Final = 1024
+_CONTAINER_COST: Final = 3
+_EXTENSION_COST: Final = 8
+_TIMESTAMP_COST: Final = 1024
 """No valid value has one. As keys, many with the same hash would take quadratic time."""
 _COPIED_BYTES: Final = 256
 _SET_FACTOR: Final = 3
@@ -345,51 +345,51 @@ _MARK: Final = ord("?")
 """Ends the name of a field whose value is packed in a bin (spec COMMIT-8)."""
 
 
-def weight_of(data: bytes, limit: int) -> int:
+def decoding_cost(data: bytes, limit: int) -> int:
     """What decoding would cost in time and memory, in units of one number (spec CLIENT-6); 0 if very little.
 
     It creates no values, and stops soon after `limit`. Of invalid data it counts what a decoder could reach.
     """
     if len(data) <= _FLAT_BYTES_MAX and data.count(EXT_FROZENSET) <= _FLAT_SETS_MAX:
         return 0
-    weight, sizes = 0, _SIZES
+    cost, sizes = 0, _SIZES
     parts = [(0, len(data), 1)]  # the data, and the bodies of extension values: start, end and factor
     while parts:
         at, end, factor = parts.pop()
         is_body = at > 0
-        while at < end and weight <= limit:
+        while at < end and cost <= limit:
             byte = data[at]
             if size := sizes[byte]:
                 at += size
-                weight += factor
+                cost += factor
             elif byte < 0xA0 or byte >= 0xDC:
                 at += 1 + _COUNT_WIDTHS.get(byte, 0)
-                weight += factor * _CONTAINER_WEIGHT
+                cost += factor * _CONTAINER_COST
             elif width := _BLOB_WIDTHS.get(byte):
                 size = int.from_bytes(data[at + 1 : at + 1 + width])
                 is_marked = is_body and data[at - 1] == _MARK and byte < 0xD9 and size <= OPTIONAL_BYTES_MAX
                 at += 1 + width + size
-                weight += factor * (_EXTENSION_WEIGHT * size + 1 if is_marked else 1)
+                cost += factor * (_EXTENSION_COST * size + 1 if is_marked else 1)
             else:
                 width = _EXT_WIDTHS.get(byte, 0)
                 start = at + 2 + width
                 at = start + (int.from_bytes(data[at + 1 : start - 1]) if width else _FIXEXT_LENGTHS[byte])
                 if at <= end:
                     code = data[start - 1]
-                    weight += factor * _EXTENSION_WEIGHT + (at - start) // _COPIED_BYTES
-                    weight += _TIMESTAMP_WEIGHT * (code == 0xFF)
+                    cost += factor * _EXTENSION_COST + (at - start) // _COPIED_BYTES
+                    cost += _TIMESTAMP_COST * (code == 0xFF)
                     if code in _PACKED:  # each set around a value checks it again
                         parts.append((start, at, factor + _SET_FACTOR * (code in (EXT_SET, EXT_FROZENSET))))
-    return weight
+    return cost
 
 
-def weight_limit(frame_bytes_max: int) -> int:
+def decoding_cost_limit(frame_bytes_max: int) -> int:
     """The most that a value of a client may weigh. It grows with frames above the default size."""
     return max(WEIGHT_MAX, WEIGHT_MAX * frame_bytes_max // FRAME_BYTES_MAX)
 
 
-def too_heavy(limit: int) -> SerializationError:
-    """The error for a value whose `weight_of` is above the limit."""
+def too_expensive_error(limit: int) -> SerializationError:
+    """The error for a value whose `decoding_cost` is above the limit."""
     return SerializationError(
         f"the value has too many parts: decoding it costs more than {limit:,} numbers would. Send it in "
         "pieces or as bytes, or raise max_frame_size on the receiver"

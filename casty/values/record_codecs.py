@@ -10,7 +10,13 @@ from typing import Any, Final
 
 from casty.base.text import clipped, text_of
 from casty.errors import SerializationError
-from casty.values.dataclass_codec import DataclassCodec, deep_copy, has_plain_attributes, listed, unmade
+from casty.values.dataclass_codec import (
+    DataclassCodec,
+    construction_error,
+    deep_copy,
+    has_plain_attributes,
+    listed,
+)
 from casty.values.packing import is_array, is_map
 from casty.values.records import EXTRA, UNSET, is_model
 
@@ -104,7 +110,7 @@ class PydanticCodec(DataclassCodec):
         except (SerializationError, KeyboardInterrupt):
             raise
         except BaseException as error:
-            raise unmade(self.name, error) from error
+            raise construction_error(self.name, error) from error
         self.mark_unset(value, unset)
         return value
 

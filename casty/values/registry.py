@@ -72,7 +72,7 @@ class TypeRegistry:
         """The classes that are registered with `encode` and `decode`."""
         self._names: tuple[object, dict[str, set[str]]] = None, {}
         """The result of `names`, after the sizes of what it was made from."""
-        self._homes: dict[str, tuple[Mapping[str, object], str, object]] = {}
+        self._watched: dict[str, tuple[Mapping[str, object], str, object]] = {}
         """For the names that follow a reload: the namespace of the module, a name in it, and its value."""
         self._observers: list[Callable[[], None]] = []
         self._own: set[object] = set()
@@ -184,7 +184,7 @@ class TypeRegistry:
                 before = self._codecs_by_name.get(wire_name(cls))
                 self._admit(cls, wire_name(cls))
                 if for_replies:
-                    self._follow(cls)
+                    self._watch_reload(cls)
                 if before is not None and before.cls is not cls:  # its module was reloaded
                     self._notify()
 
@@ -251,15 +251,15 @@ class TypeRegistry:
 
     def codec_named(self, name: str) -> DataclassCodec | EnumCodec:
         """The codec for a name from the network. Raises `UnknownTypeError` if the type is not accepted."""
-        if name in self._homes:
-            namespace, key, value = self._homes[name]
+        if name in self._watched:
+            namespace, key, value = self._watched[name]
             if key in namespace and namespace[key] is not value:
                 self._reload(name)
         codec = self._codecs_by_name.get(name)
         if codec is None:
             cls = self._find(name)
             if name not in self._admitted:
-                self._follow(cls)
+                self._watch_reload(cls)
             codec = self._codecs_by_name[name] = self._converted.get(cls) or _new_codec(cls, name)
         return codec
 
@@ -289,19 +289,19 @@ class TypeRegistry:
                 found |= _types_of(module, name, size)
         return found
 
-    def _follow(self, cls: type) -> None:
+    def _watch_reload(self, cls: type) -> None:
         """Lets its name mean the new class if its module defines it again, as a notebook does."""
         namespace, key = _namespace(sys.modules.get(cls.__module__)), cls.__qualname__.partition(".")[0]
         if _loaded(wire_name(cls)) is cls and key in namespace and cls not in self._common:
-            self._homes[wire_name(cls)] = namespace, key, namespace[key]
+            self._watched[wire_name(cls)] = namespace, key, namespace[key]
 
     def _reload(self, name: str) -> None:
-        del self._homes[name]
+        del self._watched[name]
         if self._loaded_at_setup is None and (cls := _loaded(name)) is not None:  # a member keeps its version
             self._codecs_by_name.pop(name, None)
             if name in self._admitted:
                 self._admitted[name] = cls
-            self._follow(cls)
+            self._watch_reload(cls)
 
     def codec_sent_as(self, name: str) -> DataclassCodec | EnumCodec:
         """The codec that a receiver would use for a value sent from here by that name."""
@@ -311,7 +311,7 @@ class TypeRegistry:
     def _admit(self, cls: type, name: str) -> None:
         self._admitted[name] = cls
         self._codecs_by_name.pop(name, None)
-        self._homes.pop(name, None)
+        self._watched.pop(name, None)
         if cls not in self._converted:  # its package is often a library, whose other classes are not wanted
             self.trust(cls)
 
@@ -322,7 +322,7 @@ class TypeRegistry:
         ):
             if not is_local(reply) and wire_name(reply) not in self._admitted:
                 self._admitted[wire_name(reply)] = reply
-                self._follow(reply)
+                self._watch_reload(reply)
 
     def _name_to_send(self, cls: type) -> str:
         """`module:qualname`. Raises `SerializationError` if other nodes cannot find the class by it."""

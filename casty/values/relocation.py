@@ -1,4 +1,4 @@
-"""`Moves` finds a class that has moved to another module, for replicated actors and their clients (VALUE-11).
+"""Find classes that have moved to another module, for replicated actors and their clients (VALUE-11).
 
 Namesakes are classes with one qualified name that a version of the program has had side by side. They are
 different classes, also if a later version has only one of them.
@@ -20,23 +20,23 @@ type Groups = Iterable[Collection[str]]
 """Each has the names of the namesakes in one version."""
 
 
-def meanings(name: str, names: Iterable[str], groups: Groups) -> list[str]:
+def find_candidates(name: str, names: Iterable[str], groups: Groups) -> list[str]:
     """Those of `names` that may be the class `name` in another module.
 
     They have the same namesakes as it. So none of them is its namesake, or may be one that has moved.
     """
     known = [set(group) for group in groups]
 
-    def namesakes(one: str) -> set[str]:
+    def collisions(one: str) -> set[str]:
         return {other for group in known if one in group for other in group} - {one}
 
     qualname = "" if name.startswith("casty:") else qualname_in(name)
     return sorted(
-        n for n in names if qualname and qualname_in(n) == qualname and namesakes(n) == namesakes(name)
+        n for n in names if qualname and qualname_in(n) == qualname and collisions(n) == collisions(name)
     )
 
 
-def groups_in(names: Iterable[str]) -> dict[str, list[str]]:
+def find_collisions(names: Iterable[str]) -> dict[str, list[str]]:
     """The namesakes among the names of one version, by their qualified name."""
     groups: dict[str, list[str]] = {}
     for name in sorted(set(names)):
@@ -44,30 +44,30 @@ def groups_in(names: Iterable[str]) -> dict[str, list[str]]:
     return {qualname: group for qualname, group in groups.items() if qualname and len(group) > 1}
 
 
-class Moves:
-    """`listed_for` returns the groups of other versions for a name. It may raise `UnknownTypeError`."""
+class Relocations:
+    """`other_groups` returns the groups of other versions for a name. It may raise `UnknownTypeError`."""
 
-    def __init__(self, types: TypeRegistry, listed_for: Callable[[str], Groups]) -> None:
+    def __init__(self, types: TypeRegistry, other_groups: Callable[[str], Groups]) -> None:
         self._types = types
-        self._listed_for = listed_for
+        self._other_groups = other_groups
 
-    def own_groups(self) -> dict[str, list[str]]:
+    def local_collisions(self) -> dict[str, list[str]]:
         """The namesakes of this version, by their qualified name."""
         names = [name for group in self._types.names().values() if len(group) > 1 for name in group]
-        errors = groups_in(map(self._types.error_name, error_classes()))
-        return groups_in([*names, *(name for group in errors.values() for name in group)])
+        errors = find_collisions(map(self._types.error_name, error_classes()))
+        return find_collisions([*names, *(name for group in errors.values() for name in group)])
 
-    def meanings(self, name: str, names: Iterable[str]) -> list[str]:
-        """As the function `meanings`, with the groups of all versions."""
+    def find_candidates(self, name: str, names: Iterable[str]) -> list[str]:
+        """As the function `find_candidates`, with the groups of all versions."""
         qualname = qualname_in(name)
         if not (alike := [each for each in names if qualname_in(each) == qualname]):
             return []
-        return meanings(name, alike, [self._types.names().get(qualname, ()), *self._listed_for(name)])
+        return find_candidates(name, alike, [self._types.names().get(qualname, ()), *self._other_groups(name)])
 
     def class_for(self, name: str, error: UnknownTypeError) -> str:
         """The name here of a class that `error` calls unknown. Raises `UnknownTypeError`."""
         alike = self._types.names().get(qualname_in(name), ())
-        if len(found := self.meanings(name, alike)) == 1:
+        if len(found := self.find_candidates(name, alike)) == 1:
             return found[0]
         if not alike:
             raise UnknownTypeError(f"{error}; if it was removed, keep it while such values exist")
@@ -80,6 +80,6 @@ class Moves:
     def follow_error(self, value: Any) -> None:
         """Gives an encoded application error the name that its class has here (VALUE-9)."""
         if is_array(value) and value and type(value[0]) is str and self._types.error_named(value[0]) is None:
-            found = self.meanings(value[0], set(map(self._types.error_name, error_classes())))
+            found = self.find_candidates(value[0], set(map(self._types.error_name, error_classes())))
             if len(found) == 1:
                 value[0] = found[0]

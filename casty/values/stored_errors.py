@@ -17,8 +17,8 @@ from casty.base.text import shown
 from casty.errors import ApplicationError, UnknownTypeError
 from casty.values.application_errors import ORIGINAL
 from casty.values.dataclass_codec import DataclassCodec, constant_defaults
-from casty.values.field_types import misfits
-from casty.values.migration import build_stored, fitted_attributes, has_migrate
+from casty.values.field_types import mismatched_fields
+from casty.values.migration import build_stored, convert_attributes, has_migrate
 from casty.values.packing import is_array
 from casty.values.records import LOOSE
 
@@ -26,7 +26,7 @@ _NEEDS_CLASSES: Final = ContextVar("casty.needs_error_classes", default=False)
 
 
 @contextmanager
-def needing_error_classes() -> Generator[None]:
+def require_error_classes() -> Generator[None]:
     """Inside, a stored error cannot be read if the member that stored it had its class, and this process has
     not."""
     token = _NEEDS_CLASSES.set(True)
@@ -36,12 +36,12 @@ def needing_error_classes() -> Generator[None]:
         _NEEDS_CLASSES.reset(token)
 
 
-def loose_in(error: Any, fields: dict[str, Any]) -> list[str]:
+def violations_in(error: Any, fields: dict[str, Any]) -> list[str]:
     """What a writer marks: the fields that are not set or do not fit, or that it lacks the class."""
     if ORIGINAL in vars(error):
         return list(getattr(error, LOOSE, [ORIGINAL]))
     record, attributes = _record_of(error.__class__), fields["value"][-1]
-    return [key for key in record.keys if key not in attributes] + misfits(record, attributes)
+    return [key for key in record.keys if key not in attributes] + mismatched_fields(record, attributes)
 
 
 def build_error(codec: DataclassCodec, fields: dict[str, Any], *, is_request: bool) -> object:
@@ -63,10 +63,10 @@ def build_error(codec: DataclassCodec, fields: dict[str, Any], *, is_request: bo
         return error
     record = _record_of(error.__class__)
     missing = [key for key in record.keys if key not in attributes and key not in loose]
-    if not missing and all(key in loose for key in misfits(record, attributes)):
+    if not missing and all(key in loose for key in mismatched_fields(record, attributes)):
         return error
-    fitted = fitted_attributes(record, attributes, loose)
-    return codec.restore({"value": [name, text, arguments, fitted]})
+    converted = convert_attributes(record, attributes, loose)
+    return codec.restore({"value": [name, text, arguments, converted]})
 
 
 @functools.lru_cache(1024)

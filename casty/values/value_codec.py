@@ -20,8 +20,8 @@ from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
 from casty.values.codegen import record_encoder
 from casty.values.dataclass_codec import DataclassCodec, EnumCodec
-from casty.values.decoder import ValueReader, checked_ref
-from casty.values.error_path import Parts, find_fault
+from casty.values.decoder import ValueDecoder, checked_ref
+from casty.values.error_path import Parts, locate_error
 from casty.values.extensions import COLLECTIONS, ENCODERS
 from casty.values.keys import TEXTS
 from casty.values.packing import (
@@ -34,7 +34,7 @@ from casty.values.packing import (
     new_packer,
 )
 from casty.values.registry import TypeRegistry
-from casty.values.relocation import Moves
+from casty.values.relocation import Relocations
 from casty.values.round_trip import PLAIN, key_kinds_to_try, kinds_to_try, reject_own_equality
 from casty.values.zones import is_named_zone
 
@@ -86,7 +86,7 @@ class ValueCodec:
         mode: What the values are used for.
         ref_parts: Returns the parts of a ref, and None for any other value.
         make_ref: Creates a ref from its parts.
-        moves: Finds classes that have moved to another module (VALUE-11).
+        relocations: Finds classes that have moved to another module (VALUE-11).
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class ValueCodec:
         *,
         ref_parts: Callable[[object], RefParts | None] | None = None,
         make_ref: Callable[[str, str], object] | None = None,
-        moves: Moves | None = None,
+        relocations: Relocations | None = None,
     ) -> None:
         self._registry = registry
         self._ref_parts = ref_parts
@@ -112,19 +112,19 @@ class ValueCodec:
         self._known = {*PLAIN, *self._encoders}
         """The types whose values need no check by the value that contains them."""
         reader = partial(
-            ValueReader,
+            ValueDecoder,
             registry.codec_named,
             make_ref,
             exact=self._is_command,
             has_marks=self._marks_defaults,
             stored=self._is_state,
-            moves=moves,
+            relocations=relocations,
         )
         self.decode = reader(encode=self.encode).decode
-        """Returns the value of msgpack bytes; see `ValueReader.decode`."""
+        """Returns the value of msgpack bytes; see `ValueDecoder.decode`."""
         self.decode_request = reader(is_request=True).decode
         """The same for a client's message. It is read only once, so a new field may get any default."""
-        self._trial = ValueReader(
+        self._trial = ValueDecoder(
             registry.codec_sent_as, make_ref, exact=False, has_marks=self._marks_defaults, stored=self._is_state
         )
         self._level: _Level | None = _Level(self._encoders, self._known, self._add_encoder)
@@ -195,11 +195,11 @@ class ValueCodec:
         return encode
 
     def _explain(self, value: object, error: Exception) -> str:
-        fault = find_fault(value, self._parts_of, self._encode_part)
+        fault = locate_error(value, self._parts_of, self._encode_part)
         return fault or f"{_type_name(type(value))} cannot be sent: {broken_rule(error)[1]}"
 
     def _parts_of(self, value: object) -> Parts | None:
-        """The parts of a value, for `find_fault`; None if it has none."""
+        """The parts of a value, for `locate_error`; None if it has none."""
         cls = type(value)
         if cls in (list, tuple, set, frozenset, deque):
             items: Any = value

@@ -21,10 +21,10 @@ CALLBACK: Final = ""
 STORE: Final = "$store4"
 """The names of the two state machines that a member can have."""
 
-OF_VERSION_0_2: Final = frozenset({"$leases", "$replicas"})
+MACHINES_V0_2: Final = frozenset({"$leases", "$replicas"})
 """The members of that version tell these. Their commands have headers, which look like unreadable batches."""
 
-OF_VERSION_0_3: Final = "$store"
+STORE_V0_3: Final = "$store"
 """The name of the store in Casty 0.3, which cannot read the requests and records of later versions."""
 
 _TYPED: Final = (p.EXT_DATACLASS, p.EXT_ENUM, p.EXT_MEMBER)

@@ -16,7 +16,7 @@ from casty.base import _protocol as p
 from casty.cli.node.services import offer
 from casty.errors import CommitUncertainError, StorageError
 from casty.raft.types import Index
-from casty.values.relocation import Moves
+from casty.values.relocation import Relocations
 from tests.cluster.harness import cluster, leader_of, until
 from tests.log.inside import core_of, raft_host_of
 from tests.network.inside import node_of
@@ -26,7 +26,7 @@ from tests.support.peers import Peer, peer_of
 @pytest.fixture(autouse=True)
 def no_namesakes(monkeypatch: pytest.MonkeyPatch) -> None:
     """These tests count entries. Other tests load errors with equal names, which a leader stores (VALUE-11)."""
-    monkeypatch.setattr(Moves, "own_groups", lambda self: {})
+    monkeypatch.setattr(Relocations, "local_collisions", lambda self: {})
 
 
 @contextlib.asynccontextmanager

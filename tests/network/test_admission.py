@@ -23,7 +23,7 @@ from casty.raft.types import NodeId
 from casty.replicated.leader import sessions
 from casty.replicated.protocol.requests import EXPIRED, OK
 from casty.testing import Cluster
-from casty.values.packing import weight_of
+from casty.values.packing import decoding_cost
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
@@ -290,8 +290,10 @@ WEIGHED = st.recursive(
 def test_the_weight_is_that_of_the_specification(weighed: Weighed, garbage: bytes) -> None:
     """CLIENT-6: an invalid body hides nothing that follows it, and raises nothing."""
     value, weight = weighed
-    assert weight_of(msgpack.packb([bytes(5000), value]), 1 << 30) == 4 + weight
-    assert weight_of(msgpack.packb([bytes(5000), msgpack.ExtType(3, garbage), value]), 1 << 30) >= 12 + weight
+    assert decoding_cost(msgpack.packb([bytes(5000), value]), 1 << 30) == 4 + weight
+    assert (
+        decoding_cost(msgpack.packb([bytes(5000), msgpack.ExtType(3, garbage), value]), 1 << 30) >= 12 + weight
+    )
 
 
 def test_small_values_that_cost_much_are_heavy() -> None:
@@ -301,7 +303,7 @@ def test_small_values_that_cost_much_are_heavy() -> None:
         sets, copies = packed(p.EXT_FROZENSET, [sets]), packed(p.EXT_TUPLE, [copies])
     marked = [packed(p.EXT_DATACLASS, ["a:A", {"x?": msgpack.packb([[]] * 500)}])] * 400
     for value in (sets, copies, marked, [msgpack.unpackb(b"\xd6\xff" + bytes(4))] * 1000):
-        assert weight_of(msgpack.packb(value), p.WEIGHT_MAX) > p.WEIGHT_MAX
+        assert decoding_cost(msgpack.packb(value), p.WEIGHT_MAX) > p.WEIGHT_MAX
 
 
 @pytest.mark.extended

@@ -24,8 +24,8 @@ from hypothesis import strategies as st
 from casty.errors import ApplicationError, SerializationError
 from casty.values.migration import has_migrate
 from casty.values.registry import TypeRegistry
-from casty.values.relocation import Moves
-from casty.values.stored_errors import needing_error_classes
+from casty.values.relocation import Relocations
+from casty.values.stored_errors import require_error_classes
 from casty.values.value_codec import CodecMode, ValueCodec
 from casty.wire.member_schema import first_unreadable
 from conformance.wire.extension import NamedMember
@@ -220,7 +220,7 @@ class MovedError(ApplicationError):
 def test_an_application_error_may_move(is_namesake: bool) -> None:
     """[VALUE-11]"""
     types, groups = TypeRegistry(), [["old:MovedError", f"{__name__}:MovedError"]] * is_namesake
-    codec = ValueCodec(types, CodecMode.REPLY, moves=Moves(types, lambda name: groups))
+    codec = ValueCodec(types, CodecMode.REPLY, relocations=Relocations(types, lambda name: groups))
     data = pack(Dataclass("casty:Error", {"value": ["old:MovedError", "no", ["no"], {"left": 2}]}))
     assert type(error := codec.decode(data)) is (ApplicationError if is_namesake else MovedError)
     assert not is_namesake or codec.encode(error) == data, "a version without the class saves it unchanged"
@@ -258,7 +258,7 @@ def test_the_check_needs_the_class_of_an_error_that_its_writer_had() -> None:
     data, codec = codec_of(gone=MovedError).encode(MovedError("no")), codec_of()
     assert codec.encode(codec.decode(data)) == data
     saved = codec.encode(codec.decode_request(data))
-    with needing_error_classes():
+    with require_error_classes():
         assert type(codec.decode(saved)) is ApplicationError
         assert type(codec_of(gone=MovedError).decode(saved)) is MovedError
         with pytest.raises(SerializationError, match=r"register_type\(cls, 'gone'\)"):

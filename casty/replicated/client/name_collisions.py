@@ -26,7 +26,7 @@ class AskedNamesakes:
         leader.on_leader(lambda _: self._told.clear())  # it may be another version
 
     def groups_for(self, name: str) -> Groups:
-        """See `Moves`."""
+        """See `Relocations`."""
         if name not in self._told:
             self._wanted = name
             raise UnknownTypeError(f"the leader has not told whether the type {shown(name)} has moved")

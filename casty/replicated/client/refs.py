@@ -54,7 +54,7 @@ from casty.replicated.store.keys import address_of
 from casty.runtime.tracing import Tracing
 from casty.values.packing import unpack
 from casty.values.registry import TypeRegistry
-from casty.values.relocation import Moves
+from casty.values.relocation import Relocations
 from casty.values.value_codec import CodecMode, ValueCodec
 
 
@@ -141,9 +141,9 @@ class ActorClient:
         self.route = route
         self._endpoint = endpoint
         self.namesakes = AskedNamesakes(route.leader)
-        moves = Moves(types, self.namesakes.groups_for)
-        self.messages = codec(types, CodecMode.STATE, moves=moves)
-        self.replies = codec(types, CodecMode.REPLY, moves=moves)
+        moves = Relocations(types, self.namesakes.groups_for)
+        self.messages = codec(types, CodecMode.STATE, relocations=moves)
+        self.replies = codec(types, CodecMode.REPLY, relocations=moves)
 
     def ref(self, address: str) -> ReplicatedRef[Any]:
         """The ref of a replicated actor, whether it is known here or not."""

@@ -18,7 +18,7 @@ from casty.replicated.protocol.requests import (
 )
 from casty.values.packing import broken_rule, unpack
 from casty.values.registry import TypeRegistry
-from casty.values.relocation import Moves
+from casty.values.relocation import Relocations
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import ClassSchema
 
@@ -34,7 +34,7 @@ def _plain_value(data: bytes) -> object:
 class ActorRegistry:
     """The replicated actor classes of one node, and the value types that they store."""
 
-    def __init__(self, types: TypeRegistry, moves: Moves, states: ValueCodec) -> None:
+    def __init__(self, types: TypeRegistry, moves: Relocations, states: ValueCodec) -> None:
         self.classes: dict[str, ActorClass] = {}
         """The classes that the program has declared, by the name of their actors."""
         self.built_in: dict[str, ActorClass] = {}

@@ -37,7 +37,7 @@ from casty.replicated.store.state_machine import Writes
 from casty.runtime.registry import check_name
 from casty.runtime.tracing import Tracing
 from casty.values.registry import TypeRegistry
-from casty.values.relocation import Moves
+from casty.values.relocation import Relocations
 from casty.values.value_codec import ValueCodec
 
 _UNTRACED: Final = nullcontext()
@@ -53,7 +53,7 @@ class Environment:
 
     classes: Mapping[str, ActorClass]
     types: TypeRegistry
-    moves: Moves
+    moves: Relocations
     states: ValueCodec
     """For what all members must be able to read later."""
     replies: ValueCodec

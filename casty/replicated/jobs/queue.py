@@ -42,8 +42,15 @@ from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import LINE_STARTS, DeadLetterRecord, JobEnd, OutboxMessage
 from casty.replicated.store.pauses import ALL, Pauses
 from casty.replicated.store.state_machine import TIME_BYTES
-from casty.values.application_errors import ORIGINAL, text_in
-from casty.values.packing import check_msgpack, pack, record_of_packed, too_heavy, weight_limit, weight_of
+from casty.values.application_errors import ORIGINAL, describe_encoded_error
+from casty.values.packing import (
+    check_msgpack,
+    decoding_cost,
+    decoding_cost_limit,
+    pack,
+    record_of_packed,
+    too_expensive_error,
+)
 
 TAKE_MAX: Final = 64
 TAKE_BYTES: Final = 256 << 10
@@ -237,8 +244,8 @@ class JobQueue(SystemActor):
         if outcome in ("done", "rejected"):
             check_msgpack(data)  # it becomes a part of a message
             self.context.effects.check_job_size("its result", data)
-            if weight_of(data, most := weight_limit(self.context.environment.bytes_max)) > most:
-                raise too_heavy(most)
+            if decoding_cost(data, most := decoding_cost_limit(self.context.environment.bytes_max)) > most:
+                raise too_expensive_error(most)
         if stamp not in self.progress:
             return
         seen, text = Progress(*self.progress[stamp]), data[:PROBLEM_MAX].decode(errors="replace")
@@ -321,7 +328,9 @@ class JobQueue(SystemActor):
         failed = record_of_packed(FAILED_TYPE, fields | {"id": pack(ids.text_of(entry.id))})
         is_void = error == self._error(CANCELLED) and not progress.may_have_acted  # so it needs no operator
         end = JobEnd(
-            stamp, None if is_void else job_messages.enqueue((stamp, entry)), text_in(error)[:PROBLEM_MAX]
+            stamp,
+            None if is_void else job_messages.enqueue((stamp, entry)),
+            describe_encoded_error(error)[:PROBLEM_MAX],
         )
         self._tell_actor(entry, failed if entry.takes_failed else b"", end)
         if progress.is_overdue:
@@ -348,7 +357,7 @@ class JobQueue(SystemActor):
         with suppress(SerializationError):
             if isinstance(decoded := states.decode_request(error), ApplicationError):
                 return states.encode(decoded) if ORIGINAL in vars(decoded) else error  # marks an unknown class
-        return self._error(text_in(error)[:PROBLEM_MAX])
+        return self._error(describe_encoded_error(error)[:PROBLEM_MAX])
 
     def _error(self, text: str) -> bytes:
         return self.context.environment.states.encode(ApplicationError(text))

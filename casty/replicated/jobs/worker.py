@@ -46,7 +46,7 @@ from casty.replicated.protocol.job_messages import (
 )
 from casty.replicated.protocol.requests import TEXT_MAX
 from casty.replicated.store import ids
-from casty.values.application_errors import text_in, text_only, text_only_warning
+from casty.values.application_errors import describe_encoded_error, text_only, text_only_warning
 from casty.values.dataclass_codec import is_sendable_class
 from casty.values.registry import TypeRegistry, wire_name
 
@@ -343,7 +343,9 @@ class Worker:
                 if outcome not in ("done", "rejected"):
                     break  # the attempt ends at its deadline
                 if outcome == "rejected" and not is_shortened:
-                    data = self._encoded_text(application_error(self._codec, text_in(data), data), error)
+                    data = self._encoded_text(
+                        application_error(self._codec, describe_encoded_error(data), data), error
+                    )
                     is_shortened = True
                 else:
                     outcome, data = self._lost(error)

@@ -36,7 +36,7 @@ from casty.replicated.store.keys import (
 from casty.replicated.store.pending import PendingState
 from casty.values.application_errors import ERROR_TYPE
 from casty.values.registry import qualname_in
-from casty.values.relocation import meanings
+from casty.values.relocation import find_candidates
 from casty.wire.member_schema import AnyFields, Fields, Schema, Shape, first_unreadable, type_name_of
 
 logger = logger_of(__name__)
@@ -179,7 +179,7 @@ def can_run(schema: Schema, data: SortedMap, address: str, message: bytes | None
         if name in types:
             return name
         alike = [each for each in types if qualname_in(each) == qualname_in(name)]
-        return next(iter(meanings(name, alike, stored_groups(data, qualname_in(name)))), name)
+        return next(iter(find_candidates(name, alike, stored_groups(data, qualname_in(name)))), name)
 
     try:
         sent = None if message is None else type_name_of(message)

@@ -16,7 +16,7 @@ from casty.replicated.store.keys import NAMESAKES
 from casty.replicated.store.state_machine import Writes
 from casty.values.packing import pack, unpack
 from casty.values.registry import qualname_in
-from casty.values.relocation import Moves, groups_in
+from casty.values.relocation import Relocations, find_collisions
 
 
 def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
@@ -27,7 +27,9 @@ def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
 class Namesakes(PipelineObserver):
     """A leader lists its namesakes before its first transaction, and later imports at the next tick."""
 
-    def __init__(self, node: Node, pipeline: Pipeline, compatibility: Compatibility, moves: Moves) -> None:
+    def __init__(
+        self, node: Node, pipeline: Pipeline, compatibility: Compatibility, moves: Relocations
+    ) -> None:
         self._pipeline = pipeline
         self._compatibility = compatibility
         self._moves = moves
@@ -44,7 +46,7 @@ class Namesakes(PipelineObserver):
         pipeline = self._pipeline
         if not pipeline.is_ready or not self._compatibility.here.classes:
             return
-        if (own := self._moves.own_groups()) == self._listed:
+        if (own := self._moves.local_collisions()) == self._listed:
             return
         self._listed, has_news = own, False
         for qualname, group in own.items():
@@ -61,7 +63,10 @@ class Namesakes(PipelineObserver):
         """For the op `namesakes`. A member that has not led yet may answer queries, so its types count, too."""
         qualname, here = qualname_in(name), self._compatibility.here.types or {}
         told = [schema.types or {} for schema in self._compatibility.members.values() if schema is not None]
-        versions = [self._moves.own_groups(), *(groups_in(each) for each in told if each.keys() != here.keys())]
+        versions = [
+            self._moves.local_collisions(),
+            *(find_collisions(each) for each in told if each.keys() != here.keys()),
+        ]
         return {
             "groups": stored_groups(data, qualname) + [own[qualname] for own in versions if qualname in own]
         }

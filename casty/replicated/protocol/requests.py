@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from casty.base.text import shown
 from casty.errors import CastyError, ProtocolError
 from casty.log.calls.log_service import ERRORS, code_of
-from casty.values.packing import has_form, is_array, pack, unpack, weight_of
+from casty.values.packing import decoding_cost, has_form, is_array, pack, unpack
 
 ACTOR: Final = "$replicas"
 """The actor of each member that lists keys, and answers operators."""
@@ -250,7 +250,9 @@ def decode_answers(data: bytes) -> list[Answer]:
 
 def _unpacked(data: bytes) -> object:
     try:
-        return data if len(data) > FRAME_BYTES and weight_of(data, _WEIGHT_MAX) > _WEIGHT_MAX else unpack(data)
+        return (
+            data if len(data) > FRAME_BYTES and decoding_cost(data, _WEIGHT_MAX) > _WEIGHT_MAX else unpack(data)
+        )
     except Exception:
         return data
 

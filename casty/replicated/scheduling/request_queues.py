@@ -35,7 +35,7 @@ from casty.replicated.protocol.requests import (
     refusal,
 )
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
-from casty.values.packing import LIGHT_BYTES_MAX, too_heavy, weight_of
+from casty.values.packing import CHEAP_BYTES_MAX, decoding_cost, too_expensive_error
 
 PROMISED_BYTES_MAX: Final = 4 << 20
 """So many bytes of one caller's answers may wait for their batches: as many as the open batches usually
@@ -94,8 +94,8 @@ class OpenFrame:
         if most is None or self.progress is not None:
             return False
         for part in request:
-            if type(part) is bytes and len(part) > LIGHT_BYTES_MAX and weight_of(part, most) > most:
-                self.caller.share.refuse("decoding", str(error := too_heavy(most)))
+            if type(part) is bytes and len(part) > CHEAP_BYTES_MAX and decoding_cost(part, most) > most:
+                self.caller.share.refuse("decoding", str(error := too_expensive_error(most)))
                 self.respond(request.id, error)
                 return True
         return False

@@ -20,7 +20,7 @@ from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, Op
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.server.reads import Reads
 from casty.replicated.store.clock import LogClock
-from casty.values.packing import LIGHT_BYTES_MAX, pack
+from casty.values.packing import CHEAP_BYTES_MAX, pack
 from casty.wire.messages import Requests, Responses
 
 
@@ -77,9 +77,9 @@ class RequestHandler(MeshObserver, PipelineObserver):
         account = share.observers if requests.kind in (OBSERVE, FEED) else share.requests
         held = size + REQUEST_BYTES * (1 + len(requests.items))
         weight_max = None
-        if size > LIGHT_BYTES_MAX and share.weight_max is not None:
+        if size > CHEAP_BYTES_MAX and share.weight_max is not None:
             sizes = [len(part) for item in requests.items for part in item if type(part) is bytes]
-            weight_max = share.weight_max if max(sizes, default=0) > LIGHT_BYTES_MAX else None
+            weight_max = share.weight_max if max(sizes, default=0) > CHEAP_BYTES_MAX else None
         frame = OpenFrame(caller, requests, account, held, self._clock.now(), weight_max=weight_max)
         error = self._refusal(frame)
         account.add(held)

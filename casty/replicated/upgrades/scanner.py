@@ -56,7 +56,7 @@ from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import STAMP_BYTES, Writes
 from casty.replicated.upgrades.fingerprints import ChangedClasses, Fingerprints
 from casty.values.packing import pack, unpack
-from casty.values.stored_errors import needing_error_classes
+from casty.values.stored_errors import require_error_classes
 
 logger = logger_of(__name__)
 
@@ -235,7 +235,7 @@ class StoreReader:
 
     # ------------------------------------------------------------------------------------- the kinds of keys
 
-    @needing_error_classes()
+    @require_error_classes()
     def _read(self, invocation: Invocation, subject: Subject, at: bytes) -> tuple[bytes | None, Writes]:
         data, writes = invocation.data, invocation.writes
         key = subject.key
