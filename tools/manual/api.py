@@ -20,13 +20,13 @@ BLOCK = re.compile(r"^```api\n(.*?)^```$", re.S | re.M)
 """A block in a page that lists the qualified names to document there."""
 
 
-def _documented_elsewhere(cls: type) -> set[type]:
-    """Return the bases whose members the reference leaves out: other public classes, and those of Python."""
-    bases: set[type] = set()
+def _own_bases(cls: type) -> list[type]:
+    """Return the class and its private mixins, without the bases that are documented elsewhere."""
+    elsewhere: set[type] = set()
     for base in cls.__mro__[1:]:
         if base in PUBLIC.values() or not base.__module__.startswith("casty."):
-            bases.update(base.__mro__)
-    return bases
+            elsewhere.update(base.__mro__)
+    return [base for base in cls.__mro__ if base not in elsewhere]
 
 
 def public_members(name: str) -> dict[str, Any]:
@@ -34,11 +34,8 @@ def public_members(name: str) -> dict[str, Any]:
     cls = PUBLIC[name]
     if not isinstance(cls, type):
         return {}
-    excluded = _documented_elsewhere(cls)
     members: dict[str, Any] = {}
-    for base in cls.__mro__:
-        if base in excluded:
-            continue
+    for base in _own_bases(cls):
         for attribute, value in vars(base).items():
             is_method = isinstance(value, FunctionType | property | classmethod | staticmethod)
             is_private = attribute.startswith("_") or ":meta private:" in (value.__doc__ or "")
@@ -56,8 +53,10 @@ def _directive(name: str) -> str:
         return f".. autofunction:: {name}\n"
     if issubclass(value, BaseException):
         return f".. autoexception:: {name}\n   :members:\n   :show-inheritance:\n"
-    excluded = ", ".join(sorted(base.__name__ for base in _documented_elsewhere(value)))
-    return f".. autoclass:: {name}\n   :members:\n   :undoc-members:\n   :inherited-members: {excluded}\n"
+    # The members are listed because autodoc's :inherited-members: fails on a base that is a Protocol.
+    attributes = [attribute for attribute in inspect.get_annotations(value) if not attribute.startswith("_")]
+    members = ", ".join(dict.fromkeys([*attributes, *public_members(name)]))
+    return f".. autoclass:: {name}\n   :members: {members}\n   :undoc-members:\n"
 
 
 def describe(names: Iterable[str]) -> str:

@@ -20,7 +20,7 @@ source_suffix = {".md": "markdown"}
 
 nitpicky = True
 # Signatures mention type variables, and backticks in docstrings also mark parameters and literals.
-nitpick_ignore_regex = [("py:(class|obj|data)", ".*")]
+nitpick_ignore_regex = [("py:(class|obj|data)", "(?s).*")]
 myst_heading_anchors = 6
 smartquotes = False  # it would make a dash of --option
 highlight_language = "text"
