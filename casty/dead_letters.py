@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from casty.base.exceptions import ENDS_PROGRAM, for_log, line_of, raise_from_loop
+from casty.base.exceptions import EXIT_EXCEPTIONS, for_log, line_of, raise_from_loop
 from casty.base.logs import logger_of
 
 logger = logger_of(__name__)
@@ -55,7 +55,7 @@ class DeadLetters:
                 self._hook(letter)
             except BaseException as error:
                 # An error of the hook must not reach the sender or the actor that is stopping.
-                if isinstance(error, ENDS_PROGRAM):
+                if isinstance(error, EXIT_EXCEPTIONS):
                     raise_from_loop(error)
                 text = "on_dead_letter raised %s for a %s to %s"
                 kind = _kind(letter.message)

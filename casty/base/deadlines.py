@@ -6,11 +6,11 @@ import asyncio
 from typing import Any
 
 from casty.base.futures import fail
-from casty.base.open_requests import OpenRequests
+from casty.base.pending_requests import PendingRequests
 from casty.base.timer import Timer
 
 
-class OverdueError(Exception):
+class DeadlineExceededError(Exception):
     """A deadline has passed. Unlike TimeoutError, it is never the outcome of the call itself."""
 
 
@@ -18,11 +18,11 @@ class Deadlines:
     """The futures that calls wait for."""
 
     def __init__(self) -> None:
-        self._open: OpenRequests[asyncio.Future[Any]] = OpenRequests()
-        self._timer = Timer(self._end_overdue)
+        self._open: PendingRequests[asyncio.Future[Any]] = PendingRequests()
+        self._timer = Timer(self._expire)
 
     async def wait[T](self, future: asyncio.Future[T], deadline: float | None) -> T:
-        """The result of the future. Raises OverdueError at the deadline, by the clock of the event loop."""
+        """Await the future, raising DeadlineExceededError at `deadline` (event loop time)."""
         number = self._open.open(None, future, deadline)
         if deadline is not None and deadline < self._timer.when:
             self._timer.set(future.get_loop(), deadline)
@@ -35,8 +35,8 @@ class Deadlines:
         """Stops the timer."""
         self._timer.cancel()
 
-    def _end_overdue(self) -> None:
+    def _expire(self) -> None:
         loop = asyncio.get_running_loop()
         for future in self._open.overdue(loop.time()):
-            fail(future, OverdueError())
+            fail(future, DeadlineExceededError())
         self._timer.set(loop, self._open.next_deadline())

@@ -16,7 +16,7 @@ type ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 LINE_MAX = 200
 """How many characters of an exception a log line shows; the traceback has the rest."""
 
-ENDS_PROGRAM = (KeyboardInterrupt, SystemExit)
+EXIT_EXCEPTIONS = (KeyboardInterrupt, SystemExit)
 """Exceptions that asyncio raises out of its event loop, so that the program ends."""
 
 

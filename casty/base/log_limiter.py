@@ -20,7 +20,7 @@ type Key = tuple[object, ...]
 
 
 @dataclass(slots=True)
-class _Last:
+class _LastMessage:
     """The last line about a subject: its state and time, and how often it was written and left out since."""
 
     state: str
@@ -35,8 +35,8 @@ class LogLimiter:
     def __init__(self, node: Callable[[], str | None] | None = None) -> None:
         self.node = node
         """Gives the id of that node."""
-        self._last: OrderedDict[Key, _Last] = OrderedDict()
-        self._left_out = _Last("", float("-inf"))
+        self._last: OrderedDict[Key, _LastMessage] = OrderedDict()
+        self._overflow = _LastMessage("", float("-inf"))
 
     def allow(self, key: Key, state: str, now: float, *, burst: int = 1) -> str | None:
         """The text to add to a log line, which may be empty; None if the line should not be written.
@@ -55,7 +55,7 @@ class LogLimiter:
             last.more += 1
             return None
         more = last.more
-        self._last[key] = _Last(state, now)
+        self._last[key] = _LastMessage(state, now)
         self._last.move_to_end(key)
         return f" (and {more} more times in the last {seconds / 60:.0f} min)" if more else ""
 
@@ -66,14 +66,14 @@ class LogLimiter:
 
     def _allow_new(self, key: Key, state: str, now: float) -> str | None:
         if key not in self._last and len(self._last) >= KEYS_MAX:
-            if (replaced := self._replaced_by(key, now)) is None:
-                return self._leave_out(now)
+            if (replaced := self._eviction_candidate(key, now)) is None:
+                return self._suppress_overflow(now)
             del self._last[replaced]
-        self._last[key] = _Last(state, now)
+        self._last[key] = _LastMessage(state, now)
         self._last.move_to_end(key)
         return ""
 
-    def _replaced_by(self, key: Key, now: float) -> Key | None:
+    def _eviction_candidate(self, key: Key, now: float) -> Key | None:
         """An old subject, or one of a kind that has most places. So a flood of one kind hides no other."""
         oldest = next(iter(self._last))
         if now - self._last[oldest].at >= REPEAT_SECONDS:
@@ -84,11 +84,11 @@ class LogLimiter:
             return None
         return next(each for each in self._last if each[:1] == largest)
 
-    def _leave_out(self, now: float) -> str | None:
+    def _suppress_overflow(self, now: float) -> str | None:
         """Leaves the line out, because there were too many different ones lately. Now and then one line reports
         this."""
-        if now - self._left_out.at < REPEAT_SECONDS:
-            self._left_out.more += 1
+        if now - self._overflow.at < REPEAT_SECONDS:
+            self._overflow.more += 1
             return None
-        more, self._left_out = self._left_out.more, _Last("", now)
+        more, self._overflow = self._overflow.more, _LastMessage("", now)
         return f" (there are too many different lines like this; {more} were left out, and others will be)"

@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from traceback import format_exception
 from typing import Any, Final, TypedDict
 
-from casty.base.exceptions import ENDS_PROGRAM, line_of
+from casty.base.exceptions import EXIT_EXCEPTIONS, line_of
 from casty.base.text import CONTROL, printable
 
 current_node: Final = ContextVar[Callable[[], str | None]]("casty.node", default=lambda: None)
@@ -54,7 +54,7 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
                 kwargs["extra"] = {_GIVEN: kwargs.get("extra") or {}}
                 kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1
                 self.logger.log(level, msg, *args, **kwargs)
-        except ENDS_PROGRAM:
+        except EXIT_EXCEPTIONS:
             raise
         except BaseException as error:
             report_loss(msg, args, error)

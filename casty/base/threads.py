@@ -23,15 +23,15 @@ def run_in_thread[**P, T](call: Callable[P, T], *args: P.args, **kwargs: P.kwarg
         try:
             result = call(*args, **kwargs)
         except BaseException as error:
-            _tell(loop, outcome.set_exception, outcome, error)
+            _notify_loop(loop, outcome.set_exception, outcome, error)
         else:
-            _tell(loop, outcome.set_result, outcome, result)
+            _notify_loop(loop, outcome.set_result, outcome, result)
 
     platform.current().thread(run, "casty-call").start()
     return outcome
 
 
-def _tell[V](
+def _notify_loop[V](
     loop: asyncio.AbstractEventLoop, settle: Callable[[V], None], outcome: asyncio.Future[Any], value: V
 ) -> None:
     def settle_unless_cancelled() -> None:

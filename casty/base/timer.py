@@ -16,13 +16,13 @@ class Timer:
         """The time that was set last, on the loop's clock; infinite if none is set."""
         self._ring = ring
         self._handle: asyncio.TimerHandle | None = None
-        self._rings_at = inf
+        self._fires_at = inf
         """The time of `_handle`. With uvloop, the handle itself does not know it if it is due at once."""
 
     def set(self, loop: asyncio.AbstractEventLoop, when: float | None) -> None:
         """Sets the time, on the loop's clock; None means never."""
         self.when = inf if when is None else when
-        if when is None or (self._handle is not None and self._rings_at <= when):
+        if when is None or (self._handle is not None and self._fires_at <= when):
             return
         if self._handle is not None:
             self._handle.cancel()
@@ -36,7 +36,7 @@ class Timer:
             self._handle = None
 
     def _start(self, loop: asyncio.AbstractEventLoop, when: float) -> None:
-        self._rings_at = when
+        self._fires_at = when
         self._handle = loop.call_at(when, self._fire, loop)
 
     def _fire(self, loop: asyncio.AbstractEventLoop) -> None:

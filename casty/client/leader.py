@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from casty.base.futures import fail, resolve
 from casty.base.logs import logger_of
-from casty.base.open_requests import OpenRequests
+from casty.base.pending_requests import PendingRequests
 from casty.client.connections import Connections
 from casty.errors import CastyError, NodeUnreachableError, NotExecutedError, ResultLostError
 from casty.log.calls.leader_route import LeaderRoute
@@ -35,10 +35,10 @@ class ClientLeader(LeaderRoute):
         super().__init__(endpoint)
         self.sender = RequestSender(endpoint.wire)
         self.connections = Connections(endpoint, self, seeds, tls)
-        self._asks: OpenRequests[asyncio.Future[Any]] = OpenRequests()
+        self._asks: PendingRequests[asyncio.Future[Any]] = PendingRequests()
 
     @property
-    def home(self) -> ClusterId | None:
+    def bound_cluster_id(self) -> ClusterId | None:
         return self.connections.binding.cluster_id
 
     def connection(self) -> Connection:

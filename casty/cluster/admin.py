@@ -123,7 +123,7 @@ class LeaderCalls:
 
     async def transfer(self, to: NodeId | None, seconds: float) -> None:
         """Lets another voter lead, and waits until this node follows it."""
-        await self._host.applier.calls.refuse_callbacks("transfer_leadership()")
+        await self._host.applier.calls.check_reentrancy("transfer_leadership()")
         deadline = self._node.loop.time() + seconds
         await self.call({"op": "transfer", "to": to}, seconds)
         if self._host.raft is not None:
@@ -280,7 +280,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
         "memory": replicas.pipeline.limit.status() | {"refusing": str(replicas.pipeline.limit.refusing or "")},
         "refusing": (host.disks.refusing or "") if host.proposals.leads else "",
         "failure": str(node.failure.error) if node.failure.error is not None else None,
-        "impaired": host.health.impairment or "",
+        "impaired": host.health.blocked_reason or "",
         "skew": host.health.skew,
         "log_ahead": replicas.clock.ahead_seconds,
         "stale": mesh.refusals.stale,

@@ -105,7 +105,7 @@ class MessagingMixin(ClusterSystem):
         and if a class gets the functions after it was sent or registered without them.
         """
         self._parts.types.register(cls, name, encode=encode, decode=decode)
-        self._parts.raft_host.announcer.note_commands()
+        self._parts.raft_host.announcer.on_schema_changed()
 
     @overload  # type: ignore[override]  # checkers reject the narrower result for replicated actors
     async def lookup(self, name: str, actor: None = None, *, timeout: float | None = 2.0) -> ActorRef[Any]: ...
@@ -328,7 +328,7 @@ class LogReplicationMixin(ClusterSystem):
         self._parts.node.require_not_over("set_apply_callback()")
         self._parts.raft_host.applier.set_apply_callback(callback)
         self._parts.types.admit_commands(callback, *_parameter_types(callback))
-        self._parts.raft_host.announcer.note_commands()
+        self._parts.raft_host.announcer.on_schema_changed()
 
     async def read_barrier(self, *, timeout: float = 5.0) -> None:
         """Waits until this member has applied everything that was committed before this call.

@@ -65,8 +65,8 @@ class Probe:
             return None  # it takes no part in Raft
         if raft.configuration is None or raft.me not in raft.configuration.servers:
             return "it is no member of a cluster"
-        if host.health.impairment:
-            return f"it is impaired: {host.health.impairment}"
+        if host.health.blocked_reason:
+            return f"it is impaired: {host.health.blocked_reason}"
         if not self._commits:
             return "it has not caught up with a leader since its start"
         applied = host.applier.last_applied if host.applier.is_active else host.applier.in_store.value

@@ -8,7 +8,7 @@ from functools import partial
 from typing import cast
 
 from casty.base.containers import OrderedSet
-from casty.base.deadlines import OverdueError
+from casty.base.deadlines import DeadlineExceededError
 from casty.base.futures import settle
 from casty.base.histogram import Histogram
 from casty.errors import (
@@ -23,9 +23,9 @@ from casty.log.apply.applier import Applier
 from casty.log.apply.backlog import Proposal
 from casty.log.entries import COMMAND_OVERHEAD, check_size
 from casty.log.loop import RaftLoop
-from casty.log.members.disk_quota import DiskWatch
+from casty.log.members.disk_quota import DiskQuota
 from casty.log.members.health import Health
-from casty.log.members.schemas import Compatibility
+from casty.log.members.schemas import MemberSchemas
 from casty.network.node import Node
 from casty.raft.events import Proposed, Ready, Role
 from casty.raft.types import EntryKind
@@ -43,9 +43,9 @@ class Proposals:
         node: Node,
         loop: RaftLoop,
         applier: Applier,
-        compatibility: Compatibility,
+        compatibility: MemberSchemas,
         health: Health,
-        disks: DiskWatch,
+        disks: DiskQuota,
         commands: ValueCodec,
     ) -> None:
         """`commands` encodes users' values, with types that every member can read."""
@@ -63,7 +63,7 @@ class Proposals:
         self._appending: set[object] = set()
         """The futures that the callers of `append` wait for."""
         self._was_full = False
-        node.on_tick(self._end_deadlocks)
+        node.on_tick(self._break_deadlocks)
         node.on_tick(self._allow_compaction)
 
     @property
@@ -121,16 +121,16 @@ class Proposals:
     async def append(self, command: object, seconds: float | None) -> bool:
         """See `LogReplicationMixin.append_command`."""
         await self._node.require_running("append_command()")
-        if not self.leads or self._health.impairment:
+        if not self.leads or self._health.blocked_reason:
             await asyncio.sleep(0)  # a loop of retries must let others run
             return False
         if self._applier.is_active and self._applier.callbacks.apply is None:
             raise RuntimeError("append_command() needs set_apply_callback(); replicated actors take messages")
-        await self._applier.calls.outlive_callback("append_command()")
+        await self._applier.calls.wait_for_parent_callback("append_command()")
         data = self._commands.encode(command)
         check_size(len(data), self._node.wire.frame_bytes_max)
         self._compatibility.check_value(data)
-        self._refuse_load(seconds)
+        self._check_overload(seconds)
         try:
             self._disks.admit(len(data))
             await self._append(data, None if seconds is None else self._node.loop.time() + seconds)
@@ -139,7 +139,7 @@ class Proposals:
         except NotExecutedError:
             await asyncio.sleep(0)
             return False
-        except OverdueError:
+        except DeadlineExceededError:
             text = f"the command was not committed and applied within {seconds:g} s; it may still be"
             raise CommitUncertainError(text) from None
         return True
@@ -154,16 +154,16 @@ class Proposals:
         finally:
             self._appending.remove(outcome)
 
-    def _refuse_load(self, seconds: float | None) -> None:
+    def _check_overload(self, seconds: float | None) -> None:
         raft, applier = self._loop.raft, self._applier
         last = raft.log.last_index if raft is not None else 0
         try:
-            applier.refuse_load(max(last - applier.last_applied, len(self._open)), seconds)
+            applier.check_overload(max(last - applier.last_applied, len(self._open)), seconds)
         except OverloadedError:
             self._node.refused["overloaded"] += 1
             raise
 
-    def _end_deadlocks(self) -> None:
+    def _break_deadlocks(self) -> None:
         """Ends calls that wait for the apply callback while the callback waits for their caller (ACTOR-36)."""
         for call in self._applier.calls.stuck_calls():
             text = (

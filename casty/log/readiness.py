@@ -41,7 +41,7 @@ class ReadyWaiter:
         self.answered: OrderedSet[Connection] = OrderedSet()
         """The connections on which the pong has arrived."""
 
-    def begin_again(self) -> None:
+    def reset(self) -> None:
         """Waits for another barrier, because the leader was lost."""
         self.passed = self._loop.create_future()
 
@@ -67,14 +67,14 @@ class Readiness(MeshObserver):
     async def wait(self, seconds: float | None) -> None:
         """See `wait_ready`."""
         await self._node.require_running("wait_ready()")
-        await self._applier.calls.refuse_callbacks("wait_ready()")
+        await self._applier.calls.check_reentrancy("wait_ready()")
         waiter = ReadyWaiter(self._node.loop)
         self.waiters.add(waiter)
         try:
             async with asyncio.timeout(seconds):
                 await self._node.start_finished.wait()
                 while not await self._become_ready(waiter):
-                    waiter.begin_again()
+                    waiter.reset()
         except TimeoutError:
             raise TimeoutError(self._why_not_ready(waiter, seconds or 0.0)) from None
         finally:
@@ -114,16 +114,16 @@ class Readiness(MeshObserver):
     def _ping_for(self, waiter: ReadyWaiter, connection: Connection) -> None:
         if connection.is_open and connection not in waiter.pings:
             waiter.pings[connection] = self._mesh.pings.send(
-                connection, partial(self._hear_pong, waiter, connection)
+                connection, partial(self._on_pong, waiter, connection)
             )
 
-    def hear_leader(self, connection: Connection, message: object) -> None:
+    def on_raft_message(self, connection: Connection, message: object) -> None:
         """Pings the sender of a leader's request for the calls that have not done so yet."""
         if self.waiters and isinstance(message, (AppendEntriesRequest, InstallSnapshotRequest)):
             for waiter in self.waiters:
                 self._ping_for(waiter, connection)
 
-    def _hear_pong(self, waiter: ReadyWaiter, connection: Connection) -> None:
+    def _on_pong(self, waiter: ReadyWaiter, connection: Connection) -> None:
         """Notes that all that arrives on this connection from now on was sent after the call."""
         waiter.answered.add(connection)
         if not waiter.passed.done():
@@ -205,7 +205,7 @@ def diagnosis(
     of the cluster it knows.
     """
     if configuration is not None:
-        return "this node knows no leader", _of_the_formed(me, here, configuration)
+        return "this node knows no leader", _describe_quorum(me, here, configuration)
     if bound_to is not None:
         there = [member for member in bound_to if member in here]
         return (
@@ -229,7 +229,7 @@ def diagnosis(
     return "the cluster has not formed", _connected(here, f"{expected_size} members")
 
 
-def _of_the_formed(me: ServerId, here: Collection[ServerId], configuration: Configuration) -> str:
+def _describe_quorum(me: ServerId, here: Collection[ServerId], configuration: Configuration) -> str:
     quorum = quorum_of(configuration)
     there = [voter for voter in quorum.voters if voter in here]
     needed = "" if quorum.reached(set(there)) else f", and {quorum} are needed to elect a leader"

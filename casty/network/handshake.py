@@ -155,7 +155,7 @@ class ClusterView(Protocol):
 
     @property
     def revision(self) -> int | None: ...
-    def rejection_of_data(self, hello: Hello) -> str | None:
+    def stale_data_reason(self, hello: Hello) -> str | None:
         """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
         ...
 
@@ -268,7 +268,7 @@ class Handshakes:
         incumbents = [other for other in self._routes.of(hello.node_id) if other.boot_id != hello.boot_id]
         if not all(self._cluster.is_preferred(hello, incumbent) for incumbent in incumbents):
             self._begin_id_conflict(connection, hello, incumbents)
-        elif (rejection := self._cluster.rejection_of_data(hello)) is not None:
+        elif (rejection := self._cluster.stale_data_reason(hello)) is not None:
             self._refuse(connection, ProtocolError("STALE_DATA", "HELLO-11", rejection))
         else:
             self._replace(incumbents, hello)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from casty.base.futures import resolve
-from casty.base.open_requests import OpenRequests
+from casty.base.pending_requests import PendingRequests
 from casty.network.connection import Connection
 from casty.network.node import Node
 from casty.wire.messages import Ping
@@ -22,7 +22,7 @@ class Pings:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._open: OpenRequests[Callable[[], None]] = OpenRequests()
+        self._open: PendingRequests[Callable[[], None]] = PendingRequests()
 
     def __len__(self) -> int:
         return len(self._open)

@@ -12,7 +12,7 @@ from casty.base.containers import OrderedSet
 from casty.base.futures import fail
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.base.open_requests import OpenRequests
+from casty.base.pending_requests import PendingRequests
 from casty.errors import ActorNotFoundError, CastyError, SystemStoppedError
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
@@ -101,7 +101,7 @@ class Lookups(MeshObserver):
 
     def __init__(self, node: Node, mesh: Mesh) -> None:
         self.open: OrderedSet[Search] = OrderedSet()
-        self.requests: OpenRequests[Search] = OpenRequests()
+        self.requests: PendingRequests[Search] = PendingRequests()
         self._replicated_class: Callable[[str], str | None] = lambda name: None
         self.node = node
         self.mesh = mesh

@@ -14,11 +14,11 @@ from typing import Any
 
 from casty.actor import ActorRef, Progress, Terminated
 from casty.base import _protocol as p
-from casty.base.exceptions import ENDS_PROGRAM, raise_from_loop, text_of
+from casty.base.exceptions import EXIT_EXCEPTIONS, raise_from_loop, text_of
 from casty.base.futures import fail, resolve
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.base.open_requests import OpenRequests
+from casty.base.pending_requests import PendingRequests
 from casty.base.timer import Timer
 from casty.dead_letters import DeadLetter
 from casty.errors import (
@@ -189,7 +189,7 @@ class RemoteAsker:
             frame = wire.encode_reply(self.number, value)
         except BaseException as problem:  # the value's class may run its own code while it is encoded
             frame = wire.encode(self._unsendable(value, problem))
-            if isinstance(problem, ENDS_PROGRAM):
+            if isinstance(problem, EXIT_EXCEPTIONS):
                 raise_from_loop(problem)
         self.connection.out.send(frame, flush=self.connection.is_single)
 
@@ -237,7 +237,7 @@ class RemoteMessaging(MeshObserver):
         self.node = node
         self.mesh = mesh
         self._log = LimitedLogger(logger, node.log_limiter)
-        self.asks: OpenRequests[asyncio.Future[Any]] = OpenRequests()
+        self.asks: PendingRequests[asyncio.Future[Any]] = PendingRequests()
         self.chosen: dict[NodeId, Connection] = {}
         """The connection that `Routes.to` chose for each node. While it is open, the choice stays the same."""
         self.lookups = Lookups(node, mesh)

@@ -35,7 +35,7 @@ from casty.actor import Actor, ActorRef, Asker, Envelope, Group
 from casty.base import platform
 from casty.base.containers import OrderedSet, PendingSet, TreeNode
 from casty.base.exceptions import (
-    ENDS_PROGRAM,
+    EXIT_EXCEPTIONS,
     for_asker,
     for_log,
     is_cancelled,
@@ -334,7 +334,7 @@ class Cell(TreeNode["Cell"]):
             self._note_cancelled("a pause between two messages")
             await self._finish()
             return True
-        if isinstance(exc, ENDS_PROGRAM):
+        if isinstance(exc, EXIT_EXCEPTIONS):
             self._mark_stopped()  # the program ends, so no more hooks are called
             self.host.exit_with(exc)
             return False
@@ -370,7 +370,7 @@ class Cell(TreeNode["Cell"]):
         where = f"receive of {kind}" if kind else getattr(hook, "__name__", "a hook")
         waiting = asker if asker is not None and not asker.done() else None
         torn_down = is_torn_down(exc, self.task)
-        if torn_down or is_cancelled(exc) or isinstance(exc, ENDS_PROGRAM):
+        if torn_down or is_cancelled(exc) or isinstance(exc, EXIT_EXCEPTIONS):
             self._note_interruption(exc, where)
             if waiting is not None and not (torn_down and self.host.loop.is_closed()):
                 waiting.fail(ActorStoppedError(f"actor {self.ref} was stopped while it handled {kind}"))
@@ -394,7 +394,7 @@ class Cell(TreeNode["Cell"]):
             if is_torn_down(error, self.task):
                 raise
             self._report().add_cause(Fault(exc, where))
-            if is_cancelled(error) or isinstance(error, ENDS_PROGRAM):
+            if is_cancelled(error) or isinstance(error, EXIT_EXCEPTIONS):
                 self._note_interruption(error, "on_error")
                 raise
             self._report().add_fault(Fault(error, "on_error"))
@@ -415,7 +415,7 @@ class Cell(TreeNode["Cell"]):
 
     def _note_interruption(self, exc: BaseException, where: str) -> None:
         """Records that a cancellation, or the end of the program, stopped the actor."""
-        if isinstance(exc, ENDS_PROGRAM):
+        if isinstance(exc, EXIT_EXCEPTIONS):
             self._report().add_cause(Fault(exc, where))
         else:
             self._note_cancelled(where)
@@ -470,7 +470,7 @@ class Cell(TreeNode["Cell"]):
             self._report().add_cause(Fault(exc, "on_start"))
             self.close(drain=False)
             failure = ActorStartError(f"on_start of actor {self.ref} raised {text_of(exc, repr)}")
-            if isinstance(exc, ENDS_PROGRAM):
+            if isinstance(exc, EXIT_EXCEPTIONS):
                 self._mark_stopped(was_started=False)
                 self.host.exit_with(exc)
             else:
@@ -574,7 +574,7 @@ class Cell(TreeNode["Cell"]):
                 self._note_cancelled("on_stop")
                 raise
             self._report().add_fault(Fault(exc, "on_stop"))
-            return exc if isinstance(exc, ENDS_PROGRAM) else None
+            return exc if isinstance(exc, EXIT_EXCEPTIONS) else None
         return None
 
     def _log_slow_stop(self) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from casty.actor import Actor, Context
-from casty.base.exceptions import ENDS_PROGRAM, for_actor, is_cancelled, line_of, safe_exception, text_of
+from casty.base.exceptions import EXIT_EXCEPTIONS, for_actor, is_cancelled, line_of, safe_exception, text_of
 
 HOOKS: dict[str, tuple[str, ...]] = {
     "receive": ("msg", "ctx"),
@@ -38,7 +38,7 @@ async def call_on_stop(actor: Actor[Any]) -> None:
         error = explained(exc, actor.on_stop)
         if error is not raised:
             raise error from exc
-        if not limit.expired() or is_cancelled(error) or isinstance(error, (GeneratorExit, *ENDS_PROGRAM)):
+        if not limit.expired() or is_cancelled(error) or isinstance(error, (GeneratorExit, *EXIT_EXCEPTIONS)):
             raise
         raise _too_long(actor) from exc
     if limit.expired():  # the hook suppressed the cancellation and returned

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from casty.actor import ActorRef, Envelope, Progress, Terminated
-from casty.base.exceptions import ENDS_PROGRAM, for_log, line_of, raise_from_loop, text_of
+from casty.base.exceptions import EXIT_EXCEPTIONS, for_log, line_of, raise_from_loop, text_of
 from casty.base.futures import fail
 from casty.base.logs import Fields, Subject, logger_of
 from casty.errors import (
@@ -236,7 +236,7 @@ class CheckedAsk(LocalAsk):
             logger.error(text, self._actor, asked, kind, text_of(error), exc_info=for_log(error))
             why = text_of(error) if isinstance(error, SerializationError) else text_of(error, repr)
             self.fail(ResultLostError(f"the message was handled, but the reply cannot be copied: {why}"))
-            if isinstance(error, ENDS_PROGRAM):
+            if isinstance(error, EXIT_EXCEPTIONS):
                 raise_from_loop(error)
         else:
             super().reply(copied)

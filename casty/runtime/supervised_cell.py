@@ -20,7 +20,7 @@ from typing import Any
 
 from casty.actor import Actor, Escalate, Restart, Resume, Stop, Supervision
 from casty.base import platform
-from casty.base.exceptions import ENDS_PROGRAM, for_log, is_cancelled, is_torn_down, line_of, safe_exception
+from casty.base.exceptions import EXIT_EXCEPTIONS, for_log, is_cancelled, is_torn_down, line_of, safe_exception
 from casty.base.logs import logger_of
 from casty.runtime.cell import Cell, stop_in_order
 from casty.runtime.construction import give_context
@@ -177,7 +177,7 @@ class SupervisedCell(Cell):
             await stop_in_order(self.children)
 
     def _ends_task(self, error: BaseException) -> bool:
-        return is_torn_down(error, self.task) or is_cancelled(error) or isinstance(error, ENDS_PROGRAM)
+        return is_torn_down(error, self.task) or is_cancelled(error) or isinstance(error, EXIT_EXCEPTIONS)
 
     def _next_pause(self, now: float) -> float | None:
         """Seconds until the next restart; None if there have been too many."""

@@ -89,23 +89,23 @@ async def test_slow_commands_of_the_past_refuse_no_fast_ones(virtual_time: None,
 async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
     """COMMIT-4: in number and in bytes, for any timeout."""
     async with bench() as b:
-        b.applier.refuse_load(AHEAD_MAX + 1, None)  # nothing waits for a callback that is not there
+        b.applier.check_overload(AHEAD_MAX + 1, None)  # nothing waits for a callback that is not there
         go = asyncio.Event()
 
         async def apply(command: object) -> None:
             await go.wait()
 
         b.applier.set_apply_callback(apply)
-        b.applier.refuse_load(AHEAD_MAX, None)
+        b.applier.check_overload(AHEAD_MAX, None)
         with pytest.raises(OverloadedError, match="65,537 commands"):
-            b.applier.refuse_load(AHEAD_MAX + 1, None)
+            b.applier.check_overload(AHEAD_MAX + 1, None)
         b.commit(1, bytes(MEMORY_BYTES_MAX), "x")
         await until(lambda: b.applier.in_store.value == 2)
         with pytest.raises(OverloadedError, match=r"2 commands, 67,1.* bytes"):
-            b.applier.refuse_load(2, None)
+            b.applier.check_overload(2, None)
         go.set()
         await b.applied(2)
-        b.applier.refuse_load(0, 0.0)
+        b.applier.check_overload(0, 0.0)
 
 
 @pytest.mark.extended

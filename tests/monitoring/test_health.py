@@ -102,7 +102,7 @@ async def test_after_a_restart_of_all_a_member_waits_for_the_first_commit(cluste
 async def test_an_impaired_member_is_live_but_not_ready(cluster: Cluster) -> None:
     async def impair(system: DistributedActorSystem) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(type(raft_host_of(system).health), "impairment", "it needs a callback")
+            patch.setattr(type(raft_host_of(system).health), "blocked_reason", "it needs a callback")
             assert system.health() == NodeHealth(True, False, "it is impaired: it needs a callback")
             assert (await scrape_here(system))["node_impaired"] == 1
 

@@ -11,14 +11,14 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Protocol
 
-from casty.base.exceptions import ENDS_PROGRAM, raise_from_loop, text_of
+from casty.base.exceptions import EXIT_EXCEPTIONS, raise_from_loop, text_of
 from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.errors import ApplyError, CastyError, NotExecutedError, StorageError
 from casty.log.apply.backlog import AppliedIndex, Backlog, Item, Proposal, is_small, last_index_of, proposal_at
 from casty.log.apply.callback_applier import CallbackApplier, Sources, StoreCopy
 from casty.log.apply.callbacks import ApplyCallback, Callbacks, CreateSnapshot, RestoreSnapshot
-from casty.log.apply.reentrancy import CallbackCalls
+from casty.log.apply.reentrancy import ReentrancyGuard
 from casty.log.apply.skips import name_of, unreadable
 from casty.log.apply.snapshot_format import SnapshotData, read_chunks, read_contents
 from casty.log.apply.snapshotter import SnapshotSchedule, Snapshotter
@@ -63,7 +63,7 @@ class Applier:
     ) -> None:
         self.in_store = AppliedIndex()
         self.callbacks = Callbacks()
-        self.calls = CallbackCalls()
+        self.calls = ReentrancyGuard()
         self.is_active = False
         """Whether the user has given this node a state. If not, it only keeps the commands for a callback."""
         self.snapshotter = Snapshotter(self.calls, schedule, save, self._snapshot_refusal, self._wake)
@@ -121,10 +121,10 @@ class Applier:
         else:
             self._backlog.add(item)
 
-    def refuse_load(self, ahead: int, seconds: float | None) -> None:
-        """See `CallbackApplier.refuse_load`."""
+    def check_overload(self, ahead: int, seconds: float | None) -> None:
+        """See `CallbackApplier.check_overload`."""
         if self.is_active:
-            self._callback.refuse_load(ahead, seconds)
+            self._callback.check_overload(ahead, seconds)
 
     def applied(self, index: Index) -> asyncio.Future[None]:
         """Like `AppliedIndex.reached`, for both states. A node that is not active waits only for its store."""
@@ -248,5 +248,5 @@ class Applier:
             failure.__cause__ = cause
             self.end(failure)
             self._fatal(failure)
-        if isinstance(cause, ENDS_PROGRAM):
+        if isinstance(cause, EXIT_EXCEPTIONS):
             raise_from_loop(cause)

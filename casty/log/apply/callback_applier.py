@@ -14,14 +14,14 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
-from casty.base.exceptions import ENDS_PROGRAM, for_log, line_of, safe_exception, text_of
+from casty.base.exceptions import EXIT_EXCEPTIONS, for_log, line_of, safe_exception, text_of
 from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.errors import ApplyError, CastyError, CommitUncertainError, OverloadedError, StorageError
 from casty.log.apply import backlog
 from casty.log.apply.backlog import AppliedIndex, Backlog, Proposal, ReadEntries, last_index_of, proposal_at
-from casty.log.apply.callbacks import Callbacks, LogPosition, is_of_computer
-from casty.log.apply.reentrancy import CallbackCalls
+from casty.log.apply.callbacks import Callbacks, LogPosition, is_environment_error
+from casty.log.apply.reentrancy import ReentrancyGuard
 from casty.log.apply.skips import Skips, failed_here, unreadable
 from casty.log.apply.snapshot_format import SnapshotData, read_contents
 from casty.log.apply.snapshotter import Snapshotter
@@ -64,7 +64,7 @@ class ApplyTime:
             self._last = 0.0
             self.is_slow = False
 
-    def note(self, seconds: float) -> None:
+    def record(self, seconds: float) -> None:
         """Adds a measurement. A single high value counts little, because it may be a snapshot or a pause."""
         limit = max(self._last, self.seconds * OUTLIER_FACTOR)
         self.seconds += (min(seconds, limit) - self.seconds) / WINDOW
@@ -109,7 +109,7 @@ class CallbackApplier:
         self,
         sources: Sources,
         callbacks: Callbacks,
-        calls: CallbackCalls,
+        calls: ReentrancyGuard,
         snapshotter: Snapshotter,
         copy_store: Callable[[], StoreCopy],
         fail: Callable[[str, BaseException | None], None],
@@ -150,7 +150,7 @@ class CallbackApplier:
             self.applied.advance(index)
             self._snapshotter.follow(index)
 
-    def refuse_load(self, ahead: int, seconds: float | None) -> None:
+    def check_overload(self, ahead: int, seconds: float | None) -> None:
         """Raises OverloadedError if one more command, behind `ahead` others, would wait too long."""
         if self._apply_time.is_slow and not self.backlog.items:
             self._apply_time.age(asyncio.get_running_loop().time() - self._yield_at)
@@ -200,7 +200,7 @@ class CallbackApplier:
     async def _wait(self) -> None:
         with self._calls.idle():
             await self.backlog.wait()
-        self._others_ran()
+        self._start_time_slice()
 
     async def _wait_for_callback(self) -> None:
         """Waits until nothing is `missing`, or until the end."""
@@ -224,7 +224,7 @@ class CallbackApplier:
             self.applied.advance(index)
             self._in_a_row += 1
             if self._in_a_row >= YIELD_EVERY or time() >= self._yield_at:
-                await self._let_others_run()
+                await self._yield_to_loop()
         if not item.entries:
             self.applied.advance(last_index_of(item))
 
@@ -262,9 +262,9 @@ class CallbackApplier:
         logger.error(text, line_of(error), index, exc_info=for_log(error))
         what = text_of(error, repr)
         # After these two, the callback may have made half of its change, on this node only.
-        if isinstance(error, ENDS_PROGRAM):
+        if isinstance(error, EXIT_EXCEPTIONS):
             self._fail(f"the program ended while the apply callback handled entry {index}", error)
-        elif is_of_computer(error):
+        elif is_environment_error(error):
             self._fail(failed_here(index, entry, f"the apply callback raised {what}"), error)
         else:
             failure = ApplyError(f"entry {index} is committed, but the apply callback raised {what}")
@@ -272,17 +272,17 @@ class CallbackApplier:
             return failure
         return CommitUncertainError(f"the command is committed, but this node has failed: {what}")
 
-    async def _let_others_run(self) -> None:
+    async def _yield_to_loop(self) -> None:
         self._measure()
         with self._calls.idle():
             await asyncio.sleep(0)
-        self._others_ran()
+        self._start_time_slice()
 
     def _measure(self) -> None:
         now = asyncio.get_running_loop().time()
-        self._apply_time.note((now - self._yield_at + YIELD_SECONDS) / self._in_a_row)
+        self._apply_time.record((now - self._yield_at + YIELD_SECONDS) / self._in_a_row)
 
-    def _others_ran(self) -> None:
+    def _start_time_slice(self) -> None:
         self._in_a_row = 0
         self._yield_at = asyncio.get_running_loop().time() + YIELD_SECONDS
 
@@ -329,5 +329,5 @@ class CallbackApplier:
                 raise
             self._fail(f"the snapshot that ends at {index} cannot be restored: {text_of(error, repr)}", error)
             return
-        self._snapshotter.note_restored(snapshot)
+        self._snapshotter.on_restored(snapshot)
         self.applied.advance(index)

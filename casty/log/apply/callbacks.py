@@ -76,7 +76,7 @@ class Callbacks:
         """The present state, to be written in another thread. Raises what the user's function raises."""
         assert self._snapshots is not None, "`has_snapshots` was asked first"
         made = self._snapshots.create()
-        return _of_now(await made if inspect.isawaitable(made) else made)
+        return _capture(await made if inspect.isawaitable(made) else made)
 
     async def restore(self, read: Read, state: Extent) -> None:
         """Replaces the state by that of a snapshot. Raises what the user's function raises."""
@@ -94,18 +94,22 @@ def _second_call(setter: str, old: tuple[object, ...], new: tuple[object, ...]) 
     return RuntimeError(f"{setter}() was called before, with {_listed(old)}; it cannot become {_listed(new)}")
 
 
-_OF_COMPUTER: Final = (OSError, MemoryError, RecursionError, ImportError, SystemError)
-_OF_DATABASE: Final = frozenset({"OperationalError", "InterfaceError", "InternalError"})
+_ENVIRONMENT_ERRORS: Final = (OSError, MemoryError, RecursionError, ImportError, SystemError)
+_DATABASE_ERRORS: Final = frozenset({"OperationalError", "InterfaceError", "InternalError"})
 """The names that PEP 249 gives to the errors of a database that its user has not caused."""
 
 
-def is_of_computer(error: BaseException, depth: int = 8) -> bool:
+def is_environment_error(error: BaseException, depth: int = 8) -> bool:
     """Whether the error, its cause, or an error in its group comes from the computer and not from the
     command. Other members may then have applied the command (spec COMMIT-9)."""
     if not depth:
         return False
     names = [cls.__name__ for cls in type(error).__mro__]
-    if isinstance(error, _OF_COMPUTER) or not _OF_DATABASE.isdisjoint(names) or names[0] == "DatabaseError":
+    if (
+        isinstance(error, _ENVIRONMENT_ERRORS)
+        or not _DATABASE_ERRORS.isdisjoint(names)
+        or names[0] == "DatabaseError"
+    ):
         return True
     cause = error.__cause__ if error.__suppress_context__ else error.__context__
     group = (
@@ -113,10 +117,12 @@ def is_of_computer(error: BaseException, depth: int = 8) -> bool:
         if isinstance(error, BaseExceptionGroup)
         else ()
     )
-    return any(is_of_computer(safe_exception(each), depth - 1) for each in (cause, *group) if each is not None)
+    return any(
+        is_environment_error(safe_exception(each), depth - 1) for each in (cause, *group) if each is not None
+    )
 
 
-def _of_now(state: object) -> State:
+def _capture(state: object) -> State:
     """The state between two commands: takes the first chunk of an iterator, so that it opens its view."""
     if isinstance(state, Iterator):
         chunks = cast("Iterator[bytes]", state)

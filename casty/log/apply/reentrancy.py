@@ -19,7 +19,7 @@ CALLBACK_SECONDS = 1.0
 class _Callback:
     """One run of a callback. The tasks that it starts find it in their context."""
 
-    def __init__(self, calls: CallbackCalls) -> None:
+    def __init__(self, calls: ReentrancyGuard) -> None:
         self.calls = calls
         self.over = asyncio.Event()
 
@@ -27,7 +27,7 @@ class _Callback:
 _callback: ContextVar[_Callback | None] = ContextVar("casty_callback", default=None)
 
 
-class CallbackCalls:
+class ReentrancyGuard:
     """Knows which task runs the callbacks, and which calls wait for their results."""
 
     def __init__(self) -> None:
@@ -65,19 +65,19 @@ class CallbackCalls:
             callback.over.set()
             _callback.reset(token)
 
-    async def refuse_callbacks(self, call: str) -> None:
+    async def check_reentrancy(self, call: str) -> None:
         """Raises ReentrancyError in a callback, because the call would wait for that callback to return.
 
         It does the same in an actor that the callback has asked, directly or through others.
         """
         if self._task is None or self._is_idle:
             return
-        self.refuse_itself(call)
+        self.check_not_in_callback(call)
         if await circle_to_caller(self._task):
             msg = f"an actor that a state machine callback waits for calls {call}, which waits for the callback"
             raise ReentrancyError(msg)
 
-    def refuse_itself(self, call: str) -> None:
+    def check_not_in_callback(self, call: str) -> None:
         """Raises ReentrancyError if a callback makes the call itself."""
         if self._task is not None and self._task is asyncio.current_task():
             msg = f"an apply or snapshot callback awaits {call}, which waits for the callback"
@@ -110,13 +110,13 @@ class CallbackCalls:
         before, self._stuck = self._stuck, {call for call, task in self._open.items() if task in waited_for}
         return [call for call in self._open if call in self._stuck & before and not call.done()]
 
-    async def outlive_callback(self, call: str) -> None:
+    async def wait_for_parent_callback(self, call: str) -> None:
         """Waits until the callback that started the current task has returned, because it may wait for this
         task.
 
         Raises ReentrancyError if it does not return in time.
         """
-        await self.refuse_callbacks(call)
+        await self.check_reentrancy(call)
         within = _callback.get()
         if within is None or within.calls is not self or within.over.is_set():
             return

@@ -8,12 +8,12 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from casty.base.exceptions import ENDS_PROGRAM, raise_from_loop, safe_exception, text_of
+from casty.base.exceptions import EXIT_EXCEPTIONS, raise_from_loop, safe_exception, text_of
 from casty.base.futures import fail, resolve, settle
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.errors import CastyError, SystemStoppedError
-from casty.log.apply.reentrancy import CallbackCalls
+from casty.log.apply.reentrancy import ReentrancyGuard
 from casty.log.apply.snapshot_format import SnapshotData, as_failure
 from casty.raft.types import Index, Snapshot
 
@@ -50,7 +50,7 @@ class SnapshotSchedule:
         """Counts an applied entry of `size` bytes."""
         self.bytes += size
 
-    def note(self, index: Index, size: int) -> None:
+    def record(self, index: Index, size: int) -> None:
         """Notes a snapshot that was saved or restored."""
         self.last_index = max(self.last_index, index)
         self.last_bytes = size
@@ -85,7 +85,7 @@ class Snapshotter:
 
     def __init__(
         self,
-        calls: CallbackCalls,
+        calls: ReentrancyGuard,
         schedule: SnapshotSchedule,
         save: Callable[[Index, SnapshotData], Awaitable[bool]],
         refusal: Callable[[], str | None],
@@ -129,8 +129,8 @@ class Snapshotter:
         if self._schedule.is_due(last_applied):
             self.request_if_possible()
 
-    def note_restored(self, snapshot: Snapshot) -> None:
-        self._schedule.note(snapshot.last_included_index, snapshot.size)
+    def on_restored(self, snapshot: Snapshot) -> None:
+        self._schedule.record(snapshot.last_included_index, snapshot.size)
 
     def refuse(self, reason: str) -> None:
         """Fails the open request, because the state of the callback cannot be taken."""
@@ -149,7 +149,7 @@ class Snapshotter:
             raise self._ended
         if refusal := self._refusal():
             raise _refused(refusal)
-        self._calls.refuse_itself("create_snapshot()")
+        self._calls.check_not_in_callback("create_snapshot()")
         return self._request()
 
     def replace(self) -> asyncio.Future[bool]:
@@ -166,11 +166,11 @@ class Snapshotter:
     def _request(self) -> asyncio.Future[bool]:
         if self._wanted is None:
             self._wanted = asyncio.get_running_loop().create_future()
-            self._wanted.add_done_callback(self._note_outcome)
+            self._wanted.add_done_callback(self._record_outcome)
             self._wake()
         return self._wanted
 
-    def _note_outcome(self, snapshot: asyncio.Future[bool]) -> None:
+    def _record_outcome(self, snapshot: asyncio.Future[bool]) -> None:
         error = snapshot.exception() if not snapshot.cancelled() else None
         self.failure = text_of(error, repr) if error is not None and self._ended is None else ""
         self.failures += bool(self.failure)
@@ -198,7 +198,7 @@ class Snapshotter:
             if self._calls.ends_task(error):
                 raise
             fail(wanted, as_failure(error))
-            if isinstance(error, ENDS_PROGRAM):
+            if isinstance(error, EXIT_EXCEPTIONS):
                 raise_from_loop(error)
         else:
             if data is None:
@@ -211,7 +211,7 @@ class Snapshotter:
     async def _save_state(self, index: Index, data: SnapshotData) -> bool:
         is_saved = await self._save(index, data)
         if is_saved:
-            self._schedule.note(index, data.size)
+            self._schedule.record(index, data.size)
         return is_saved
 
     def _saved(self, wanted: asyncio.Future[bool], saving: asyncio.Task[bool]) -> None:

@@ -40,7 +40,7 @@ class LeaderRoute(ABC):
 
     @property
     @abstractmethod
-    def home(self) -> ClusterId | None:
+    def bound_cluster_id(self) -> ClusterId | None:
         """The cluster whose leader it is."""
 
     @abstractmethod

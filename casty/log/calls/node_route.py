@@ -23,8 +23,8 @@ class NodeRoute(LeaderRoute):
         cluster.on_leader(lambda: self.follow(cluster.leader_id))
 
     @property
-    def home(self) -> ClusterId | None:
-        return self._cluster.home
+    def bound_cluster_id(self) -> ClusterId | None:
+        return self._cluster.bound_cluster_id
 
     def require(self) -> NodeId:
         me = self._endpoint.identity.node_id

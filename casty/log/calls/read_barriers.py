@@ -11,7 +11,7 @@ from typing import Any
 
 from casty.actor import Context
 from casty.base.containers import OrderedSet
-from casty.base.deadlines import OverdueError
+from casty.base.deadlines import DeadlineExceededError
 from casty.base.futures import settle
 from casty.base.text import shown
 from casty.errors import CastyError, NotExecutedError, ProtocolError, SerializationError
@@ -36,7 +36,7 @@ class ReadBarriers:
         self._for_both: Waiters = OrderedSet()
         """The reads that share the next question to the leader, by the states that they wait for."""
         self._is_reading = False
-        self.questions = 0
+        self.rounds = 0
         """How many have begun. Reads that come at the same count may share one barrier."""
 
     async def wait(self, seconds: float) -> None:
@@ -61,7 +61,7 @@ class ReadBarriers:
             node.create_task(self._read_for_all())
         try:
             await node.deadlines.wait(passed, node.loop.time() + seconds)
-        except OverdueError:
+        except DeadlineExceededError:
             raise NotExecutedError(f"no leader has answered a read within {seconds:g} s") from None
         finally:
             waiters.discard(passed)
@@ -71,7 +71,7 @@ class ReadBarriers:
         applier = self._host.applier
         try:
             while self._for_store or self._for_both:
-                self.questions += 1
+                self.rounds += 1
                 for_store, self._for_store = self._for_store, OrderedSet()
                 for_both, self._for_both = self._for_both, OrderedSet()
                 try:

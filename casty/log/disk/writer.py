@@ -50,7 +50,7 @@ WAIT_SECONDS = 0.001
 PAUSE_SECONDS = 0.1
 """How long it does not wait after a write that took longer."""
 
-SAVED_PAUSES = 5
+BACKOFF_CREDITS = 5
 """The time without such a write counts for up to so many later pauses, because a fast disk has slow writes,
 too."""
 
@@ -72,7 +72,7 @@ async def open_storage(
     try:
         files, recovered = await asyncio.shield(opening)
     except asyncio.CancelledError:
-        opening.add_done_callback(_close_again)
+        opening.add_done_callback(_close_abandoned)
         raise
     return files, files.node_id, recovered
 
@@ -104,7 +104,7 @@ def _open(
         raise
 
 
-def _close_again(opening: asyncio.Future[tuple[FileStorage, Recovered]]) -> None:
+def _close_abandoned(opening: asyncio.Future[tuple[FileStorage, Recovered]]) -> None:
     """Closes a storage that was opened after its caller was cancelled."""
     if not opening.cancelled() and opening.exception() is None:
         opening.result()[0].close()
@@ -182,20 +182,20 @@ class LogWriter:
         try:
             batch = self._finished.get(timeout=WAIT_SECONDS)
         except Empty:
-            earliest = self._loop.time() - SAVED_PAUSES * PAUSE_SECONDS
+            earliest = self._loop.time() - BACKOFF_CREDITS * PAUSE_SECONDS
             self._waits_from = max(self._waits_from, earliest) + PAUSE_SECONDS
             self._is_waiting = False
             self._report()  # the thread may have finished before it could see that
         else:
             self._is_waiting = False
-            self._note(batch)
+            self._on_durable(batch)
 
     def _report(self) -> None:
         """Reports the batches that have been finished, if they were not reported yet."""
         while not self._finished.empty():
-            self._note(self._finished.get())
+            self._on_durable(self._finished.get())
 
-    def _note(self, batch: _Batch) -> None:
+    def _on_durable(self, batch: _Batch) -> None:
         self._open -= batch.size
         if self._open:
             self._busy_since = self._loop.time()
@@ -241,19 +241,19 @@ class LogWriter:
         try:
             self._storage.write(batch)
         except StorageError as error:
-            self._tell(self._failed, error)
+            self._notify_loop(self._failed, error)
             return False
         except Exception as error:  # without this, a bug in the storage would look like a slow disk
             failure = StorageError(f"the storage failed: {error!r}")
             failure.__cause__ = error
-            self._tell(self._failed, failure)
+            self._notify_loop(self._failed, failure)
             return False
         self._finished.put(_Batch(len(batch), max([write.token for write in batch]), self._uptime() - began))
         if not self._is_waiting:
-            self._tell(self._report)
+            self._notify_loop(self._report)
         return True
 
-    def _tell[*Ts](self, callback: Callable[[*Ts], None], *values: *Ts) -> None:
+    def _notify_loop[*Ts](self, callback: Callable[[*Ts], None], *values: *Ts) -> None:
         try:
             self._loop.call_soon_threadsafe(callback, *values)
         except RuntimeError:  # the loop is closed, so nothing waits for the result

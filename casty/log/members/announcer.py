@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from casty.log.members.identity import ClusterIdentity
-from casty.log.members.schemas import Compatibility
+from casty.log.members.schemas import MemberSchemas
 from casty.log.members.stale_data_guard import StaleDataGuard
 from casty.network.mesh import Mesh
 from casty.network.node import Node
@@ -30,7 +30,7 @@ class Announcer:
         mesh: Mesh,
         cluster: ClusterIdentity,
         stale_data: StaleDataGuard,
-        compatibility: Compatibility,
+        compatibility: MemberSchemas,
     ) -> None:
         self._node = node
         self._mesh = mesh
@@ -82,7 +82,7 @@ class Announcer:
             self.announce()
             self._cluster.notify_leader_observers()
 
-    def note_commands(self) -> None:
+    def on_schema_changed(self) -> None:
         """Tells the others that this node can read other commands than before."""
         self._compatibility.renew()
         if self._node.is_started:

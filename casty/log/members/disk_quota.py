@@ -1,4 +1,4 @@
-"""`DiskWatch` keeps the disks of a cluster from filling up, and reports a slow one (spec REQUEST-9).
+"""`DiskQuota` keeps the disks of a cluster from filling up, and reports a slow one (spec REQUEST-9).
 
 How it works. Each member measures its room once a second, and tells it to the others. The room is the free
 space beyond the reserve. A fast writer could use it up between two measurements, so each member also counts the
@@ -60,7 +60,7 @@ SNAPSHOT_SECONDS: Final = 60.0
 """While space is low, a short log is compacted this often, too: its commands may have deleted much."""
 
 
-class DiskWatch(MeshObserver):
+class DiskQuota(MeshObserver):
     """The room on the disks of all members, and the speed of this one."""
 
     def __init__(
@@ -116,7 +116,7 @@ class DiskWatch(MeshObserver):
         if self.space is None:
             self._health.report(None, None)
         else:
-            self._health.report(int(self._room(self._node.server)), self.space.margin)
+            self._health.report(int(self._headroom(self._node.server)), self.space.margin)
 
     async def _measure(self, storage: FileStorage, mark: int) -> None:
         """A real disk may hang, so it is asked in a thread. If it fails, the next write reports that."""
@@ -145,7 +145,7 @@ class DiskWatch(MeshObserver):
         self._margins[server] = margin
         self._least = min(self._limits.values())
 
-    def _room(self, server: ServerId, margin_share: float = 0.0) -> float:
+    def _headroom(self, server: ServerId, margin_share: float = 0.0) -> float:
         return self._limits.get(server, inf) - self._spent + margin_share * self._margins.get(server, 0)
 
     def _warn(self, space: Space) -> None:
@@ -169,7 +169,7 @@ class DiskWatch(MeshObserver):
     @property
     def is_low(self) -> bool:
         """Whether this disk has little room. Then no entries stay in the log behind a snapshot."""
-        return self.space is not None and self._room(self._node.server) < self.space.warning
+        return self.space is not None and self._headroom(self._node.server) < self.space.warning
 
     def _compact(self) -> None:
         """Requests a snapshot if space is low, and if the snapshot probably fits and frees enough.
@@ -184,21 +184,21 @@ class DiskWatch(MeshObserver):
                 self._compacted_at = -inf
                 snapshotter.request_if_possible()
             return
-        is_long = snapshotter.unsaved_bytes >= max(space.margin // 8, self._room(self._node.server))
+        is_long = snapshotter.unsaved_bytes >= max(space.margin // 8, self._headroom(self._node.server))
         if (is_long and space.free > space.snapshot) or now >= self._compacted_at + SNAPSHOT_SECONDS:
             self._compacted_at = now
             snapshotter.request_if_possible()
 
-    def taken(self, request: AppendEntriesRequest) -> AppendEntriesRequest | None:
+    def accept_entries(self, request: AppendEntriesRequest) -> AppendEntriesRequest | None:
         """The request with the first entries that this disk takes now; None if it takes none.
 
         The leader sends the others again.
         """
         cost, me = COST * sum(map(size_of, request.entries)), self._node.server
-        if self._spent + cost > self._least and cost > self._room(me) and self.space is not None:
+        if self._spent + cost > self._least and cost > self._headroom(me) and self.space is not None:
             self._compact()
             if not self._full_voters(COST * ENTRY_BYTES):
-                free = 0 if self._snapshotter.is_busy else self._room(me) + self.space.reserve
+                free = 0 if self._snapshotter.is_busy else self._headroom(me) + self.space.reserve
                 costs = [
                     each for each in accumulate(COST * size_of(e) for e in request.entries) if each <= free
                 ]
@@ -218,7 +218,7 @@ class DiskWatch(MeshObserver):
         """The voters without that much room, if the other connected ones are no majority."""
         voters, me = self._health.voters, self._node.server
         here = [voter for voter in voters if voter == me or self._mesh.routes.of(voter.node_id)]
-        full: list[str] = [voter.node_id for voter in here if self._room(voter, margin_share) < cost]
+        full: list[str] = [voter.node_id for voter in here if self._headroom(voter, margin_share) < cost]
         return full if len(here) - len(full) < majority(len(voters)) else []
 
     @property
@@ -226,7 +226,7 @@ class DiskWatch(MeshObserver):
         """Why a leader must refuse even the smallest command; None if it need not."""
         return _reason(self._full_voters(COST * ENTRY_BYTES))
 
-    def has_room(self, size: int) -> bool:
+    def has_space(self, size: int) -> bool:
         """Whether all disks have room for `size` more bytes of entries. This is cheap."""
         return self._spent + COST * (size + ENTRY_BYTES) <= self._least
 
@@ -234,7 +234,7 @@ class DiskWatch(MeshObserver):
         """Whether this disk can physically take `size` more bytes, and keeps half of its margin free."""
         space = self.space
         cost = COST * (size + ENTRY_BYTES)
-        return space is None or self._room(self._node.server) + space.reserve - cost > space.margin // 2
+        return space is None or self._headroom(self._node.server) + space.reserve - cost > space.margin // 2
 
     def refusal(self, size: int, margin_share: float = 0.0) -> NotExecutedError | None:
         """Why this leader must not append `size` bytes, which may use that share of the margins; None if it
@@ -242,17 +242,17 @@ class DiskWatch(MeshObserver):
 
         If only its own disk is full, it hands over or waits for its compaction. The error is no DiskFullError.
         """
-        if self.has_room(size):
+        if self.has_space(size):
             return None
         cost = COST * (size + ENTRY_BYTES)
         if reason := _reason(self._full_voters(cost, margin_share)):
             return DiskFullError(reason)
-        if (space := self.space) is None or cost <= self._room(self._node.server, margin_share):
+        if (space := self.space) is None or cost <= self._headroom(self._node.server, margin_share):
             return None
         measured = space.room + int(margin_share * space.margin)
         if cost <= measured or self._node.loop.time() < self._compacted_at + COMPACTION_SECONDS:
             cost = max(cost, measured + COST * space.log)  # an equal disk would soon hand back
-        successor = self._policy.successor(lambda server: self._room(server, margin_share) >= cost)
+        successor = self._policy.successor(lambda server: self._headroom(server, margin_share) >= cost)
         if successor is not None:
             self._policy.transfer(successor, "its own disk is full")
         return NotExecutedError(f"the disk of the leader, {self._node.known_as}, is full")

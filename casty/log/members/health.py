@@ -45,7 +45,7 @@ class Condition(NamedTuple):
     """What speaks against a member as the leader, the gravest first. So a lower condition is a better one."""
 
     is_full: bool = False
-    is_impaired: bool = False
+    is_blocked: bool = False
     is_unready: bool = False
 
 
@@ -80,19 +80,19 @@ class Health(MeshObserver):
         self._platform = platform.current()
         self._reports: dict[ServerId, Report | None] = {}
         """Of each connected member; None if it tells nothing."""
-        self._skewed_ticks = self._impaired_ticks = 0
+        self._skewed_ticks = self._blocked_ticks = 0
         mesh.subscribe(self)
         node.on_tick(self._tick)
 
     @property
-    def impairment(self) -> str | None:
+    def blocked_reason(self) -> str | None:
         """Why this member cannot apply the log; None if it can.
 
         A member without any state only keeps the log, as the user wants it.
         """
         return self._applier.missing if self._applier.is_active else None
 
-    def note_check(self, code: int | None, *, is_ready: bool) -> None:
+    def record_check(self, code: int | None, *, is_ready: bool) -> None:
         """The others learn a change at once, because they choose the leader by it."""
         is_changed = is_ready != self.is_ready
         self.is_ready = is_ready
@@ -127,7 +127,7 @@ class Health(MeshObserver):
             self._node.identity.node_id,
             (),
             clock=wall_clock(),
-            impaired=bool(self.impairment) or None,
+            impaired=bool(self.blocked_reason) or None,
             room=None if room is None else max(0, room),
             shortfall=None if room is None or room >= 0 else -room,
             margin=margin,
@@ -190,21 +190,23 @@ class Health(MeshObserver):
     def _warn(self) -> None:
         skew, me = self.skew, self._node.known_as
         self._skewed_ticks = self._skewed_ticks + 1 if abs(skew) > SKEW_SECONDS else 0
-        self._impaired_ticks = self._impaired_ticks + 1 if self.impairment else 0
+        self._blocked_ticks = self._blocked_ticks + 1 if self.blocked_reason else 0
         if self._skewed_ticks >= WARN_TICKS:
             where = "ahead of" if skew > 0 else "behind"
             self._log.warning(
                 f"the clock of {me} is {abs(skew):,.1f} s {where} those of the voters", key=("skew",)
             )
-        if self._impaired_ticks >= WARN_TICKS:
-            self._log.error(f"{me} applies nothing more: {self.impairment}", key=("impaired",), on_change=True)
+        if self._blocked_ticks >= WARN_TICKS:
+            self._log.error(
+                f"{me} applies nothing more: {self.blocked_reason}", key=("impaired",), on_change=True
+            )
 
     # --------------------------------------------------------------------------------------- the conditions
 
     @property
     def condition(self) -> Condition:
         """That of this member."""
-        return Condition(self._is_full, bool(self.impairment), not self.is_ready)
+        return Condition(self._is_full, bool(self.blocked_reason), not self.is_ready)
 
     @property
     def connected(self) -> Collection[ServerId]:

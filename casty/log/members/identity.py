@@ -9,7 +9,7 @@ from casty.base.logs import logger_of
 from casty.errors import ProtocolError
 from casty.log.loop import RaftLoop
 from casty.log.members.health import wall_clock
-from casty.log.members.poison_messages import Crashes
+from casty.log.members.poison_messages import PoisonDetector
 from casty.log.members.schema_gossip import SchemaGossip
 from casty.log.members.stale_data_guard import StaleDataGuard
 from casty.network.cluster_binding import ClusterBinding
@@ -36,7 +36,7 @@ class ClusterIdentity(MeshObserver):
         loop: RaftLoop,
         stale_data: StaleDataGuard,
         schemas: SchemaGossip,
-        crashes: Crashes,
+        crashes: PoisonDetector,
     ) -> None:
         self.binding = ClusterBinding()
         self._node = node
@@ -62,7 +62,7 @@ class ClusterIdentity(MeshObserver):
         return self.configuration.cluster_id if self.configuration is not None else None
 
     @property
-    def home(self) -> ClusterId | None:
+    def bound_cluster_id(self) -> ClusterId | None:
         """The cluster that gets this node's commands: that of its log, else the one that it is a client of."""
         return self.cluster_id or self.binding.cluster_id
 
@@ -92,7 +92,7 @@ class ClusterIdentity(MeshObserver):
         """
         if self.gets_log or self._reported_leader is None:
             return self.followed
-        routes, home = self._mesh.routes, self.home
+        routes, home = self._mesh.routes, self.bound_cluster_id
         connection = routes.to(self._reported_leader, "actor")
         if connection is None or connection.server is None or connection.role < MEMBER:
             return None
@@ -118,7 +118,7 @@ class ClusterIdentity(MeshObserver):
     def complete(self, hello: Hello) -> Hello:
         """This node's hello, with the optional fields about its cluster and its clock."""
         if not hello.member:
-            return hello._replace(client_of=self.home)
+            return hello._replace(client_of=self.bound_cluster_id)
         ancestors = self.configuration.ancestors if self.configuration is not None else b""
         options = self._node.options
         return hello._replace(
@@ -139,9 +139,9 @@ class ClusterIdentity(MeshObserver):
         """The commands that this node can read; None if it takes no part in Raft (spec PEER-16)."""
         return self._schemas.readable_commands
 
-    def rejection_of_data(self, hello: Hello) -> str | None:
+    def stale_data_reason(self, hello: Hello) -> str | None:
         """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
-        return self._stale_data.rejection_of_data(hello)
+        return self._stale_data.stale_data_reason(hello)
 
     def is_preferred(self, hello: Hello, incumbent: Connection) -> bool:
         """Whether the cluster needs the sender more than a connected process with its node id (spec
@@ -160,7 +160,7 @@ class ClusterIdentity(MeshObserver):
 
         A member without a log refuses no cluster, because any may add it. But it sends commands only to one.
         """
-        before, dial, seeds = self.home, connection.dial, self._mesh.address_book.seeds
+        before, dial, seeds = self.bound_cluster_id, connection.dial, self._mesh.address_book.seeds
         theirs, is_client = (
             hello.cluster_id if hello.member else hello.client_of,
             not self._node.identity.member,
@@ -174,14 +174,14 @@ class ClusterIdentity(MeshObserver):
             # A member also dials back the strangers that a client refuses.
             is_dialled = (dial if is_client else seed) is not None
             self.binding.meet(hello, seed, is_dialled=is_dialled, has_leader=self.leader_id is not None)
-            if self.home != before:
-                self._change_home(before, connection)
-        if is_client and (error := cluster_mismatch(hello.node_id, theirs, self.home, "CLIENT-1")):
+            if self.bound_cluster_id != before:
+                self._switch_cluster(before, connection)
+        if is_client and (error := cluster_mismatch(hello.node_id, theirs, self.bound_cluster_id, "CLIENT-1")):
             raise error
 
-    def _change_home(self, before: ClusterId | None, via: Connection) -> None:
+    def _switch_cluster(self, before: ClusterId | None, via: Connection) -> None:
         """Leaves the nodes of all other clusters, and tells the other clients."""
-        home, self._reported_leader = self.home, None
+        home, self._reported_leader = self.bound_cluster_id, None
         assert home is not None, "this node has met a member"
         if before is not None:
             text = "%s follows the cluster %s at %s, which replaces %s. Its open commands are uncertain"
@@ -216,14 +216,14 @@ class ClusterIdentity(MeshObserver):
             connection.cluster_id = message.cluster_id
             self._discover()
         if (
-            connection.cluster_id in (None, self.home)
+            connection.cluster_id in (None, self.bound_cluster_id)
             and message.client_of is None
             and message.clock is None
             and not message.leaving
         ):
-            self._note_leader(connection.node_id, message.leader)
+            self._record_leader(connection.node_id, message.leader)
 
-    def _note_leader(self, sender: NodeId, leader: NodeId | None) -> None:
+    def _record_leader(self, sender: NodeId, leader: NodeId | None) -> None:
         """Notes the leader that a member names. If it names none, it does not lead itself."""
         if leader != self._reported_leader and (leader is not None or sender == self._reported_leader):
             self._reported_leader = leader

@@ -15,7 +15,7 @@ from typing import Final
 from casty.base.logs import logger_of
 from casty.log.loop import RaftLoop
 from casty.log.members.health import Condition, Health
-from casty.log.members.schemas import Compatibility
+from casty.log.members.schemas import MemberSchemas
 from casty.network.node import Node
 from casty.raft.events import Outcome, TransferRequested
 from casty.raft.types import NodeId, ServerId
@@ -38,14 +38,14 @@ So a leader hands over only if it is unready at so many ticks after that commit.
 class LeaderPolicy:
     """Ranks the voters by their condition, by the recent messages that they can run, and by their logs."""
 
-    def __init__(self, node: Node, loop: RaftLoop, health: Health, compatibility: Compatibility) -> None:
+    def __init__(self, node: Node, loop: RaftLoop, health: Health, compatibility: MemberSchemas) -> None:
         self._node = node
         self._loop = loop
         self._health = health
         self._compatibility = compatibility
         self._gains = deque([Counter[int]()], maxlen=MEMORY_TICKS)
         """For each tick, by the checksum of other code: how many more messages it could have run than this."""
-        self._hand_overs: deque[float] = deque()
+        self._transfer_times: deque[float] = deque()
         """When this member began its recent ones."""
         self._transfer: asyncio.Future[Outcome] | None = None
         self._unready_ticks = 0
@@ -60,11 +60,11 @@ class LeaderPolicy:
 
         def is_better(server: ServerId) -> bool:
             has_callback = self._compatibility.has_callback(server)
-            return health.condition_of(server) < mine and (has_callback or not mine.is_impaired)
+            return health.condition_of(server) < mine and (has_callback or not mine.is_blocked)
 
-        is_unfit = mine.is_impaired or self._unready_ticks >= UNREADY_TICKS
+        is_unfit = mine.is_blocked or self._unready_ticks >= UNREADY_TICKS
         if is_unfit and (successor := self.successor(is_better)) is not None:
-            self.transfer(successor, health.impairment or "it is not ready")
+            self.transfer(successor, health.blocked_reason or "it is not ready")
 
     def count(self, code: int, messages: int) -> None:
         """Notes messages that the code with this checksum can run, and this code cannot; negative for the
@@ -87,7 +87,7 @@ class LeaderPolicy:
 
     def successor(self, is_wanted: Callable[[ServerId], bool]) -> NodeId | None:
         """The best of the wanted voters; None if there is none, or if this member must not hand over now."""
-        if self.is_handing_over or self._is_limited():
+        if self.is_transferring or self._is_limited():
             return None
         return next((server.node_id for server in self._ranking() if is_wanted(server)), None)
 
@@ -111,19 +111,19 @@ class LeaderPolicy:
 
     def _is_limited(self) -> bool:
         """Each hand-over stops all writes for a moment. So the pause doubles with each recent one."""
-        now, recent = self._node.loop.time(), self._hand_overs
+        now, recent = self._node.loop.time(), self._transfer_times
         while recent and recent[0] <= now - MEMORY_TICKS:
             recent.popleft()
         return bool(recent) and now < recent[-1] + 2 ** len(recent)
 
     @property
-    def is_handing_over(self) -> bool:
+    def is_transferring(self) -> bool:
         """Whether a transfer of `transfer` is under way."""
         return self._transfer is not None and not self._transfer.done()
 
     def transfer(self, successor: NodeId, why: str) -> None:
         """Lets a voter lead that `successor` has just returned."""
         logger.info("%s lets %s lead: %s", self._node.known_as, successor, why)
-        self._hand_overs.append(self._node.loop.time())
+        self._transfer_times.append(self._node.loop.time())
         self._transfer = self._node.loop.create_future()
         self._loop.post(TransferRequested(self._transfer, successor))

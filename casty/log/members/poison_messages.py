@@ -1,4 +1,4 @@
-"""`Crashes` finds a message that ends the process, and sets it aside (ACTOR-86, spec REPLICA-17).
+"""`PoisonDetector` finds a message that ends the process, and sets it aside (ACTOR-86, spec REPLICA-17).
 
 How it works. While a message runs, its id is in a memory-mapped file, which outlives the process. At the next
 start, the member tells that id to the others. The message is then a suspect on each of them, until it has run
@@ -40,7 +40,7 @@ CRASHES_MAX: Final = 32
 _CRASH: Final = struct.Struct(">QQ")
 """The id of the message, and the time of the next start in seconds since 1970."""
 
-_NOTE_BYTES: Final = 8
+_MARKER_BYTES: Final = 8
 _WAS_SUSPECT: Final = 1
 """The lowest bit of an id in the file or in a hello."""
 
@@ -54,16 +54,16 @@ def id_of(name: str, address: str, identity: bytes) -> int:
     return crc32(identity, crc32(address.encode())) << 32 | crc32(name.encode()) & _NAME_BITS
 
 
-class Crashes(MeshObserver):
+class PoisonDetector(MeshObserver):
     """The recent crashes of this member, and of those that it has met."""
 
     def __init__(self, node: Node, mesh: Mesh) -> None:
         self._node = node
         self._platform = platform.current()
-        self._note = memoryview(bytearray(_NOTE_BYTES)).cast("Q")
+        self._marker = memoryview(bytearray(_MARKER_BYTES)).cast("Q")
         self._own: list[tuple[int, int]] = []
         self._suspects: dict[int, int] = {}
-        self._set_aside: dict[int, int] = {}
+        self._quarantined: dict[int, int] = {}
         """Both have the time of the crash for each id."""
         self._all: set[tuple[int, int]] = set()
         mesh.subscribe(self)
@@ -73,24 +73,26 @@ class Crashes(MeshObserver):
         """Reads what the last process has left. The node holds the lock of the directory."""
         try:
             data = (self._platform.disk or Disk()).map(
-                directory / FILE, _NOTE_BYTES + CRASHES_MAX * _CRASH.size
+                directory / FILE, _MARKER_BYTES + CRASHES_MAX * _CRASH.size
             )
         except OSError as error:
             logger.warning("%s will not know a message that ends its process: %s", self._node.known_as, error)
             return
-        self._note = data[:_NOTE_BYTES].cast("Q")
-        if self._note[0]:
+        self._marker = data[:_MARKER_BYTES].cast("Q")
+        if self._marker[0]:
             text = "the last process of %s has ended while the message %016x of a replicated actor ran"
-            logger.warning(text, self._node.known_as, self._note[0] & ~_WAS_SUSPECT)
-            latest = _CRASH.pack(self._note[0], max(0, int(self._platform.time())))
-            data[_NOTE_BYTES:] = latest + bytes(data[_NOTE_BYTES : -_CRASH.size])
-            self._note[0] = 0
-        self._own = list(_CRASH.iter_unpack(data[_NOTE_BYTES:]))
+            logger.warning(text, self._node.known_as, self._marker[0] & ~_WAS_SUSPECT)
+            latest = _CRASH.pack(self._marker[0], max(0, int(self._platform.time())))
+            data[_MARKER_BYTES:] = latest + bytes(data[_MARKER_BYTES : -_CRASH.size])
+            self._marker[0] = 0
+        self._own = list(_CRASH.iter_unpack(data[_MARKER_BYTES:]))
         self._learn(self.recent())
 
     def recent(self) -> bytes:
         """This member's crashes, for its hello."""
-        return b"".join(_CRASH.pack(noted, time) for noted, time in self._own if noted and self._counts(time))
+        return b"".join(
+            _CRASH.pack(marker, time) for marker, time in self._own if marker and self._counts(time)
+        )
 
     def peer_up(self, connection: Connection) -> None:
         if (hello := connection.hello) is not None and hello.member:
@@ -98,10 +100,10 @@ class Crashes(MeshObserver):
                 self._learn(hello.crashes[: CRASHES_MAX * _CRASH.size])
 
     def _learn(self, crashes: bytes) -> None:
-        for noted, time in set(_CRASH.iter_unpack(crashes)) - self._all:
-            self._all.add((noted, time))
-            known = self._set_aside if noted & _WAS_SUSPECT else self._suspects
-            known[noted & ~_WAS_SUSPECT] = time
+        for marker, time in set(_CRASH.iter_unpack(crashes)) - self._all:
+            self._all.add((marker, time))
+            known = self._quarantined if marker & _WAS_SUSPECT else self._suspects
+            known[marker & ~_WAS_SUSPECT] = time
         self._forget_old()
 
     def _counts(self, time: int, seconds: int = CRASH_SECONDS) -> bool:
@@ -109,8 +111,8 @@ class Crashes(MeshObserver):
 
     def _forget_old(self) -> None:
         if self._all:
-            self._all = {(noted, time) for noted, time in self._all if self._counts(time)}
-            self._set_aside = {each: time for each, time in self._set_aside.items() if self._counts(time)}
+            self._all = {(marker, time) for marker, time in self._all if self._counts(time)}
+            self._quarantined = {each: time for each, time in self._quarantined.items() if self._counts(time)}
             self._suspects = {
                 each: time for each, time in self._suspects.items() if self._counts(time, SUSPECT_SECONDS)
             }
@@ -123,9 +125,9 @@ class Crashes(MeshObserver):
         """Why a stored message must wait because of other messages for actors of its name; None if it may
         run."""
         name = message_id & _NAME_BITS
-        if message_id in self._set_aside:
+        if message_id in self._quarantined:
             return None
-        if sum(each & _NAME_BITS == name for each in self._set_aside) > 1:
+        if sum(each & _NAME_BITS == name for each in self._quarantined) > 1:
             return f"several messages for actors of this name have ended processes within {CRASH_SECONDS} s"
         if not is_committed and any(each & _NAME_BITS == name for each, _ in self._all):
             return "it waits for its commit, so that it has the same id after a crash"
@@ -133,12 +135,12 @@ class Crashes(MeshObserver):
 
     def enter(self, message_id: int) -> bool:
         """Notes that the message runs until `leave`. Returns False instead if it is set aside."""
-        if message_id in self._set_aside:
+        if message_id in self._quarantined:
             return False
-        self._note[0] = (
+        self._marker[0] = (
             message_id if self._suspects.pop(message_id, None) is None else message_id | _WAS_SUSPECT
         )
         return True
 
     def leave(self) -> None:
-        self._note[0] = 0
+        self._marker[0] = 0

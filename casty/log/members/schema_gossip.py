@@ -6,7 +6,7 @@ from zlib import crc32
 
 from casty.errors import ProtocolError
 from casty.log.disk.writer import LogStorage
-from casty.log.members.schemas import Compatibility
+from casty.log.members.schemas import MemberSchemas
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.node import Node
@@ -17,9 +17,9 @@ from casty.wire.messages import Peers
 
 
 class SchemaGossip(MeshObserver):
-    """Keeps `Compatibility` up to date, and refuses members that run an incompatible version."""
+    """Keeps `MemberSchemas` up to date, and refuses members that run an incompatible version."""
 
-    def __init__(self, node: Node, mesh: Mesh, log_storage: LogStorage, compatibility: Compatibility) -> None:
+    def __init__(self, node: Node, mesh: Mesh, log_storage: LogStorage, compatibility: MemberSchemas) -> None:
         self._node = node
         self._mesh = mesh
         self._log_storage = log_storage

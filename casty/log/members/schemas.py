@@ -1,4 +1,4 @@
-"""`Compatibility` decides which commands may enter the log: those that every member can read (spec REQUEST-6).
+"""`MemberSchemas` decides which commands may enter the log: those that every member can read (spec REQUEST-6).
 
 Each member tells the others its schema. While a member is away, its last schema counts. A member that was never
 heard of counts as one like this node, because the cluster must work without it.
@@ -14,7 +14,7 @@ from casty.raft.types import Configuration, NodeId, ServerId
 from casty.wire.member_schema import CALLBACK, STORE, Schema, Shape, first_unreadable
 
 
-class Compatibility:
+class MemberSchemas:
     """The schemas of the members. Almost always they are all alike, and then no command is looked at.
 
     `describe` returns the schema of this node.
@@ -26,7 +26,7 @@ class Compatibility:
         self.batch_refusal = ""
         """Why no batch may be appended; empty if one may."""
         self.may_differ = False
-        """False only if `other_codes` is empty. It is cheap enough for each message."""
+        """False only if `other_versions` is empty. It is cheap enough for each message."""
         self._describe = describe
         self._here: Schema | None = None
         self._encoded: bytes | None = None
@@ -95,7 +95,7 @@ class Compatibility:
         """Whether `members` has all other servers of the configuration."""
         return len(self.members) == len(self._servers) - 1
 
-    def other_codes(self) -> dict[int, Schema]:
+    def other_versions(self) -> dict[int, Schema]:
         """The schemas of the members that differ from this node, by their checksums."""
         servers = sorted(self._servers & self._schemas.keys())
         schemas = {self._checksums[server]: self._schemas[server] for server in servers}

@@ -1,4 +1,4 @@
-"""`RollbackDetector` detects peers that started with an older copy of their data directory (HELLO-10, HELLO-11,
+"""Detects peers that restarted from a stale copy of their data directory (spec HELLO-10, HELLO-11,
 PEER-11). Pure.
 
 How it works. A directory's revision rises with each write and with each start of its process. It is reported
@@ -34,7 +34,7 @@ REMEDY: Final = (
 )
 
 
-class RollbackDetector:
+class StaleDataDetector:
     """The revisions that peers have reported, and the last one that this node has reported."""
 
     def __init__(self, known: Iterable[PeerRevision] = ()) -> None:
@@ -43,7 +43,7 @@ class RollbackDetector:
         self._earlier: dict[ServerId, frozenset[bytes]] = {}
         """The boots before the known one. Their processes have ended, but a late hello may still arrive."""
         self._is_new = False
-        self._said: int | None = None
+        self._advertised: int | None = None
 
     def rejection(
         self, server: ServerId, boot_id: bytes, revision: int | None, boots: Sequence[Boot] = ()
@@ -54,32 +54,32 @@ class RollbackDetector:
         reach. An exception is a boot that the known boot descends from.
         """
         known = self._known.get(server)
-        if known is None or (why := _flaw(known, boot_id, revision, boots[:BOOTS_MAX])) is None:
+        if known is None or (why := _staleness_reason(known, boot_id, revision, boots[:BOOTS_MAX])) is None:
             return None
         if boot_id not in self._earlier.get(server, ()):
             self._refuse(known, boot_id)
         return f"the data directory of node {server.node_id} is an older copy: {why}; {REMEDY}"
 
-    def note(
+    def record(
         self, server: ServerId, revision: int, boot_id: bytes, boots: Sequence[Boot] = (), address: str = ""
     ) -> None:
         """Notes the revision of an accepted server, and where it can be reached."""
         known = self._known.get(server)
         if known is not None and revision <= known.revision:
             return
-        if known is not None or self._make_room():
+        if known is not None or self._evict_if_full():
             refused = known.refused if known is not None else ()
             self._put(PeerRevision(server, revision, boot_id, refused, address))
             self._earlier[server] = frozenset(boot.boot_id for boot in boots) - {boot_id}
 
-    def lose(self, lost: LostData) -> str:
+    def record_loss(self, lost: LostData) -> str:
         """Refuses the boot of a member that has lost entries it had acknowledged. Returns the text for the
         member.
 
         The revisions that this boot reported are forgotten, because they were those of a wrong directory.
         """
         known = self._known.get(lost.server)
-        if known is not None or self._make_room():
+        if known is not None or self._evict_if_full():
             if known is None or known.boot_id == lost.boot_id:
                 refused, address = (known.refused, known.address) if known is not None else ((), "")
                 known = PeerRevision(lost.server, 0, NO_BOOT, refused, address)
@@ -107,9 +107,9 @@ class RollbackDetector:
 
     def is_new(self, revision: int) -> bool:
         """Whether this revision of the node's own directory is not reported yet. It then counts as reported."""
-        if revision == self._said:
+        if revision == self._advertised:
             return False
-        self._said = revision
+        self._advertised = revision
         return True
 
     def _refuse(self, known: PeerRevision, boot_id: bytes) -> None:
@@ -120,7 +120,7 @@ class RollbackDetector:
         self._known[peer.server] = peer
         self._is_new = True
 
-    def _make_room(self) -> bool:
+    def _evict_if_full(self) -> bool:
         if len(self._known) < PEERS_MAX:
             return True
         oldest = next((server for server in self._known if server not in self._keep), None)
@@ -131,7 +131,9 @@ class RollbackDetector:
         return True
 
 
-def _flaw(known: PeerRevision, boot_id: bytes, revision: int | None, boots: Sequence[Boot]) -> str | None:
+def _staleness_reason(
+    known: PeerRevision, boot_id: bytes, revision: int | None, boots: Sequence[Boot]
+) -> str | None:
     """The sign that this boot began with an older copy than the known boot; None if there is none."""
     line = [boot_id, *(boot.boot_id for boot in boots)]
     if not set(line).isdisjoint(known.refused):
@@ -141,11 +143,11 @@ def _flaw(known: PeerRevision, boot_id: bytes, revision: int | None, boots: Sequ
     for later, boot in pairwise(boots):
         if boot.boot_id == known.boot_id:
             had = later.revision - 1
-            return _short(had, known) if had < known.revision else None
+            return _describe_regression(had, known) if had < known.revision else None
     if len(boots) and len(boots) < BOOTS_MAX:
         return f"it has never been that of boot {known.boot_id.hex()[:8]}"
-    return _short(revision, known) if revision <= known.revision else None
+    return _describe_regression(revision, known) if revision <= known.revision else None
 
 
-def _short(revision: int, known: PeerRevision) -> str:
+def _describe_regression(revision: int, known: PeerRevision) -> str:
     return f"its revision was {revision} when it was started, and {known.revision} before"

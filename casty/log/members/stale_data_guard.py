@@ -8,7 +8,7 @@ from casty.base.logs import logger_of
 from casty.errors import ProtocolError
 from casty.log.disk.writer import LogStorage
 from casty.log.loop import RaftLoop
-from casty.log.members.stale_data import RollbackDetector
+from casty.log.members.stale_data import StaleDataDetector
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.node import Node
@@ -21,20 +21,20 @@ logger = logger_of(__name__)
 
 
 class StaleDataGuard(MeshObserver):
-    """Feeds the revisions that peers report to a `RollbackDetector`, and persists them."""
+    """Feeds the revisions that peers report to a `StaleDataDetector`, and persists them."""
 
     def __init__(self, node: Node, mesh: Mesh, loop: RaftLoop, log_storage: LogStorage) -> None:
         self._node = node
         self._mesh = mesh
         self._loop = loop
         self._log_storage = log_storage
-        self.detector = RollbackDetector()
+        self.detector = StaleDataDetector()
         mesh.subscribe(self)
         node.on_tick(self._tick)
 
     def start(self, known: Iterable[PeerRevision]) -> None:
         """Restores the revisions that this node saved before its restart."""
-        self.detector = RollbackDetector(known)
+        self.detector = StaleDataDetector(known)
 
     def _tick(self) -> None:
         raft = self._loop.raft
@@ -43,13 +43,13 @@ class StaleDataGuard(MeshObserver):
 
     def peer_up(self, connection: Connection) -> None:
         if connection.hello is not None:
-            self._note_revision(connection, connection.hello.revision)
+            self._record_revision(connection, connection.hello.revision)
         self.save_revisions()
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        self._note_revision(connection, message.revision)
+        self._record_revision(connection, message.revision)
 
-    def _note_revision(self, connection: Connection, revision: int | None) -> None:
+    def _record_revision(self, connection: Connection, revision: int | None) -> None:
         """Notes the revision of a member's data directory, from its hello or a later PEER_LIST (spec HELLO-11,
         PEER-11)."""
         hello, server = connection.hello, connection.server
@@ -57,7 +57,7 @@ class StaleDataGuard(MeshObserver):
             return
         if hello.member and self._node.identity.member:
             address = self._mesh.address_book.address_of(server.node_id)
-            self.detector.note(server, revision, hello.boot_id, hello.boots, str(address or ""))
+            self.detector.record(server, revision, hello.boot_id, hello.boots, str(address or ""))
 
     @property
     def revision(self) -> int | None:
@@ -65,7 +65,7 @@ class StaleDataGuard(MeshObserver):
         store = self._log_storage.storage
         return store.revision if store is not None and self._log_storage.writer is not None else None
 
-    def rejection_of_data(self, hello: Hello) -> str | None:
+    def stale_data_reason(self, hello: Hello) -> str | None:
         """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
         if not (hello.member and self._node.identity.member):
             return None
@@ -88,7 +88,7 @@ class StaleDataGuard(MeshObserver):
 
     def exclude(self, lost: LostData) -> None:
         """Refuses the current boot of a member that has lost entries it had acknowledged (LEADER-10)."""
-        why = self.detector.lose(lost)
+        why = self.detector.record_loss(lost)
         logger.error("%s", why, extra={"peer": lost.server.node_id})
         for connection in self._mesh.routes.of(lost.server.node_id):
             if connection.server == lost.server and connection.boot_id == lost.boot_id:

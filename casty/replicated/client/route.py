@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from casty.base.deadlines import OverdueError
+from casty.base.deadlines import DeadlineExceededError
 from casty.base.futures import settle
 from casty.errors import CommitUncertainError, NotExecutedError
 from casty.log.calls.leader_route import LeaderRoute
@@ -26,9 +26,9 @@ class Route:
         leader.on_leader(self._follow_leader)
 
     @property
-    def home(self) -> ClusterId | None:
+    def bound_cluster_id(self) -> ClusterId | None:
         """The cluster that gets the requests now."""
-        return self.leader.home
+        return self.leader.bound_cluster_id
 
     def send(self, request: OutgoingRequest, done: OutcomeCallback) -> None:
         """Sends a request once. Either raises a CastyError, or calls `done` once, perhaps at once."""
@@ -57,7 +57,7 @@ class Route:
                 return await self._endpoint.deadlines.wait(outcome, deadline)
             except (NotExecutedError, CommitUncertainError) as error:
                 reason = str(error)
-            except OverdueError:
+            except DeadlineExceededError:
                 break
             await self.leader.pause()
             if self._endpoint.loop.time() >= deadline:

@@ -28,7 +28,7 @@ from math import inf
 from typing import Final
 
 from casty.base.addresses import is_reserved
-from casty.base.deadlines import OverdueError
+from casty.base.deadlines import DeadlineExceededError
 from casty.base.futures import resolve, settle
 from casty.base.timer import Timer
 from casty.errors import (
@@ -291,7 +291,7 @@ class SessionClient:
                 self._route.send(OutgoingRequest(CLOSE, session=session.id), _ignore)
 
     def _has_ended(self, session: _Session) -> bool:
-        return session.has_ended or session.cluster_id != self._route.home
+        return session.has_ended or session.cluster_id != self._route.bound_cluster_id
 
     def _acknowledge(self) -> None:
         """Lets the store forget large replies, because the next message may come much later."""
@@ -325,7 +325,7 @@ class SessionClient:
                 await self._endpoint.deadlines.wait(ended, deadline)
             if self._has_doubts():  # a later serial makes the leader refuse all copies of the earlier ones
                 await self.call("", b"", None, max(0.0, deadline - loop.time()))
-        except (OverdueError, CommitUncertainError):
+        except (DeadlineExceededError, CommitUncertainError):
             text = f"an earlier message of this client has no outcome after {seconds:g} s"
             raise self.ended or NotExecutedError(text) from None
 
@@ -394,7 +394,7 @@ class SessionClient:
 
     async def _try_to_open(self) -> bool:
         """Raises the errors that another attempt would get, too."""
-        home = self._route.home
+        home = self._route.bound_cluster_id
         try:
             response = await self._route.attempt(OutgoingRequest(OPEN))
         except _REFUSALS:

@@ -13,7 +13,7 @@ from casty.base.exceptions import safe_exception, text_of
 from casty.base.text import packable
 from casty.errors import ApplicationError, MessageTooLargeError, NotPermittedError, SerializationError
 from casty.log.entries import COMMAND_OVERHEAD, check_size
-from casty.log.members.poison_messages import Crashes
+from casty.log.members.poison_messages import PoisonDetector
 from casty.network.node import Node
 from casty.replicated.api.actor import is_query
 from casty.replicated.api.jobs import Internal
@@ -90,7 +90,7 @@ class Executor:
         registry: ActorRegistry,
         telemetry: Telemetry,
         time_limit: TimeLimit,
-        crashes: Crashes,
+        crashes: PoisonDetector,
         replies: ValueCodec,
         cluster_id: Callable[[], bytes | None],
     ) -> None:

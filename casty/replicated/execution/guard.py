@@ -8,7 +8,7 @@ from casty.base.addresses import actor_type_of
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.text import shown
-from casty.log.members.poison_messages import CRASH_SECONDS, Crashes, id_of
+from casty.log.members.poison_messages import CRASH_SECONDS, PoisonDetector, id_of
 from casty.network.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.invocation import Invocation
@@ -43,7 +43,9 @@ class AbortedError(Exception):
 class Guard:
     """Applies the time limit to user code, and refuses messages that have crashed processes."""
 
-    def __init__(self, node: Node, registry: ActorRegistry, time_limit: TimeLimit, crashes: Crashes) -> None:
+    def __init__(
+        self, node: Node, registry: ActorRegistry, time_limit: TimeLimit, crashes: PoisonDetector
+    ) -> None:
         self._built_in = registry.built_in
         self._time_limit = time_limit
         self._crashes = crashes

@@ -18,7 +18,7 @@ from casty.base import platform
 from casty.base.addresses import actor_type_of, is_reserved
 from casty.base.text import shown
 from casty.errors import CastyError, NotExecutedError
-from casty.log.members.poison_messages import Crashes, id_of
+from casty.log.members.poison_messages import PoisonDetector, id_of
 from casty.network.node import Node
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
@@ -63,7 +63,7 @@ class StoredMessages(PipelineObserver, ABC):
         scheduler: Scheduler,
         executor: Executor,
         telemetry: Telemetry,
-        crashes: Crashes,
+        crashes: PoisonDetector,
         deploys: Deploys,
     ) -> None:
         self.problems: dict[bytes, str] = {}

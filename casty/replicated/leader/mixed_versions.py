@@ -78,7 +78,7 @@ class Deploys:
         needs[address] = message, error.row if error.address == address else None
         return {
             code
-            for code, schema in self.compatibility.other_codes().items()
+            for code, schema in self.compatibility.other_versions().items()
             if all(can_run(schema, data, each, sent, row) for each, (sent, row) in needs.items())
         }
 
@@ -91,7 +91,7 @@ class Deploys:
         kind = actor_type_of(address), type_name_of(message)
         runs = self._runs[kind] = self._runs[kind] + 1
         if runs.bit_count() == 1 and not self._registry.is_built_in(address):
-            for code, schema in self.compatibility.other_codes().items():
+            for code, schema in self.compatibility.other_versions().items():
                 if not can_run(schema, self._pipeline.pending.data, address, message, None):
                     self._host.policy.count(code, runs // 2 - runs)
 
@@ -128,7 +128,7 @@ class Deploys:
     def common_code(self) -> int | None:
         """A checksum of this member's classes and types; None while another member tells other ones."""
         compatibility = self.compatibility
-        return None if compatibility.may_differ and compatibility.other_codes() else compatibility.checksum()
+        return None if compatibility.may_differ and compatibility.other_versions() else compatibility.checksum()
 
     def retire(self, name: str) -> None:
         """Deletes the actors with this name, when no member may have their class."""

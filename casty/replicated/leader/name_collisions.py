@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, cast
 
 from casty.base.sorted_map import SortedMap
-from casty.log.members.schemas import Compatibility
+from casty.log.members.schemas import MemberSchemas
 from casty.network.node import Node
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
@@ -28,7 +28,7 @@ class Namesakes(PipelineObserver):
     """A leader lists its namesakes before its first transaction, and later imports at the next tick."""
 
     def __init__(
-        self, node: Node, pipeline: Pipeline, compatibility: Compatibility, moves: Relocations
+        self, node: Node, pipeline: Pipeline, compatibility: MemberSchemas, moves: Relocations
     ) -> None:
         self._pipeline = pipeline
         self._compatibility = compatibility

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from casty.base.sorted_map import end_of
-from casty.log.members.poison_messages import Crashes
+from casty.log.members.poison_messages import PoisonDetector
 from casty.network.node import Node
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
@@ -35,7 +35,7 @@ class Outbox(StoredMessages):
         scheduler: Scheduler,
         executor: Executor,
         telemetry: Telemetry,
-        crashes: Crashes,
+        crashes: PoisonDetector,
         deploys: Deploys,
     ) -> None:
         super().__init__(node, pipeline, scheduler, executor, telemetry, crashes, deploys)

@@ -165,7 +165,7 @@ class Pipeline(SliceObserver):
             self._stamps = stamps(first_index)
         if self.is_ready or self._open:  # the last open batch calls this again
             return
-        if self._host.policy.is_handing_over:
+        if self._host.policy.is_transferring:
             self._begin_later()
         elif self._host.applier.in_store.value < first_index:
             self._begin_after(first_index)
@@ -270,7 +270,7 @@ class Pipeline(SliceObserver):
             max_bytes = self._host.proposals.bytes_max - HEAD_BYTES
         if total > max_bytes:
             raise WriteTooLargeError(total, max_bytes)
-        if pending.data.size >= self.limit.least or not self._host.disks.has_room(pending.size + total):
+        if pending.data.size >= self.limit.least or not self._host.disks.has_space(pending.size + total):
             self._enforce(AdmissionPolicy(pending, writes, priority, reply_bytes), total)
         if pending.size and pending.size + total > min(BATCH_BYTES, self.bytes_max):
             self._append_batch()

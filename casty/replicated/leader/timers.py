@@ -14,7 +14,7 @@ from typing import Final
 
 from casty.base.sorted_map import end_of
 from casty.base.timer import Timer
-from casty.log.members.poison_messages import Crashes
+from casty.log.members.poison_messages import PoisonDetector
 from casty.network.node import Node
 from casty.raft.types import Millis
 from casty.replicated.execution.executor import Executor
@@ -42,7 +42,7 @@ class Timers(StoredMessages, SliceObserver):
         scheduler: Scheduler,
         executor: Executor,
         telemetry: Telemetry,
-        crashes: Crashes,
+        crashes: PoisonDetector,
         deploys: Deploys,
     ) -> None:
         super().__init__(node, pipeline, scheduler, executor, telemetry, crashes, deploys)

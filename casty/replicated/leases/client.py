@@ -268,14 +268,17 @@ class LeaseClient:
             raise
 
     async def _ask_for(self, granted: asyncio.Future[int], name: str, seen: int, duration: float) -> None:
-        me, home = self.endpoint.identity, self._leader.home
+        me, home = self.endpoint.identity, self._leader.bound_cluster_id
         message = lease_messages.take(seen, me.node_id, me.store_id, me.boot_id, math.ceil(duration * 1000))
         try:
             token = await self._ask(name, message, SECONDS_MAX)
         except CastyError as error:
             fail(granted, error)
             return
-        if token and home in (None, self._leader.home):  # else it is not known which cluster has granted it
+        if token and home in (
+            None,
+            self._leader.bound_cluster_id,
+        ):  # else it is not known which cluster has granted it
             self._in_use[name, token] = None
             self._home = home
             self._unused.clear()
@@ -310,7 +313,7 @@ class LeaseClient:
 
     def _end_if_replaced(self, leader: NodeId) -> None:
         """Another cluster may give the same token to another holder. So it gets no renewal and no release."""
-        if self._home in (None, self._leader.home):
+        if self._home in (None, self._leader.bound_cluster_id):
             return
         in_use, self._in_use = self._in_use, {}
         self._home = None

@@ -70,7 +70,13 @@ class Engine:
         self.telemetry = telemetry = Telemetry(node, registry, replies)
         self.time_limit = TimeLimit(node.options.transaction_seconds)
         self.executor = executor = Executor(
-            node, registry, telemetry, self.time_limit, host.crashes, replies, lambda: host.cluster.home
+            node,
+            registry,
+            telemetry,
+            self.time_limit,
+            host.crashes,
+            replies,
+            lambda: host.cluster.bound_cluster_id,
         )
         registry.add_built_in(lease_messages.NAME, LeaseActor)
         registry.add_built_in(job_messages.NAME, JobQueue)
@@ -128,7 +134,7 @@ class Engine:
         if changes:
             self._indexes.declared.add(name)
         self._host.applier.activate()
-        self._host.announcer.note_commands()
+        self._host.announcer.on_schema_changed()
         if self._node.is_started:
             self._node.loop.call_soon(self.check.tick)  # several classes together
             self._node.loop.call_soon(self.namesakes.store)  # after the names that the program registers next

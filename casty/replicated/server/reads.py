@@ -101,7 +101,14 @@ class Reads:
         self._sender = sender
         self._observers = Observers(node, store, scheduler, self._queue)
         self._feeds = Feeds(
-            store, clock, executor, telemetry, self._observers, feeds, lambda: host.cluster.home, self._forward
+            store,
+            clock,
+            executor,
+            telemetry,
+            self._observers,
+            feeds,
+            lambda: host.cluster.bound_cluster_id,
+            self._forward,
         )
         self._arrived: dict[int, list[OpenFrame]] = {}
         self._shared: dict[EncodedQuery, _Shared] = {}
@@ -119,7 +126,7 @@ class Reads:
 
     def take(self, frame: OpenFrame) -> None:
         """Queues the reads of a frame after a barrier. All frames before its question share it."""
-        question = self._barriers.questions
+        question = self._barriers.rounds
         if question in self._arrived:
             self._arrived[question].append(frame)
         else:

@@ -144,7 +144,7 @@ class StoreCheck(MeshObserver):
 
     def _set_obstacle(self, obstacle: str) -> None:
         self.obstacle = obstacle
-        self._host.health.note_check(self._code, is_ready=not obstacle)
+        self._host.health.record_check(self._code, is_ready=not obstacle)
         self._reason_changed.set()
 
     async def wait_until_passed(self) -> None:

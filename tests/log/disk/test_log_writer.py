@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 
 from casty.errors import StorageError
-from casty.log.disk.writer import SAVED_PAUSES, LogWriter
+from casty.log.disk.writer import BACKOFF_CREDITS, LogWriter
 from casty.raft.types import HardState, Write
 from tests.cluster.harness import until
 from tests.replicated.inside import calls_of
@@ -127,7 +127,7 @@ def test_a_few_slow_writes_of_a_fast_disk_begin_no_pause(monkeypatch: pytest.Mon
         reports.get(timeout=20)()
     writer.stop()
     writer.join()
-    assert SAVED_PAUSES <= len(waits) <= SAVED_PAUSES + 1
+    assert BACKOFF_CREDITS <= len(waits) <= BACKOFF_CREDITS + 1
 
 
 def test_a_writer_may_outlive_its_loop() -> None:

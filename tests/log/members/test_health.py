@@ -18,7 +18,7 @@ from casty import (
     ReplicatedContext,
     StorageError,
 )
-from casty.log.apply.callbacks import is_of_computer
+from casty.log.apply.callbacks import is_environment_error
 from casty.testing import Cluster
 from tests.cluster.harness import BOUND, Recorder, append, node, until, within
 from tests.log.harness import Lines, Members, Notes, commit, with_notes
@@ -125,7 +125,7 @@ def caused(error: Exception, cause: Exception | None) -> Exception:
 )
 def test_which_errors_come_from_the_computer(error: Exception, expected: bool) -> None:
     """COMMIT-9."""
-    assert is_of_computer(error) == expected
+    assert is_environment_error(error) == expected
 
 
 async def test_a_command_that_stops_all_members_can_be_skipped(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""`Compatibility` and `Schema`, without nodes."""
+"""`MemberSchemas` and `Schema`, without nodes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from casty.errors import NotExecutedError, SerializationError
-from casty.log.members.schemas import Compatibility
+from casty.log.members.schemas import MemberSchemas
 from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId
 from casty.values.packing import pack
 from casty.values.registry import CommonTypes, TypeRegistry
@@ -49,11 +49,11 @@ def registry() -> TypeRegistry:
     return types
 
 
-def compatibility(**schemas: Schema | None) -> tuple[Compatibility, Callable[[Any], object]]:
+def compatibility(**schemas: Schema | None) -> tuple[MemberSchemas, Callable[[Any], object]]:
     """That of a leader whose followers have told these schemas, and what reads the commands it fits."""
     types = registry()
     codec = ValueCodec(CommonTypes(types), CodecMode.COMMAND)
-    made = Compatibility(lambda: Schema.of([CALLBACK, STORE], types.common_types()))
+    made = MemberSchemas(lambda: Schema.of([CALLBACK, STORE], types.common_types()))
     made.follow(CLUSTER)
     for server in (N2, N3):
         if server.node_id in schemas:

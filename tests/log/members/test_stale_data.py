@@ -1,11 +1,11 @@
-"""`RollbackDetector`: which reports of peers show an older copy (HELLO-11)."""
+"""`StaleDataDetector`: which reports of peers show an older copy (HELLO-11)."""
 
 from __future__ import annotations
 
 import pytest
 
 from casty.base._protocol import BOOTS_MAX
-from casty.log.members.stale_data import PEERS_MAX, REFUSED_MAX, RollbackDetector
+from casty.log.members.stale_data import PEERS_MAX, REFUSED_MAX, StaleDataDetector
 from casty.raft.events import LostData
 from casty.raft.types import Boot, Index, NodeId, PeerRevision, ServerId, StoreId, Term
 
@@ -26,10 +26,10 @@ def boot_list(*starts: tuple[str, int]) -> tuple[Boot, ...]:
     return tuple(Boot(boot(name), revision) for name, revision in starts)
 
 
-def told(revision: int = 100, name: str = "x") -> RollbackDetector:
+def told(revision: int = 100, name: str = "x") -> StaleDataDetector:
     """A node that was told of n2's directory by its boot x."""
-    rollbacks = RollbackDetector()
-    rollbacks.note(N2, revision, boot(name))
+    rollbacks = StaleDataDetector()
+    rollbacks.record(N2, revision, boot(name))
     return rollbacks
 
 
@@ -76,9 +76,9 @@ def test_a_known_boot_may_report_a_lower_revision() -> None:
 
 def test_a_late_hello_of_an_earlier_boot_does_not_refuse_the_later_one() -> None:
     """HELLO-11: it may arrive after the next process was accepted, for example after a power cut."""
-    rollbacks = RollbackDetector()
+    rollbacks = StaleDataDetector()
     first, second = boot_list(("x", 5)), boot_list(("y", 15), ("x", 5))
-    rollbacks.note(N2, 15, boot("y"), second)
+    rollbacks.record(N2, 15, boot("y"), second)
     assert rollbacks.rejection(N2, boot("x"), 5, first) is not None
     assert rollbacks.rejection(N2, boot("z"), 25, (Boot(boot("z"), 25), *second)) is None
 
@@ -104,14 +104,14 @@ def test_a_full_boot_list_may_lack_the_known_boot() -> None:
 
 def test_an_unknown_server_is_accepted() -> None:
     """HELLO-11: also another store of a known node id, which is another server."""
-    assert RollbackDetector().rejection(N2, boot("y"), 0, boot_list(("y", 0))) is None
+    assert StaleDataDetector().rejection(N2, boot("y"), 0, boot_list(("y", 0))) is None
     assert told().rejection(server(2, store=1), boot("y"), 1, boot_list(("y", 1))) is None
 
 
 def test_a_boot_that_lost_acknowledged_entries_stays_refused() -> None:
     """LEADER-10: with or without a revision, and with all its later boots. The text says what was lost."""
-    rollbacks = RollbackDetector()
-    text = rollbacks.lose(LostData(N2, boot("y"), Index(7), Term(3)))
+    rollbacks = StaleDataDetector()
+    text = rollbacks.record_loss(LostData(N2, boot("y"), Index(7), Term(3)))
     assert "it acknowledged entry 7 to the leader of term 3, and does not have it" in text
     assert rollbacks.rejection(N2, boot("y"), None) is not None
     assert rollbacks.rejection(N2, boot("z"), 9, boot_list(("z", 9), ("y", 3))) is not None
@@ -122,10 +122,10 @@ def test_a_boot_that_lost_acknowledged_entries_stays_refused() -> None:
 def test_the_right_directory_is_accepted_after_a_wrong_one_was() -> None:
     """LEADER-10, HELLO-11: the reports of the older copy do not count."""
     rollbacks = told(100, "y")
-    rollbacks.lose(LostData(N2, boot("y"), Index(7), Term(3)))
+    rollbacks.record_loss(LostData(N2, boot("y"), Index(7), Term(3)))
     right = boot_list(("z", 80), ("x", 7))
     assert rollbacks.rejection(N2, boot("z"), 80, right) is None
-    rollbacks.note(N2, 81, boot("z"))
+    rollbacks.record(N2, 81, boot("z"))
     assert rollbacks.rejection(N2, boot("v"), 300, boot_list(("v", 300), ("y", 90), ("x", 7))) is not None
 
 
@@ -134,22 +134,22 @@ def test_only_changes_are_written() -> None:
     rollbacks = told()
     known = PeerRevision(N2, 100, boot("x"))
     assert rollbacks.to_write() == (known,)
-    rollbacks.note(N2, 99, boot("x"))
+    rollbacks.record(N2, 99, boot("x"))
     assert rollbacks.to_write() is None
     assert rollbacks.rejection(N2, boot("y"), 5, ()) is not None
     assert rollbacks.to_write() == (known._replace(refused=(boot("y"),)),)
-    again = RollbackDetector([known._replace(refused=(boot("y"),))])
+    again = StaleDataDetector([known._replace(refused=(boot("y"),))])
     assert again.to_write() is None
     assert again.rejection(N2, boot("y"), 900) is not None
 
 
 def test_the_remembered_revisions_are_bounded() -> None:
     """HELLO-11: members and the latest refused boots stay."""
-    rollbacks = RollbackDetector()
+    rollbacks = StaleDataDetector()
     rollbacks.keep([N2])
-    rollbacks.note(N2, 100, boot("x"))
+    rollbacks.record(N2, 100, boot("x"))
     for number in range(3, 3 + 2 * PEERS_MAX):
-        rollbacks.note(server(number), 1, boot("x"))
+        rollbacks.record(server(number), 1, boot("x"))
     for at in range(REFUSED_MAX + 2):
         rollbacks.rejection(N2, boot(f"y{at}"), 5)
     written = rollbacks.to_write() or ()
@@ -160,5 +160,5 @@ def test_the_remembered_revisions_are_bounded() -> None:
 
 def test_each_revision_is_reported_once() -> None:
     """PEER-11."""
-    rollbacks = RollbackDetector()
+    rollbacks = StaleDataDetector()
     assert [rollbacks.is_new(number) for number in (3, 3, 4, 4)] == [True, False, True, False]

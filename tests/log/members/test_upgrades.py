@@ -24,7 +24,7 @@ from casty import (
     StorageError,
     UnusableStorageError,
 )
-from casty.log.members.schemas import Compatibility
+from casty.log.members.schemas import MemberSchemas
 from casty.raft import configuration
 from casty.raft.types import Configuration
 from casty.wire import messages
@@ -226,8 +226,8 @@ async def test_members_without_a_store_get_plain_values_and_no_batch(
 ) -> None:
     """REQUEST-6: such are the nodes of other implementations. An ask names them, and has no effect."""
     readable = Schema(frozenset({CALLBACK}), None).encode() if tells_callback else None
-    monkeypatch.setattr(Compatibility, "readable", readable)
-    monkeypatch.setattr(Compatibility, "checksum", lambda self: 0)
+    monkeypatch.setattr(MemberSchemas, "readable", readable)
+    monkeypatch.setattr(MemberSchemas, "checksum", lambda self: 0)
     async with cluster() as nodes:
         leader = await leader_of(nodes)
         seen: list[object] = []

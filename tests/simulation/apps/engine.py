@@ -199,7 +199,10 @@ def watch_requests(node: Node, route: Route) -> None:
         request: OutgoingRequest,
         done: OutcomeCallback,
     ) -> None:
-        if request.kind == MESSAGE and homes.setdefault(request.session, route.home) != route.home:
+        if (
+            request.kind == MESSAGE
+            and homes.setdefault(request.session, route.bound_cluster_id) != route.bound_cluster_id
+        ):
             world.violate("a session ends with its cluster", f"{node.name} uses {request.session.hex()} again")
         if any(isinstance(each, bytes) and each.startswith(TAKE) for each in request.fields):
             world.takers.add(node.host)

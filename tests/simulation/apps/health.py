@@ -9,7 +9,7 @@ from typing import Any, cast
 from weakref import WeakValueDictionary
 
 from casty.base.containers import OrderedSet
-from casty.base.open_requests import OpenRequests
+from casty.base.pending_requests import PendingRequests
 from casty.cli.admin.status import look
 from casty.log.members.disk_quota import SLOW_TICKS
 from casty.testing.sim.computers import TraceHandler
@@ -28,7 +28,7 @@ NOTICE_SECONDS = 8.0
 SLACK = 4
 """So many more tasks, or rows of a table, are no leak. For example, the singleton may have moved here."""
 
-TABLES = (dict, list, set, deque, OpenRequests, OrderedSet, WeakValueDictionary)
+TABLES = (dict, list, set, deque, PendingRequests, OrderedSet, WeakValueDictionary)
 
 
 EXPECTED_ERRORS = (

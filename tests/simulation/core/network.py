@@ -298,7 +298,7 @@ class Network:
     def _heard(self, connection: Connection, source: Process, revision: int) -> None:
         target = connection.other(source)
         if target.alive and connection.is_open_at(target) and self.reaches(source.host, target.host):
-            target.revisions.note(source.server, revision, source.boot_id)
+            target.revisions.record(source.server, revision, source.boot_id)
             self.world.copies.told(target, source.server, revision)
 
     def _connect(self, dialler: Process, acceptor: Process, dial: Dial) -> None:
@@ -327,7 +327,7 @@ class Network:
             connection.unannounced.append(other)
         self.world.copies.came_in(process, other)
         if other.revision is not None:
-            process.revisions.note(other.server, other.revision, other.boot_id)
+            process.revisions.record(other.server, other.revision, other.boot_id)
             self.world.copies.told(process, other.server, other.revision)
 
     def _gossip(self, source: Process, process: Process) -> None:

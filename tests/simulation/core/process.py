@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from casty.log.members.stale_data import RollbackDetector
+from casty.log.members.stale_data import StaleDataDetector
 from casty.raft.events import (
     ChunkLoaded,
     Committed,
@@ -84,7 +84,7 @@ class Process:
         self.server = ServerId(host.node_id, recovered.store_id)
         self.boot_id = recovered.boots[0].boot_id
         self.boots = recovered.boots if world.plan.says_revisions else ()
-        self.revisions = RollbackDetector(recovered.peers)
+        self.revisions = StaleDataDetector(recovered.peers)
         self.alive = True
         self.mute = False
         """Its disk failed: Raft is over here, the process goes on (spec PERSIST-4)."""
@@ -299,7 +299,7 @@ class Process:
             world.notices.append((world.schedule.now, self, notice))
         world.copies.found(ready.lost_data)
         for lost in ready.lost_data:
-            self.revisions.lose(lost)
+            self.revisions.record_loss(lost)
             world.network.keep_out(self, lost)
 
     def _read_back(self, effect: Committed | Stored | Restored) -> Committed | Stored | Restored:

@@ -1,11 +1,11 @@
-"""`OpenRequests` and `Search`, without a network."""
+"""`PendingRequests` and `Search`, without a network."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import Any, cast
 
-from casty.base.open_requests import SWEEP_SIZE_MIN, OpenRequests
+from casty.base.pending_requests import SWEEP_SIZE_MIN, PendingRequests
 from casty.errors import SystemStoppedError
 from casty.raft.types import NodeId
 from casty.remote.lookup import Found, Search
@@ -13,7 +13,7 @@ from casty.remote.lookup import Found, Search
 
 def test_a_number_is_never_used_twice() -> None:
     """MSG-5: a late or second answer matches no request."""
-    calls: OpenRequests[str] = OpenRequests()
+    calls: PendingRequests[str] = PendingRequests()
     here, there = object(), object()
     numbers = [calls.open(here, f"w{n}") for n in range(5)]
     assert len(set(numbers)) == len(calls) == 5
@@ -26,7 +26,7 @@ def test_a_number_is_never_used_twice() -> None:
 
 def test_requests_end_with_their_connection() -> None:
     """MSG-9."""
-    calls: OpenRequests[str] = OpenRequests()
+    calls: PendingRequests[str] = PendingRequests()
     here, there = object(), object()
     for connection, waiter in ((here, "a"), (there, "b"), (here, "c")):
         calls.open(connection, waiter)
@@ -66,7 +66,7 @@ async def test_a_search_ends_when_all_have_answered_or_a_moment_after_the_first_
 
 def test_a_request_is_overdue_at_its_deadline_and_no_earlier() -> None:
     """MSG-4: the earliest comes first; an answered one is not returned."""
-    calls: OpenRequests[str] = OpenRequests()
+    calls: PendingRequests[str] = PendingRequests()
     here = object()
     assert calls.next_deadline() is None
     numbers = [calls.open(here, name, when) for name, when in (("a", 5.0), ("b", 3.0), ("c", 4.0), ("d", None))]
@@ -83,7 +83,7 @@ def test_a_request_is_overdue_at_its_deadline_and_no_earlier() -> None:
 
 def test_deadlines_of_answered_requests_are_removed() -> None:
     """Architecture §8: an answer costs no timer, and only open requests use memory."""
-    calls: OpenRequests[int] = OpenRequests()
+    calls: PendingRequests[int] = PendingRequests()
     here = object()
     slow = [calls.open(here, 0, 10.0) for _ in range(10)]
     for when in range(10_000):

@@ -1,4 +1,4 @@
-"""`OpenRequests`: a table of asks, lookups, pings or commands that wait for an answer, with deadlines. Pure."""
+"""Tracks in-flight requests, such as asks, lookups and pings, and their deadlines. Pure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ SWEEP_SIZE_MIN = 64
 """With fewer deadlines than this, those of answered requests are not removed."""
 
 
-class OpenRequests[W]:
+class PendingRequests[W]:
     """Open requests by number. Each waits for its answer on one connection, and ends with it (spec MSG-9).
 
     A number is never used twice, so a late or second answer matches no request (spec MSG-5).
