@@ -29,7 +29,7 @@ from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import SystemStoppedError
 from casty.network.address import Address, parse_address
 from casty.network.endpoint import Endpoint, Identity
-from casty.network.node import to_the_end
+from casty.network.node import finish_shutdown
 from casty.network.options import EVERY_MEMBER, checked_cluster_name, checked_node_id, default_node_id
 from casty.network.tls import TLS
 from casty.raft.types import StoreId
@@ -128,7 +128,7 @@ class ClientParts(Endpoint):
         self._closing: asyncio.Task[None] | None = None
         self._failure: SystemStoppedError | None = None
         self.crashed = asyncio.Event()
-        """Set when an internal error has closed the client. `require_not_over` then raises it."""
+        """Set when an internal error has closed the client. `require_not_stopped` then raises it."""
 
     def ref(self, node_id: str, address: str) -> ActorRef[Any]:
         """The ref for the parts on the wire."""
@@ -179,7 +179,7 @@ class ClientParts(Endpoint):
         self.replicas.session.end(self._failure)
         self.leader.end(self._failure)
 
-    def require_not_over(self, call: str) -> None:
+    def require_not_stopped(self, call: str) -> None:
         if self._failure is not None:
             raise self._failure
         if self.is_ending:
@@ -219,13 +219,13 @@ class Client:
 
     async def __aenter__(self) -> Self:
         """Begins to connect, and does not wait; see `wait_ready`."""
-        self._parts.require_not_over("async with")
+        self._parts.require_not_stopped("async with")
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await to_the_end(self.close)
+        await finish_shutdown(self.close)
 
     async def close(self) -> None:
         """Stops its workers, gives its leases back, and waits for each open message until its deadline, at most
@@ -308,7 +308,7 @@ class Client:
         stop_timeout: float = 5.0,
     ) -> None:
         """Works on the jobs of this class until `close`. See `DistributedActorSystem.worker`."""
-        self._parts.require_not_over("worker()")
+        self._parts.require_not_stopped("worker()")
         self._parts.workers.add(job, handler, concurrency, stop_timeout)
 
     def lease(

@@ -28,10 +28,10 @@ from casty.network.address import Address, parse_address
 from casty.network.address_book import Dial
 from casty.network.cluster_binding import ClusterBinding
 from casty.network.connection import LINGER_SECONDS, Connection
-from casty.network.dialler import Dialler, failure_of, hand_over
+from casty.network.dialer import Dialer, attach_protocol, describe_failure
 from casty.network.endpoint import Endpoint
 from casty.network.handshake import (
-    DECIDED,
+    PERMANENT_REFUSALS,
     check_certificate,
     check_hello,
     cluster_mismatch,
@@ -86,7 +86,7 @@ class _Place:
 
     address: Address
     connection: Connection | None = None
-    is_dialled: bool = False
+    is_dialed: bool = False
     """From the dial to the end of the connection."""
     next_dial: float = 0.0
     pause: float = RETRY_SECONDS_MIN
@@ -117,7 +117,7 @@ class Connections:
         self._connected: dict[Connection, _Place] = {}
         self._named: _Place | None = None
         """Where the leader is, as a member has last said."""
-        self._dialler = Dialler()
+        self._dialer = Dialer()
         self._timer = Timer(self.check)
 
     def explain(self) -> str:
@@ -185,7 +185,7 @@ class Connections:
             place.leaderless_checks = 0
             return
         place.leaderless_checks += 1
-        is_shared = place.address in self._seeds and self._dialler.has_alternatives(place.address)
+        is_shared = place.address in self._seeds and self._dialer.has_alternatives(place.address)
         if is_shared and place.leaderless_checks >= LEADERLESS_CHECKS:
             connection.close()
 
@@ -206,20 +206,20 @@ class Connections:
                     connection.close()
             return
         now = self._endpoint.loop.time()
-        due = [place for place in self._places.values() if not place.is_dialled and place.next_dial <= now]
+        due = [place for place in self._places.values() if not place.is_dialed and place.next_dial <= now]
         if place := min(due, key=lambda place: (place is not self._named, place.next_dial), default=None):
-            place.is_dialled = True
+            place.is_dialed = True
             self._endpoint.create_task(self._dial(place))
 
     async def _dial(self, place: _Place) -> None:
-        context = self._certificates.for_dialling() if self._certificates is not None else None
+        context = self._certificates.for_dialing() if self._certificates is not None else None
         place.trouble = place.trouble or f"{place.address} has not answered yet"
         try:
-            transport = await self._dialler.connect(place.address, DEAD_CHECKS * CHECK_SECONDS, context)
+            transport = await self._dialer.connect(place.address, DEAD_CHECKS * CHECK_SECONDS, context)
             place.connection = Connection(self, Dial(place.address, "actor"))
-            hand_over(transport, place.connection)
+            attach_protocol(transport, place.connection)
         except (OSError, ValueError) as error:  # ValueError: an invalid host name
-            self._note_trouble(place, failure_of(place.address, error), isinstance(error, ssl.SSLError))
+            self._note_trouble(place, describe_failure(place.address, error), isinstance(error, ssl.SSLError))
             self._leave(place)
 
     def _leave(self, place: _Place) -> None:
@@ -228,13 +228,13 @@ class Connections:
         place.pause = min(2 * place.pause, RETRY_SECONDS_MAX)
         place.connection, place.silent_checks = None, 0
         place.leaderless_checks = 0
-        place.is_dialled = place.is_member = place.leads = False
+        place.is_dialed = place.is_member = place.leads = False
         self._search()
 
     def _note_trouble(self, place: _Place, text: str, is_refused: bool) -> None:
         host = place.connection.peer_host if place.connection is not None else ""
         place.trouble = text
-        place.is_refused = is_refused and not self._dialler.has_untried(place.address, host)
+        place.is_refused = is_refused and not self._dialer.has_untried(place.address, host)
         level = logging.WARNING if is_refused else logging.INFO
         self._log.log(level, text, key=("dial", place.address), on_change=True, peer=str(place.address))
 
@@ -270,7 +270,7 @@ class Connections:
             case ErrorFrame() as said:
                 connection.has_failed = True
                 text = f"{place.address} refuses this client: {shown_error(said)}"
-                self._note_trouble(place, text, said.code in DECIDED)
+                self._note_trouble(place, text, said.code in PERMANENT_REFUSALS)
                 connection.close()
             case _:
                 pass
@@ -312,7 +312,7 @@ class Connections:
         """Raises ProtocolError if the member belongs to another cluster, which does not replace this one."""
         before, seed = self.binding.cluster_id, place.address if place.address in self._seeds else None
         has_leader = self.leader is not None and _is_usable(self._connected[self.leader])
-        if not self.binding.meet(hello, seed, is_dialled=True, has_leader=has_leader):
+        if not self.binding.meet(hello, seed, is_dialed=True, has_leader=has_leader):
             raise cluster_mismatch(hello.node_id, hello.cluster_id, before, "CLIENT-1") or AssertionError
         if before is not None and hello.cluster_id is not None and before != hello.cluster_id:
             text = (
@@ -327,11 +327,13 @@ class Connections:
 
     def _forget_others(self, members: Iterable[Address]) -> None:
         kept = {*self._seeds, *members}
-        self._places = {at: place for at, place in self._places.items() if at in kept or place.is_dialled}
+        self._places = {at: place for at, place in self._places.items() if at in kept or place.is_dialed}
 
     def close_with_error(self, connection: Connection, fault: ProtocolError) -> None:
         place, connection.has_failed = self._connected[connection], True
-        self._note_trouble(place, f"this client refuses {place.address}: {fault}", fault.code in DECIDED)
+        self._note_trouble(
+            place, f"this client refuses {place.address}: {fault}", fault.code in PERMANENT_REFUSALS
+        )
         connection.close()
 
     def frame_truncated(self, connection: Connection, what: str) -> None:
@@ -343,7 +345,7 @@ class Connections:
     def connection_ended(self, connection: Connection) -> None:
         place = self._connected.pop(connection)
         if connection.hello is None or self.leader in (None, connection):
-            self._dialler.was_useless(place.address, connection.peer_host)
+            self._dialer.record_failure(place.address, connection.peer_host)
         if connection.hello is None and not connection.has_failed:
             plain = "is a node; if it uses TLS, this client needs a certificate"
             hint = "trusts this client's certificate" if self._tls else plain

@@ -325,7 +325,7 @@ class LogReplicationMixin(ClusterSystem):
         outside the node's event loop, TypeError for an object that cannot be called, StorageError if Raft has
         failed here, and SystemStoppedError after the shutdown.
         """
-        self._parts.node.require_not_over("set_apply_callback()")
+        self._parts.node.require_not_stopped("set_apply_callback()")
         self._parts.raft_host.applier.set_apply_callback(callback)
         self._parts.types.admit_commands(callback, *_parameter_types(callback))
         self._parts.raft_host.announcer.on_schema_changed()
@@ -383,7 +383,7 @@ class ReplicatedActorsMixin(ClusterSystem):
         Raises ValueError for a name that is invalid or taken, TypeError for anything else than such a class and
         for one that cannot work, and otherwise the errors of `set_apply_callback`.
         """
-        self._parts.node.require_not_over("replicate()")
+        self._parts.node.require_not_stopped("replicate()")
         own_name("class of replicated actors", name)
         kind: Any = get_origin(actor) or actor
         if not (isinstance(kind, type) and issubclass(kind, ReplicatedActor)):
@@ -410,7 +410,7 @@ class ReplicatedActorsMixin(ClusterSystem):
         Raises TypeError or ValueError for a wrong argument and for a second worker of one class, and otherwise
         the errors of `set_apply_callback`.
         """
-        self._parts.node.require_not_over("worker()")
+        self._parts.node.require_not_stopped("worker()")
         self._parts.workers.add(job, handler, concurrency, stop_timeout)
 
     def changes[R](self, name: str, query: Query[R], *, after: str | None = None) -> AsyncGenerator[Change[R]]:
@@ -442,7 +442,7 @@ class ReplicatedActorsMixin(ClusterSystem):
         Call it instead of `replicate`. The actors are deleted when no member has their class. Raises ValueError
         for a name that is invalid or that `replicate` got, and otherwise the errors of `set_apply_callback`.
         """
-        self._parts.node.require_not_over("retire()")
+        self._parts.node.require_not_stopped("retire()")
         self._parts.replicas.retire(own_name("class of replicated actors", name))
 
     def lease(
@@ -520,7 +520,7 @@ class SnapshotMixin(ClusterSystem):
         If `restore` raises, Raft ends on this node, because there is no valid state to apply commands to. Both
         are set once, and raise the same errors as `set_apply_callback`.
         """
-        self._parts.node.require_not_over("set_snapshot_callbacks()")
+        self._parts.node.require_not_stopped("set_snapshot_callbacks()")
         self._parts.raft_host.applier.set_snapshot_callbacks(
             create, restore, chunks=checked_flag("chunks", chunks)
         )

@@ -121,7 +121,7 @@ class Singletons:
                 "singleton() needs a node that has the log. Start this one without member=False; with "
                 "join_only=True and change_members(learners=[...]) it gets the log, but does not vote"
             )
-        self._node.require_not_over("singleton()")
+        self._node.require_not_stopped("singleton()")
         if name in self._names:
             raise NameTakenError(f"singleton({name!r}, ...) was called on this node before")
         if self._node.registry.find(name) is not None:  # it would get messages for the singleton
@@ -255,7 +255,7 @@ class Singletons:
         deadline = None if timeout is None else loop.time() + timeout
         while True:
             try:
-                self._node.require_not_over("ask()")
+                self._node.require_not_stopped("ask()")
             except StorageError as error:
                 text = f"singleton {name} cannot be found any more: {error}"
                 raise ActorStoppedError(text).with_effect("no") from None

@@ -32,7 +32,7 @@ from casty.errors import StorageError, SystemStoppedError
 from casty.log.apply.snapshotter import SNAPSHOT_ENTRIES
 from casty.monitoring.http import HttpPort, http_address
 from casty.network.address import Address, parse_address
-from casty.network.node import CancelScope, to_the_end
+from casty.network.node import CancelScope, finish_shutdown
 from casty.network.options import (
     NodeOptions,
     default_store_size,
@@ -197,7 +197,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         try:
             await self._ended
         finally:
-            await to_the_end(self.shutdown)
+            await finish_shutdown(self.shutdown)
         if self._parts.node.failure.error is not None:
             raise self._parts.node.failure.error
 

@@ -106,7 +106,7 @@ class Readiness(MeshObserver):
             self._loop.post(BarrierSet(waiter, connection))
         routes = self._mesh.routes
         # A leader that cannot dial this node uses the connections that this node dialled.
-        for table in (routes.accepted, routes.dialled):
+        for table in (routes.accepted, routes.dialed):
             for (node_id, lane), connection in table.items():
                 if raft.leader is not None and node_id == raft.leader.node_id and lane != "actor":
                     self._ping_for(waiter, connection)
@@ -186,7 +186,7 @@ class Readiness(MeshObserver):
             bound_to=raft.origin,
             configuration=raft.configuration,
         )
-        return what, "; ".join([why, *mesh.refusals.reasons(), *mesh.refusals.troubles()])
+        return what, "; ".join([why, *mesh.refusals.reasons(), *mesh.refusals.problems()])
 
 
 def diagnosis(

@@ -28,7 +28,7 @@ from casty.monitoring.metrics import class_label, measure, of_node
 from casty.monitoring.report import conclusions, job_rows, rows, several_clusters, top_rows
 from casty.monitoring.survey import survey
 from casty.network.address import Address, parse_address
-from casty.network.quotas import Places, party_of_host
+from casty.network.quotas import Slots, identity_of_host
 
 if TYPE_CHECKING:
     from casty.monitoring.exposition import Exposition
@@ -107,7 +107,7 @@ class HttpPort:
     def __init__(self, parts: Parts, hosts: Collection[str], *, browse: bool) -> None:
         advertise = parts.node.options.advertise
         self._hosts = {*hosts, *([advertise.host] if advertise else [])}
-        self._places = Places[asyncio.Task[Any]]()
+        self._places = Slots[asyncio.Task[Any]]()
         self._parts = parts
         self._browser = StoreBrowser(parts.replicas) if browse else None
         self._server: asyncio.Server | None = None
@@ -152,7 +152,7 @@ class HttpPort:
             self._end(oldest)
         task = asyncio.create_task(self._respond(reader, writer))
         self._requests[task] = writer
-        self._places.add(task, party_of_host(_peer_of(writer)))
+        self._places.add(task, identity_of_host(_peer_of(writer)))
         task.add_done_callback(self._end)
 
     def _end(self, task: asyncio.Task[Any]) -> None:
@@ -182,7 +182,7 @@ class HttpPort:
         for host in hosts:
             if not is_own_host(host, self._hosts):
                 text = f"the host {shown(host)} is not a name of this node; add it to http_hosts if it is one"
-                self._parts.mesh.gate.refuse("host", f"an HTTP request from {peer}", text)
+                self._parts.mesh.admission.refuse("host", f"an HTTP request from {peer}", text)
                 return _text(HTTPStatus.MISDIRECTED_REQUEST, text)
         return None
 

@@ -54,11 +54,11 @@ class Dial(NamedTuple):
 
 @dataclass(slots=True)
 class _Attempts:
-    """The history of dialling one address for one lane."""
+    """The history of dialing one address for one lane."""
 
     failures: int = 0
     due: float = 0.0
-    under_way: bool = False
+    in_flight: bool = False
     is_open: bool = False
     opened_at: float = 0.0
     hastened_at: float = -STABLE_AFTER
@@ -75,10 +75,10 @@ class Peer:
     address: Address
     other_address: Address | None = None
     """Where other nodes say that it is, if not at `address`: another process may have its node id."""
-    said_so_itself: bool = False
+    is_confirmed: bool = False
     member: bool = False
     unreachable_since: float | None = None
-    """When it was last reachable; None while a connection that this node dialled to it is open."""
+    """When it was last reachable; None while a connection that this node dialed to it is open."""
 
 
 class AddressBook:
@@ -103,7 +103,7 @@ class AddressBook:
         self._peers: dict[NodeId, Peer] = {}
         self._keep: frozenset[NodeId] = frozenset()
         self._listed: tuple[ServerId, ...] = ()
-        self._places: dict[ServerId, Address] = {}
+        self._last_addresses: dict[ServerId, Address] = {}
         """Where each server was last connected. One that is not listed yet may be later."""
         self._open: dict[tuple[NodeId, str], Dial] = {}
         self._attempts: dict[Dial, _Attempts] = {}
@@ -120,21 +120,21 @@ class AddressBook:
         if peer is None:
             if len(self._peers) < PEERS_MAX and not self._holds(address):
                 self._peers[node_id] = Peer(node_id, address, unreachable_since=now)
-        elif not peer.said_so_itself:
+        elif not peer.is_confirmed:
             peer.address = address
         elif address != peer.address:
             peer.other_address = address
 
-    def greet(self, node_id: NodeId, address: Address, *, member: bool, now: float) -> None:
+    def record_hello(self, node_id: NodeId, address: Address, *, member: bool, now: float) -> None:
         """Notes the address from the node's own hello, and whether it takes part in Raft."""
         peer = self._peers.get(node_id)
         if peer is None:
-            if not self._make_room():
+            if not self._evict_if_full():
                 return
             peer = self._peers[node_id] = Peer(node_id, address, unreachable_since=now)
         if not address.is_wildcard:
             peer.address = address
-        peer.said_so_itself, peer.member = True, member
+        peer.is_confirmed, peer.member = True, member
         self._hasten(peer.address, now)
 
     def is_up(self, node_id: NodeId, now: float) -> None:
@@ -167,9 +167,9 @@ class AddressBook:
         self._peers.clear()
 
     def found_self(self, address: Address) -> None:
-        """Notes that a dialled address is this node's own (spec PEER-3).
+        """Notes that a dialed address is this node's own (spec PEER-3).
 
-        An IP address is not dialled again. A name is, because it may have other addresses, now or later.
+        An IP address is not dialed again. A name is, because it may have other addresses, now or later.
         """
         if address.is_name:
             return
@@ -180,17 +180,17 @@ class AddressBook:
         """The seed names that are not being retried, because they led to a node that is still connected."""
         return [seed for seed, who in self._seeds.items() if seed.is_name and (who, "actor") in self._open]
 
-    def set_alternatives(self, seed: Address, places: Iterable[Address]) -> None:
+    def set_alternatives(self, seed: Address, targets: Iterable[Address]) -> None:
         """Dial these IP addresses of a seed name too, instead of those from its previous lookup."""
         before = self._alternatives.get(seed, {})
         # Remembering the connected nodes keeps two addresses of one node from replacing each other for ever.
         dials = {dial: who for dial, who in before.items() if (who, "actor") in self._open}
-        for place in places:
-            dials.setdefault(Dial(seed, "actor", place), None)
+        for target in targets:
+            dials.setdefault(Dial(seed, "actor", target), None)
         self._alternatives[seed] = dials
 
     def forget_alternatives(self) -> None:
-        """Stop dialling the addresses given to `set_alternatives`."""
+        """Stop dialing the addresses given to `set_alternatives`."""
         self._alternatives.clear()
 
     def led_to(self, node_id: NodeId, dial: Dial) -> None:
@@ -210,8 +210,8 @@ class AddressBook:
         peer = self._peers.get(node_id)
         return peer.address if peer is not None else None
 
-    def still_here(self, node_id: NodeId, now: float) -> None:
-        """Notes that the node is connected by a connection that it dialled, so that it is not forgotten."""
+    def record_contact(self, node_id: NodeId, now: float) -> None:
+        """Notes that the node is connected by a connection that it dialed, so that it is not forgotten."""
         peer = self._peers.get(node_id)
         if peer is not None and peer.unreachable_since is not None:
             peer.unreachable_since = now
@@ -227,22 +227,22 @@ class AddressBook:
         """
         return [(who, at) for who, at in self.known() if who in connected or who in self._keep]
 
-    # ------------------------------------------------------------------------------------------- dialling
+    # ------------------------------------------------------------------------------------------- dialing
 
     def opened(self, node_id: NodeId, dial: Dial, now: float) -> None:
-        """Notes a successful attempt: a connection that this node dialled is open."""
+        """Notes a successful attempt: a connection that this node dialed is open."""
         older = self._open.get((node_id, dial.lane))
         if older is not None:
             self._attempts_at(older).is_open = False
         attempts = self._attempts_at(dial)
-        attempts.under_way, attempts.is_open, attempts.opened_at = False, True, now
+        attempts.in_flight, attempts.is_open, attempts.opened_at = False, True, now
         self._open[node_id, dial.lane] = dial
         self.led_to(node_id, dial)
         if node_id in self._peers:
             self._peers[node_id].unreachable_since = None
 
     def closed(self, node_id: NodeId, dial: Dial, now: float) -> None:
-        """Notes that a connection which this node dialled has ended. If it was short, it counts as a failed
+        """Notes that a connection which this node dialed has ended. If it was short, it counts as a failed
         attempt."""
         self._open.pop((node_id, dial.lane), None)
         peer = self._peers.get(node_id)
@@ -261,7 +261,7 @@ class AddressBook:
         delay = min(BACKOFF_MIN * 2**attempts.failures, BACKOFF_MAX)
         attempts.failures = min(attempts.failures + 1, 16)
         attempts.due = now + delay * self._random.uniform(0.5, 1.0)
-        attempts.under_way = False
+        attempts.in_flight = False
 
     def skip_backoff(self, dial: Dial, now: float) -> None:
         """Make an attempt due now, at most once in STABLE_AFTER seconds so that a flapping link backs off."""
@@ -279,36 +279,36 @@ class AddressBook:
         """The attempts to make now. Each counts as running until `opened` or `failed` is called."""
         self._forget(now)
         dials: list[Dial] = []
-        room = DIALS_MAX - self._under_way()
+        room = DIALS_MAX - self._in_flight()
         for dial in self._wanted():
             attempts = self._attempts_at(dial)
-            if not attempts.under_way and attempts.due <= now and len(dials) < room:
-                attempts.under_way = True
+            if not attempts.in_flight and attempts.due <= now and len(dials) < room:
+                attempts.in_flight = True
                 attempts.meant = self._nodes_at(dial.address)
                 dials.append(dial)
         return dials
 
     def next_due(self) -> float | None:
         """When `due` will return an attempt, if nothing else happens; None if there is none."""
-        if self._under_way() >= DIALS_MAX:
+        if self._in_flight() >= DIALS_MAX:
             return None
         waiting = (self._attempts.get(dial, _Attempts()) for dial in self._wanted())
-        return min((a.due for a in waiting if not a.under_way), default=None)
+        return min((a.due for a in waiting if not a.in_flight), default=None)
 
-    def lasts(self, address: Address) -> bool:
+    def is_permanent(self, address: Address) -> bool:
         """Whether this address is never given up, because it is a seed's or a member's."""
         return address in self._seeds or any(
             peer.address == address for peer in self._peers.values() if peer.node_id in self._keep
         )
 
-    def is_doubtful(self, dial: Dial) -> bool:
+    def is_untrusted(self, dial: Dial) -> bool:
         """Whether any client may have chosen this address. It can then lead to another node (spec PEER-4)."""
-        return dial.lane == "actor" and not self.lasts(dial.address)
+        return dial.lane == "actor" and not self.is_permanent(dial.address)
 
     def may_answer(self, node_id: NodeId, dial: Dial) -> bool:
         """Whether this attempt may end at that node."""
         is_meant = node_id in self._attempts_at(dial).meant or self.address_of(node_id) == dial.address
-        return is_meant or not self.is_doubtful(dial)
+        return is_meant or not self.is_untrusted(dial)
 
     def forget_address(self, address: Address) -> None:
         """Forgets the nodes at a doubtful address, because another node is there."""
@@ -322,26 +322,26 @@ class AddressBook:
         """Whether the first attempt to dial that node is running."""
         peer = self._peers.get(node_id)
         attempts = self._attempts.get(Dial(peer.address, "actor")) if peer is not None else None
-        return attempts is not None and attempts.under_way and attempts.failures == 0
+        return attempts is not None and attempts.in_flight and attempts.failures == 0
 
     @property
     def is_reaching_seeds(self) -> bool:
         """Whether the first attempt to dial a seed is running."""
         attempts = (self._attempts_at(Dial(address, "actor")) for address in self._seeds)
-        return any(each.under_way and each.failures == 0 for each in attempts)
+        return any(each.in_flight and each.failures == 0 for each in attempts)
 
     def _attempts_at(self, dial: Dial) -> _Attempts:
         return self._attempts.setdefault(dial, _Attempts())
 
-    def _under_way(self) -> int:
-        return sum(attempts.under_way for attempts in self._attempts.values())
+    def _in_flight(self) -> int:
+        return sum(attempts.in_flight for attempts in self._attempts.values())
 
     def _wanted(self) -> list[Dial]:
         """The missing connections in order of priority: seeds, members, nodes that have sent a hello, and last,
         nodes known only from peer lists, because anybody can invent these.
 
-        An address with an open connection is not dialled again, even if a peer list names another node there.
-        A member that is away is dialled where it was last, or where a peer list has it, even if another process
+        An address with an open connection is not dialed again, even if a peer list names another node there.
+        A member that is away is dialed where it was last, or where a peer list has it, even if another process
         is connected with its node id (spec PEER-18).
         """
         wanted: dict[Dial, None] = {}
@@ -355,31 +355,31 @@ class AddressBook:
                 wanted[Dial(peer.address, "raft")] = None
         for server in self._listed:
             if server.node_id != self.me and not self._is_connected(server):
-                wanted |= {Dial(address, "raft"): None for address in self._places_of(server)}
+                wanted |= {Dial(address, "raft"): None for address in self._addresses_of(server)}
         for dials in self._alternatives.values():
             wanted |= {dial: None for dial, who in dials.items() if (who, "actor") not in self._open}
         leading = set(self._open.values())
         return [dial for dial in wanted if dial not in leading and dial.address not in self._own]
 
-    def _places_of(self, server: ServerId) -> list[Address]:
+    def _addresses_of(self, server: ServerId) -> list[Address]:
         """Where that server may be, if another process has its node id."""
         peer = self._peers.get(server.node_id)
-        places = self._places.get(server), peer.other_address if peer is not None else None
-        return [address for address in places if address is not None]
+        targets = self._last_addresses.get(server), peer.other_address if peer is not None else None
+        return [address for address in targets if address is not None]
 
     def _rank(self, peer: Peer) -> tuple[bool, bool]:
-        return peer.node_id not in self._keep, not peer.said_so_itself
+        return peer.node_id not in self._keep, not peer.is_confirmed
 
     def _holds(self, address: Address) -> bool:
         """Whether a connection to that address is open. A peer list that names another node there is then
         outdated."""
         return any(dial.address == address for dial in self._open.values())
 
-    def _make_room(self) -> bool:
+    def _evict_if_full(self) -> bool:
         """Whether there is room for one more node. Nodes known only from peer lists are dropped first."""
         if len(self._peers) < PEERS_MAX:
             return True
-        hearsay = (peer for peer in self._peers.values() if not peer.said_so_itself)
+        hearsay = (peer for peer in self._peers.values() if not peer.is_confirmed)
         least = next((peer for peer in hearsay if peer.node_id not in self._keep), None)
         if least is None:
             return False
@@ -389,14 +389,14 @@ class AddressBook:
     def _forget(self, now: float) -> None:
         for peer in list(self._peers.values()):
             since = peer.unreachable_since
-            is_client = peer.said_so_itself and not peer.member
+            is_client = peer.is_confirmed and not peer.member
             limit = FORGET_CLIENT_AFTER if is_client else FORGET_PEER_AFTER
             if since is not None and now - since > limit and peer.node_id not in self._keep:
                 del self._peers[peer.node_id]
         if len(self._attempts) > 4 * PEERS_MAX:
             wanted = set(self._wanted())
             for dial, attempts in list(self._attempts.items()):
-                if dial not in wanted and not attempts.under_way and not attempts.is_open:
+                if dial not in wanted and not attempts.in_flight and not attempts.is_open:
                     del self._attempts[dial]
 
     # ------------------------------------------------------------------------------------------ discovery
@@ -405,10 +405,12 @@ class AddressBook:
         """Notes that a member is connected."""
         self._servers[server] = None
         if server.node_id in self._peers:
-            self._places.pop(server, None)
-            self._places[server] = self._peers[server.node_id].address
-            if len(self._places) > PEERS_MAX:
-                del self._places[next(other for other in self._places if other not in self._listed)]
+            self._last_addresses.pop(server, None)
+            self._last_addresses[server] = self._peers[server.node_id].address
+            if len(self._last_addresses) > PEERS_MAX:
+                del self._last_addresses[
+                    next(other for other in self._last_addresses if other not in self._listed)
+                ]
 
     def _is_connected(self, server: ServerId) -> bool:
         return server in self._servers and self._servers[server] is None

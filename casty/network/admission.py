@@ -1,15 +1,15 @@
-"""`Gate`: the admission layer of a node. It decides what strangers and clients may send and use.
+"""`AdmissionControl`: the admission layer of a node. It decides what strangers and clients may send and use.
 
 A connection passes these checks:
 
-1. `arrive`: it gets one of the places for handshakes (spec HELLO-3).
-2. `open`: after its hello, it gets a place and a `Share` (spec CLIENT-5).
-3. `admit`, for each frame: the role by type and name (HELLO-15), the name (MSG-11), the weight (CLIENT-6) and
-   the share. Only then is the frame decoded.
+1. `arrive`: it gets one of the targets for handshakes (spec HELLO-3).
+2. `open`: after its hello, it gets a target and a `Quota` (spec CLIENT-5).
+3. `admit`, for each frame: the role by type and name (HELLO-15), the name (MSG-11), the cost (CLIENT-6) and
+   the quota. Only then is the frame decoded.
 
-Requests for replicated actors use the same `Share`. Each is weighed in its own turn.
+Requests for replicated actors use the same `Quota`. Each is weighed in its own turn.
 
-What must never happen: a client keeps out a member, an administrator or a client of another party; or it makes
+What must never happen: a client keeps out a member, an administrator or another client; or it makes
 this node use memory or time without a limit. Each refusal goes through `refuse`.
 """
 
@@ -30,7 +30,7 @@ from casty.errors import OverloadedError, ProtocolError, SerializationError
 from casty.network.connection import Connection
 from casty.network.listener import descriptors_for_connections
 from casty.network.node import Node
-from casty.network.quotas import Places, Pool, Share, party_of_host
+from casty.network.quotas import Pool, Quota, Slots, identity_of_host
 from casty.network.roles import (
     ADMINISTRATOR,
     FRAMES,
@@ -61,11 +61,11 @@ BUFFER_BYTES = 256 << 20
 
 ASK_BYTES: Final = 1024
 VALUE_BYTES: Final = 64
-"""About what an open ask takes in memory besides its payload, and what each unit of its weight adds."""
+"""About what an open ask takes in memory besides its payload, and what each unit of its cost adds."""
 
-REST_WEIGHT: Final = 100_000
-REST_SECONDS: Final = 0.5e-6
-"""After frames of that weight, the large frames of all clients wait so long for each unit. Otherwise many
+THROTTLE_COST: Final = 100_000
+THROTTLE_SECONDS: Final = 0.5e-6
+"""After frames of that cost, the large frames of all clients wait so long for each unit. Otherwise many
 connections could block one iteration of the event loop, and with it the heartbeats."""
 
 TURN_SECONDS: Final = 0.02
@@ -74,13 +74,13 @@ TURN_SECONDS: Final = 0.02
 _FOR_ACTORS: Final = frozenset({p.ACTOR_MSG, p.ASK_REQ})
 
 
-class Gate:
+class AdmissionControl:
     """Refuses at once, with an answer that says why. `handle` gets the frames that had to wait."""
 
     def __init__(self, node: Node, handle: Callable[[Connection, Frame], None]) -> None:
-        self.handshakes = Places[Connection]()
+        self.handshakes = Slots[Connection]()
         """The accepted connections without a hello."""
-        self.clients = Places[Connection]()
+        self.clients = Slots[Connection]()
         """The open connections of all that are neither members nor administrators."""
         self._node = node
         self._handle = handle
@@ -88,30 +88,30 @@ class Gate:
         self._scale = max(1.0, node.options.max_frame_size / p.FRAME_BYTES_MAX)
         self._pools = self._new_pools()
         self._unchecked_bytes = 0
-        self._weight = 0
+        self._cost = 0
         """That of the frames since the last rest or tick."""
         self._seconds = 0.0
         """The time that the frames of clients have taken since the last turn or tick."""
-        self._sent: tuple[Share, int] | None = None
-        """The share and the size of a client's ACTOR_MSG, while it is handled."""
-        self._rest = Timer(self._end_rest)
+        self._sent: tuple[Quota, int] | None = None
+        """The quota and the size of a client's ACTOR_MSG, while it is handled."""
+        self._throttle = Timer(self._end_throttle)
         self._waiting: dict[str, dict[Connection, Frame]] = {}
-        """The frames that wait for the next turn or the end of the rest. The parties take turns."""
+        """The frames that wait for the next turn or the end of the rest. The identities take turns."""
         node.on_tick(self._tick)
 
-    def refuse(self, reason: str, who: str, text: str, party: str = "") -> None:
-        """Counts a refusal. The log has some lines for each reason and party."""
+    def refuse(self, reason: str, who: str, text: str, identity: str = "") -> None:
+        """Counts a refusal. The log has some lines for each reason and identity."""
         self._node.refused[reason] += 1
-        self._log.warning(f"refused {who}: {text}", key=(reason, party), burst=20 if reason == "role" else 1)
+        self._log.warning(f"refused {who}: {text}", key=(reason, identity), burst=20 if reason == "role" else 1)
 
     def end(self) -> None:
-        self._rest.cancel()
+        self._throttle.cancel()
 
     # ------------------------------------------------------------------------------------------ connections
 
     def arrive(self, connection: Connection, host: str) -> Connection | None:
-        """Gives a new connection a place for its handshake. Returns the one that must end for it, if any."""
-        self.handshakes.add(connection, party_of_host(host))
+        """Gives a new connection a target for its handshake. Returns the one that must end for it, if any."""
+        self.handshakes.add(connection, identity_of_host(host))
         if len(self.handshakes) <= p.PENDING_HELLOS_MAX:
             return None
         candidates = self.handshakes.of_largest()
@@ -123,81 +123,89 @@ class Gate:
         return oldest
 
     def open(self, connection: Connection, *, is_member: bool) -> None:
-        """Gives a connection its share. `is_member` is what its hello says, which counts only without TLS."""
+        """Gives a connection its quota. `is_member` is what its hello says, which counts only without TLS."""
         self.handshakes.discard(connection)
         caller = connection.caller
-        party = party_of_host(connection.peer_host) if caller is None else f"{caller.role}:{caller.name}"
-        refuse = partial(self._refuse_peer, connection, party)
+        identity = identity_of_host(connection.peer_host) if caller is None else f"{caller.role}:{caller.name}"
+        refuse = partial(self._refuse_peer, connection, identity)
         if is_member if caller is None else caller.role >= ADMINISTRATOR:
-            connection.share = self._share(party, self._new_pools(), refuse, None)
+            connection.quota = self._new_quota(identity, self._new_pools(), refuse, None)
             return
         most = max(1, int(min(CONNECTIONS_MAX, descriptors_for_connections() * 3 / 4 - p.PENDING_HELLOS_MAX)))
         if len(self.clients) >= most:
             idlest = min(self.clients.largest(), key=lambda each: each.heard_at)
-            self._close(idlest, "connections", f"clients have {most:,} connections, and its party has the most")
-        self.clients.add(connection, party)
-        connection.share = self._share(
-            party, self._pools, refuse, decoding_cost_limit(self._node.options.max_frame_size)
+            self._close(
+                idlest, "connections", f"clients have {most:,} connections, and its identity has the most"
+            )
+        self.clients.add(connection, identity)
+        connection.quota = self._new_quota(
+            identity, self._pools, refuse, decoding_cost_limit(self._node.options.max_frame_size)
         )
-        connection.limit(self._note_buffered)
+        connection.limit(self._on_buffered)
 
-    def own_share(self) -> Share:
-        """The share for the requests of this node itself."""
-        return self._share("", self._new_pools(), lambda why, text: self.refuse(why, "this node", text), None)
+    def own_quota(self) -> Quota:
+        """The quota for the requests of this node itself."""
+        return self._new_quota(
+            "", self._new_pools(), lambda why, text: self.refuse(why, "this node", text), None
+        )
 
     def leave(self, connection: Connection) -> None:
         """Frees all that a connection has had."""
         self.handshakes.discard(connection)
         if connection.is_limited:
-            share = connection.share
+            quota = connection.quota
             self.clients.discard(connection)
-            if (frames := self._waiting.get(share.party)) is not None:
+            if (frames := self._waiting.get(quota.identity)) is not None:
                 frames.pop(connection, None)
                 if not frames:
-                    del self._waiting[share.party]
-            share.sweep()
-            share.requests.close()
-            share.observers.close()
+                    del self._waiting[quota.identity]
+            quota.sweep()
+            quota.requests.close()
+            quota.observers.close()
 
     def _new_pools(self) -> tuple[Pool, Pool]:
         limit = int(POOL_BYTES * self._scale)
         return Pool("overloaded", limit), Pool("observers", limit)
 
-    def _share(
-        self, party: str, pools: tuple[Pool, Pool], refuse: Callable[[str, str], None], weight_max: int | None
-    ) -> Share:
+    def _new_quota(
+        self,
+        identity: str,
+        pools: tuple[Pool, Pool],
+        refuse: Callable[[str, str], None],
+        weight_max: int | None,
+    ) -> Quota:
         requests, observers = pools
-        return Share(party, requests.open(party), observers.open(party), refuse, weight_max)
+        return Quota(identity, requests.open(identity), observers.open(identity), refuse, weight_max)
 
-    def _refuse_peer(self, connection: Connection, party: str, reason: str, text: str) -> None:
-        self.refuse(reason, _who(connection), text, party)
+    def _refuse_peer(self, connection: Connection, identity: str, reason: str, text: str) -> None:
+        self.refuse(reason, _who(connection), text, identity)
 
     def _close(self, connection: Connection, reason: str, text: str) -> None:
-        connection.share.refuse(reason, f"{text}; closing the connection")
+        connection.quota.refuse(reason, f"{text}; closing the connection")
         self.clients.discard(connection)
         connection.abort()
 
     def _tick(self) -> None:
-        if not self._waiting and self._weight < REST_WEIGHT:
-            self._weight = 0
+        if not self._waiting and self._cost < THROTTLE_COST:
+            self._cost = 0
         if self._seconds < TURN_SECONDS:
             self._seconds = 0.0
         for pool in self._pools:
             pool.sweep()
         for connection in self.clients:
-            if connection.share.asks:
-                connection.share.sweep()
+            if connection.quota.asks:
+                connection.quota.sweep()
         self._check_buffers()
 
     # ---------------------------------------------------------------------------------------------- buffers
 
-    def _note_buffered(self, size: int) -> None:
+    def _on_buffered(self, size: int) -> None:
         self._unchecked_bytes += size
         if self._unchecked_bytes > BUFFER_BYTES // 16:
             self._check_buffers()
 
     def _check_buffers(self) -> None:
-        """While the buffers are too large, the party with the most bytes loses its largest connection."""
+        """While the buffers are too large, the identity with the most bytes loses its largest connection."""
         self._unchecked_bytes = 0
         sizes = {connection: self._buffered(connection) for connection in self.clients}
         excess = sum(sizes.values()) - BUFFER_BYTES * self._scale
@@ -208,17 +216,17 @@ class Gate:
             self._close(largest, "buffers", text)
 
     def _buffered(self, connection: Connection) -> int:
-        share = connection.share
-        waiting = self._waiting.get(share.party, {}).get(connection) if self._waiting else None
-        return connection.buffered_bytes + share.unsent_bytes + (len(waiting.payload) if waiting else 0)
+        quota = connection.quota
+        waiting = self._waiting.get(quota.identity, {}).get(connection) if self._waiting else None
+        return connection.buffered_bytes + quota.unsent_bytes + (len(waiting.payload) if waiting else 0)
 
     # ----------------------------------------------------------------------------------------------- frames
 
     def pass_on(self, connection: Connection, frame: Frame, handler: Callable[[Connection, Any], None]) -> None:
         """Gives a client's frame to its handler, unless it must wait or is refused. Raises like `admit`."""
-        if self._seconds >= TURN_SECONDS or (self._weight >= REST_WEIGHT and _is_large(frame)):
+        if self._seconds >= TURN_SECONDS or (self._cost >= THROTTLE_COST and _is_large(frame)):
             connection.hold(keeps_reading=False)
-            self._waiting.setdefault(connection.share.party, {})[connection] = frame
+            self._waiting.setdefault(connection.quota.identity, {})[connection] = frame
             return
         began = self._node.loop.time()
         try:
@@ -235,25 +243,25 @@ class Gate:
         if connection.role is not MEMBER and not self._has_role(connection, frame):
             return None
         if connection.is_limited:
-            share = connection.share
+            quota = connection.quota
             if is_for_actor and not name.isprintable() and CONTROL.search(name):
                 text = f"there is no actor {shown(name)}: a name has no control characters"
-                share.refuse("name", text)
+                quota.refuse("name", text)
                 self._answer(connection, frame, "ACTOR_NOT_FOUND", text)
                 return None
-            if size > CHEAP_BYTES_MAX and share.weight_max is not None:
-                if (weight := self._weigh(payload, share.weight_max)) > share.weight_max:
-                    return self._unread(connection, frame, too_expensive_error(share.weight_max))
-                size += VALUE_BYTES * weight
+            if size > CHEAP_BYTES_MAX and quota.weight_max is not None:
+                if (cost := self._measure_cost(payload, quota.weight_max)) > quota.weight_max:
+                    return self._reject_expensive(connection, frame, too_expensive_error(quota.weight_max))
+                size += VALUE_BYTES * cost
             if kind == p.ASK_REQ:
-                account = share.observers if name == "$actors" else share.requests
+                usage = quota.observers if name == "$actors" else quota.requests
                 size += ASK_BYTES
-                if account.pool.used + size > account.pool.limit and not account.has_room(size):
-                    self._answer(connection, frame, "MAILBOX_FULL", share.refuse_more(account))
+                if usage.pool.used + size > usage.pool.limit and not usage.has_room(size):
+                    self._answer(connection, frame, "MAILBOX_FULL", quota.refuse_more(usage))
                     return None
-                share.admitted = account, size
+                quota.admitted = usage, size
             elif kind == p.ACTOR_MSG:
-                self._sent = share, size + ASK_BYTES
+                self._sent = quota, size + ASK_BYTES
         message = self._node.wire.decode(frame)
         if is_for_actor and name[:1] == "$":
             return self._admit_call(connection, frame, cast("ActorMessage | AskRequest", message))
@@ -288,7 +296,7 @@ class Gate:
     def _refuse_role(self, connection: Connection, frame: Frame, what: str, needed: Role) -> None:
         assert connection.caller is not None, "without TLS, every peer has the highest role"
         text = f"{what} {connection.caller.missing_role(needed)}"
-        connection.share.refuse("role", text)
+        connection.quota.refuse("role", text)
         if not self._answer(connection, frame, "NOT_PERMITTED", text):
             connection.send(self._node.wire.encode(ErrorFrame("FRAME_NOT_PERMITTED", "HELLO-15", text)))
 
@@ -300,10 +308,10 @@ class Gate:
             connection.send(self._node.wire.encode(AskResponse(number, None, code, kind, text)))
         return number is not None
 
-    def _unread(self, connection: Connection, frame: Frame, error: SerializationError) -> object:
+    def _reject_expensive(self, connection: Connection, frame: Frame, error: SerializationError) -> object:
         """What the handler gets instead of a frame that is too heavy."""
-        connection.share.refuse("decoding", str(error))
-        connection.share.admitted = None
+        connection.quota.refuse("decoding", str(error))
+        connection.quota.admitted = None
         if frame.type == p.ACTOR_MSG:
             return ActorMessage(frame.name, Undecodable(error))
         if (number := self._node.wire.ask_id(frame)) is None:
@@ -315,40 +323,40 @@ class Gate:
     def charge_send(self) -> Callable[[], None] | None:
         """Counts the ACTOR_MSG that is being handled as an open request, until the result is called.
 
-        Returns None if it is not from a client. Raises OverloadedError if the share has no room.
+        Returns None if it is not from a client. Raises OverloadedError if the quota has no room.
         """
         if self._sent is None:
             return None
-        share, size = self._sent
-        account = share.requests
-        if not account.has_room(size):
-            raise OverloadedError(share.refuse_more(account))
-        account.add(size)
-        return partial(account.add, -size)
+        quota, size = self._sent
+        usage = quota.requests
+        if not usage.has_room(size):
+            raise OverloadedError(quota.refuse_more(usage))
+        usage.add(size)
+        return partial(usage.add, -size)
 
     def admit_inner(self, connection: Connection, data: bytes) -> bool:
         """Whether a value may be decoded that an admitted frame holds in a bin."""
-        most = connection.share.weight_max
-        if most is None or self._weigh(data, most) <= most:
+        most = connection.quota.weight_max
+        if most is None or self._measure_cost(data, most) <= most:
             return True
-        connection.share.refuse("decoding", str(too_expensive_error(most)))
+        connection.quota.refuse("decoding", str(too_expensive_error(most)))
         return False
 
-    def _weigh(self, data: bytes, weight_max: int) -> int:
-        weight = decoding_cost(data, weight_max)
-        self._weight += weight
-        if self._weight >= REST_WEIGHT:
+    def _measure_cost(self, data: bytes, weight_max: int) -> int:
+        cost = decoding_cost(data, weight_max)
+        self._cost += cost
+        if self._cost >= THROTTLE_COST:
             # The rest begins after this frame is handled, however long that takes.
-            self._node.loop.call_soon(self._begin_rest)
-        return weight
+            self._node.loop.call_soon(self._begin_throttle)
+        return cost
 
-    def _begin_rest(self) -> None:
+    def _begin_throttle(self) -> None:
         if not self._node.is_ending:
-            self._rest.set(self._node.loop, self._node.loop.time() + self._weight * REST_SECONDS)
+            self._throttle.set(self._node.loop, self._node.loop.time() + self._cost * THROTTLE_SECONDS)
 
-    def _end_rest(self) -> None:
-        self._weight = 0
-        self._take_waiting()
+    def _end_throttle(self) -> None:
+        self._cost = 0
+        self._handle_waiting()
 
     def _spend(self, seconds: float) -> None:
         before = self._seconds
@@ -358,28 +366,28 @@ class Gate:
 
     def _begin_turn(self) -> None:
         self._seconds = 0.0
-        self._take_waiting()
+        self._handle_waiting()
 
-    def _take_waiting(self) -> None:
+    def _handle_waiting(self) -> None:
         while self._seconds < TURN_SECONDS:
             began = self._node.loop.time()
             if (connection := self._next_waiting()) is None:
                 return
             searched = self._node.loop.time() - began
-            party = connection.share.party
-            frames = self._waiting.pop(party)
+            identity = connection.quota.identity
+            frames = self._waiting.pop(identity)
             frame = frames.pop(connection)
             if frames:
-                self._waiting[party] = frames
+                self._waiting[identity] = frames
             connection.release()  # its next frames come in a later iteration
             self._handle(connection, frame)
             self._spend(searched)
 
     def _next_waiting(self) -> Connection | None:
-        """During a rest, the large frames keep their places."""
+        """During a rest, the large frames keep their targets."""
         for frames in self._waiting.values():
             for connection, frame in frames.items():
-                if self._weight < REST_WEIGHT or not _is_large(frame):
+                if self._cost < THROTTLE_COST or not _is_large(frame):
                     return connection
         return None
 

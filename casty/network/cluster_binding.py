@@ -17,14 +17,14 @@ class ClusterBinding:
     def __init__(self) -> None:
         self.cluster_id: ClusterId | None = None
         self.is_confirmed = False
-        """This node has dialled a member. Any cluster may dial this node, if it remembers its address."""
+        """This node has dialed a member. Any cluster may dial this node, if it remembers its address."""
         self.at_seeds: dict[Address, ClusterId] = {}
         """The cluster that each seed has last led to."""
         self._is_volatile = True
         """No member that this node has met has a disk."""
         self._left: set[ClusterId] = set()
 
-    def meet(self, hello: Hello, seed: Address | None, *, is_dialled: bool, has_leader: bool) -> bool:
+    def meet(self, hello: Hello, seed: Address | None, *, is_dialed: bool, has_leader: bool) -> bool:
         """Whether this node belongs to the member's cluster from now on.
 
         `seed` is the seed that has led to the member, if one has. `has_leader`: this node reaches the leader of
@@ -41,7 +41,7 @@ class ClusterBinding:
                 self._left.add(self.cluster_id)
             self.cluster_id, self._is_volatile = theirs, True
         self._is_volatile &= hello.volatile
-        self.is_confirmed |= is_dialled
+        self.is_confirmed |= is_dialed
         return True
 
     def _may_follow(self, hello: Hello, has_leader: bool) -> bool:

@@ -21,7 +21,7 @@ from casty.base.logs import Fields, Subject, logger_of
 from casty.errors import ProtocolError
 from casty.network.address import Address
 from casty.network.address_book import Dial
-from casty.network.quotas import Share
+from casty.network.quotas import Quota
 from casty.network.roles import MEMBER
 from casty.network.send_queue import HIGH_WATER, SendQueue
 from casty.network.x509 import Caller, read_der
@@ -37,7 +37,7 @@ HELLO_BYTES_MAX = 4096
 READ_BYTES = 64 << 10
 """Limit of one read: about a hundred small frames, or a large part of a large one."""
 
-NOTED_BYTES_MIN = 1024
+REPORTED_BYTES_MIN = 1024
 """Smaller reads fill the buffers so slowly that a check once a second is enough."""
 
 BATCH_MAX = 4
@@ -73,20 +73,20 @@ class Owner(Protocol):
 
 
 class Connection(asyncio.BufferedProtocol, Subject):
-    """One connection. `dial` has the address and lane if this node dialled it, and is None if it was accepted.
+    """One connection. `dial` has the address and lane if this node dialed it, and is None if it was accepted.
 
     It reads into its own buffer. With `asyncio.Protocol`, the loop would allocate 256 KiB for each read, which
     can cost more than handling a small frame.
     """
 
-    share: Share
-    """What the peer uses of this node. `Gate` sets it when the hello is accepted."""
+    quota: Quota
+    """What the peer uses of this node. `AdmissionControl` sets it when the hello is accepted."""
 
     def __init__(self, owner: Owner, dial: Dial | None = None) -> None:
         self.dial = dial
         self.peer_host = ""
         """The peer's IP address, or empty if unknown. A TLS transport forgets it when it closes."""
-        self.out = SendQueue(self._note_progress, self._overflow)
+        self.out = SendQueue(self._on_progress, self._overflow)
         self.hello: Hello | None = None
         """The peer's hello, once it is accepted."""
         self.cluster_id: ClusterId | None = None
@@ -126,12 +126,12 @@ class Connection(asyncio.BufferedProtocol, Subject):
         self._owner = owner
         self._loop = asyncio.get_running_loop()
         self._decoder = FrameDecoder(HELLO_BYTES_MAX)
-        self._room = memoryview(bytearray(HELLO_BYTES_MAX))
+        self._read_buffer = memoryview(bytearray(HELLO_BYTES_MAX))
         """The buffer for one read."""
         self._transport: asyncio.Transport | None = None
         self._held = False
         self._held_bytes = 0
-        self._is_resting = False
+        self._is_throttled = False
         """It has handled FRAMES_MAX frames in this loop iteration."""
         self._ended = asyncio.Event()
 
@@ -141,7 +141,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
         return f"<Connection {way} {self.node_id or self.peer_host or '?'} {state}>"
 
     @property
-    def is_over(self) -> bool:
+    def is_closed(self) -> bool:
         """Whether one side has closed it. Nothing more is sent."""
         return self.out.is_closed
 
@@ -159,7 +159,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
         """Queues an encoded frame; see `SendQueue.send`."""
         self.out.send(data, flush=flush)
 
-    def _note_progress(self) -> None:
+    def _on_progress(self) -> None:
         """Counts progress in sending as a sign of life of the peer.
 
         On a slow network, a large frame can delay the answer to a ping for longer than DEAD_SECONDS.
@@ -191,11 +191,11 @@ class Connection(asyncio.BufferedProtocol, Subject):
     def accept_frames_up_to(self, frame_bytes_max: int) -> None:
         """Allows frames that are larger than a hello."""
         self._decoder.frame_bytes_max = frame_bytes_max
-        self._room = memoryview(bytearray(READ_BYTES))
+        self._read_buffer = memoryview(bytearray(READ_BYTES))
 
     def close(self) -> None:
         """Ends the connection after its queued frames are sent, or after LINGER_SECONDS."""
-        if self.is_over or self._transport is None:
+        if self.is_closed or self._transport is None:
             return
         self.out.flush()
         self.out.is_closed = True
@@ -227,20 +227,20 @@ class Connection(asyncio.BufferedProtocol, Subject):
         await self._ended.wait()
 
     @property
-    def place(self) -> Address | str:
-        """Where the peer is, before its hello: the dialled address, or the host that it came from."""
+    def location(self) -> Address | str:
+        """Where the peer is, before its hello: the dialed address, or the host that it came from."""
         return self.dial.address if self.dial is not None else self.peer_host
 
     @property
     def peer(self) -> str:
-        """The peer's id, or its place before its hello."""
-        return self.node_id or str(self.place)
+        """The peer's id, or its target before its hello."""
+        return self.node_id or str(self.location)
 
     def log_fields(self) -> Fields:
         return {"peer": self.peer}
 
     def is_other_end_of(self, other: Connection) -> bool:
-        """Whether both objects are the two ends of one connection, because this node dialled itself."""
+        """Whether both objects are the two ends of one connection, because this node dialed itself."""
         if self._transport is None or other._transport is None:
             return False
         here, there = self._transport.get_extra_info, other._transport.get_extra_info
@@ -296,20 +296,20 @@ class Connection(asyncio.BufferedProtocol, Subject):
         self._owner.connection_started(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._room
+        return self._read_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         """Takes bytes from the peer, and handles the frames that are complete."""
         self.heard_at = self._loop.time()
         self.pinged_at = None
-        data = bytes(self._room[:nbytes])
+        data = bytes(self._read_buffer[:nbytes])
         if not self._has_begun:
             self._has_begun = True
             if (error := _other_protocol(data[:16])) is not None:
                 self._owner.close_with_error(self, error)
                 return
         self._decoder.receive_data(data)
-        if nbytes > NOTED_BYTES_MIN and self._on_buffered is not None:
+        if nbytes > REPORTED_BYTES_MIN and self._on_buffered is not None:
             self._on_buffered(nbytes)
         if self._held:
             self._held_bytes += nbytes
@@ -324,7 +324,10 @@ class Connection(asyncio.BufferedProtocol, Subject):
         count = 0
         try:
             while not (
-                out.is_closed or self._held or self._is_resting or (out.is_paused and self._is_read_later())
+                out.is_closed
+                or self._held
+                or self._is_throttled
+                or (out.is_paused and self._should_pause_reading())
             ):
                 frame = decoder.next_frame()
                 if frame is None:
@@ -337,9 +340,9 @@ class Connection(asyncio.BufferedProtocol, Subject):
                 if not has_more:
                     break
                 if count == FRAMES_MAX and self.dial is None:
-                    self._is_resting = True
+                    self._is_throttled = True
                     self._read_or_wait()
-                    self._loop.call_soon(self._end_rest)
+                    self._loop.call_soon(self._end_throttle)
                     break
         except ProtocolError as fault:
             owner.close_with_error(self, fault)
@@ -347,10 +350,10 @@ class Connection(asyncio.BufferedProtocol, Subject):
             self.is_single = False
             out.uncork(was_due)
 
-    def _end_rest(self) -> None:
-        self._is_resting = False
+    def _end_throttle(self) -> None:
+        self._is_throttled = False
         self._handle_frames()
-        if not self._is_resting:
+        if not self._is_throttled:
             self._read_or_wait()
 
     def hold(self, *, keeps_reading: bool = True) -> None:
@@ -366,27 +369,29 @@ class Connection(asyncio.BufferedProtocol, Subject):
         self._held_bytes = 0
         self._read_or_wait()
 
-    def _is_read_later(self) -> bool:
+    def _should_pause_reading(self) -> bool:
         """Whether to stop reading: because the peer is not accepted yet, or does not read its answers (spec
         MSG-10).
 
-        On a connection that this node dialled, the second reason does not count. Otherwise two busy nodes could
+        On a connection that this node dialed, the second reason does not count. Otherwise two busy nodes could
         wait for each other for ever.
         """
         return (
-            self._is_resting or self._held_bytes > HELLO_BYTES_MAX or (self.out.is_paused and self.dial is None)
+            self._is_throttled
+            or self._held_bytes > HELLO_BYTES_MAX
+            or (self.out.is_paused and self.dial is None)
         )
 
     def _read_or_wait(self) -> None:
-        if self._transport is None or self.is_over:
+        if self._transport is None or self.is_closed:
             return
-        is_later = self._is_read_later()
+        should_pause = self._should_pause_reading()
         if not self._transport.is_closing():  # then uvloop may raise an exception
-            if is_later:
+            if should_pause:
                 self._transport.pause_reading()
             else:
                 self._transport.resume_reading()
-        if not is_later:
+        if not should_pause:
             self._loop.call_soon(self._handle_frames)
 
     def eof_received(self) -> bool:

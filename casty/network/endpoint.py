@@ -68,7 +68,7 @@ class Endpoint(ABC):
         """Raises RuntimeError outside its event loop."""
 
     @abstractmethod
-    def require_not_over(self, call: str) -> None:
+    def require_not_stopped(self, call: str) -> None:
         """Raises the error that has ended it, and RuntimeError outside its event loop."""
 
     @abstractmethod
@@ -76,9 +76,9 @@ class Endpoint(ABC):
         """Log an unexpected exception in `what`, and fail all pending and future calls to the cluster."""
 
     async def require_running(self, call: str) -> None:
-        """Like `require_not_over`, and raises RuntimeError before the start."""
+        """Like `require_not_stopped`, and raises RuntimeError before the start."""
         try:
-            self.require_not_over(call)
+            self.require_not_stopped(call)
             if not self.is_started:
                 msg = f"{call} needs a started node: call it in its `async with` block or during serve()"
                 raise RuntimeError(msg)

@@ -28,7 +28,7 @@ logger = logger_of(__name__)
 ID_CONFLICT_SECONDS = 1.0
 """How long the owner of a node id has to answer a ping when another process claims the id (spec HELLO-7)."""
 
-DECIDED = frozenset(
+PERMANENT_REFUSALS = frozenset(
     {
         "VERSION_MISMATCH",
         "CLUSTER_MISMATCH",
@@ -46,7 +46,7 @@ TEXT_MAX = 300
 STALE_MAX = 64
 """Limit of peers whose STALE_DATA reports are remembered: the length of the longest member list."""
 
-TROUBLES_MAX = 16
+PROBLEMS_MAX = 16
 """Limit of hosts whose connection problems are remembered."""
 
 FAULT_CHARS_MAX = 500
@@ -84,7 +84,7 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
     if (mismatch := cluster_mismatch(hello.node_id, hello.cluster_id, cluster_id, "HELLO-4")) is not None:
         return mismatch
     if hello.boot_id == me.boot_id:
-        return ProtocolError("SELF_CONNECTION", "HELLO-6", f"node {me.node_id} dialled itself")
+        return ProtocolError("SELF_CONNECTION", "HELLO-6", f"node {me.node_id} dialed itself")
     if hello.node_id == me.node_id and not hello.light:
         text = f"both nodes have the node id {me.node_id}"
         return ProtocolError("NODE_ID_IN_USE", "HELLO-6", text)
@@ -164,7 +164,7 @@ class Handshakes:
     """Reads the first frame of each connection, and decides which of two processes owns a node id.
 
     `accept` is called for each accepted hello, `refuse` ends a connection, and `found_own` gets an address that
-    this node dialled and that turned out to be its own.
+    this node dialed and that turned out to be its own.
     """
 
     def __init__(
@@ -225,7 +225,7 @@ class Handshakes:
             if rejection.code == "SELF_CONNECTION":
                 self._found_self(connection)
             if rejection.code == "NODE_ID_IN_USE":
-                self._routes.note_duplicate(connection, hello, self._node.loop.time())
+                self._routes.record_duplicate(connection, hello, self._node.loop.time())
             raise rejection
         if hello.light and connection.dial is None:
             self._accept(connection, hello)
@@ -256,7 +256,7 @@ class Handshakes:
             raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", text)
 
     def _found_self(self, connection: Connection) -> None:
-        """Finds the dialled address that is this node's own, by the other end of the connection."""
+        """Finds the dialed address that is this node's own, by the other end of the connection."""
         for pending in self._routes.pending:
             if pending.dial is not None and pending.is_other_end_of(connection):
                 self._found_own(pending.dial.address)
@@ -305,10 +305,10 @@ class Handshakes:
         self, connection: Connection, hello: Hello, incumbents: list[Connection], since: float
     ) -> None:
         self._routes.in_id_conflict.discard(connection)
-        if connection.is_over:
+        if connection.is_closed:
             return
         if any(not incumbent.lost and incumbent.heard_at > since for incumbent in incumbents):
-            self._routes.note_duplicate(connection, hello, self._node.loop.time())
+            self._routes.record_duplicate(connection, hello, self._node.loop.time())
             text = f"another running node has the node id {hello.node_id}"
             self._refuse(connection, ProtocolError("NODE_ID_IN_USE", "HELLO-7", text))
             return
@@ -335,16 +335,16 @@ class Refusals:
     """
 
     def __init__(self, seeds: Iterable[Address], *, join_only: bool = False) -> None:
-        self._decided = DECIDED - {"SIZE_MISMATCH"} if join_only else DECIDED
+        self._permanent = PERMANENT_REFUSALS - {"SIZE_MISMATCH"} if join_only else PERMANENT_REFUSALS
         self._why: dict[Address, str | None] = dict.fromkeys(seeds)
         self._seeds = frozenset(self._why)
-        self._troubles: dict[object, str] = {}
+        self._problems: dict[object, str] = {}
         self._stale: dict[str, str] = {}
 
-    def note(self, seed: Address, code: str, text: str) -> bool:
+    def record(self, seed: Address, code: str, text: str) -> bool:
         """Notes that this node and a seed refuse each other. Returns whether that is new."""
         before = self._why.get(seed)
-        if seed in self._seeds and code in self._decided:
+        if seed in self._seeds and code in self._permanent:
             self._why[seed] = _quoted(text)
         elif code == "SELF_CONNECTION":
             self._why.pop(seed, None)  # it does not count until it leads to another node
@@ -354,21 +354,21 @@ class Refusals:
         """Forgets the refusal, because the connection is accepted now."""
         if seed in self._seeds:
             self._why[seed] = None
-        self._troubles.pop(seed, None)
+        self._problems.pop(seed, None)
 
-    def trouble(self, where: object, text: str) -> None:
+    def record_problem(self, where: object, text: str) -> None:
         """Notes why the node at this address or host cannot be reached for now."""
-        self._troubles.pop(where, None)
-        if len(self._troubles) >= TROUBLES_MAX:
-            del self._troubles[next(iter(self._troubles))]
-        self._troubles[where] = text[:TEXT_MAX].encode("unicode_escape").decode()
+        self._problems.pop(where, None)
+        if len(self._problems) >= PROBLEMS_MAX:
+            del self._problems[next(iter(self._problems))]
+        self._problems[where] = text[:TEXT_MAX].encode("unicode_escape").decode()
 
-    def troubles(self) -> list[str]:
+    def problems(self) -> list[str]:
         """A clause for each problem, except for seeds whose refusal is among the `reasons`."""
         refusing = {seed for seed, why in self._why.items() if why}
-        return [text for where, text in self._troubles.items() if where not in refusing]
+        return [text for where, text in self._problems.items() if where not in refusing]
 
-    def note_stale(self, who: str, text: str) -> str | None:
+    def record_stale(self, who: str, text: str) -> str | None:
         """Notes that a peer reports this node's data as an older copy. Returns the text for the log; None if it
         is not new."""
         before = self._stale.get(who)

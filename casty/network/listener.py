@@ -1,7 +1,7 @@
 """The listening sockets of a node. They accept connections while there is room for more.
 
 asyncio's own server logs a traceback and starts a retry for each waiting connection when no file descriptor is
-left. This one keeps descriptors free for the disk and for dialling, and logs one line.
+left. This one keeps descriptors free for the disk and for dialing, and logs one line.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.network.address import Address
 from casty.network.connection import Connection
-from casty.network.quotas import party_of_host
+from casty.network.quotas import identity_of_host
 
 logger = logger_of(__name__)
 
@@ -34,16 +34,16 @@ RETRY_SECONDS = 0.5
 """How long nothing is accepted after the last file descriptor is used."""
 
 RESERVE_MIN = 16
-"""Minimum of file descriptors kept free for the log, snapshots and dialling. An eighth of all, if that is
+"""Minimum of file descriptors kept free for the log, snapshots and dialing. An eighth of all, if that is
 more."""
 
 
 class Admission(Protocol):
-    """Decides which connections may have a handshake. `Gate` does this."""
+    """Decides which connections may have a handshake. `AdmissionControl` does this."""
 
     def arrive(self, connection: Connection, host: str) -> Connection | None: ...
     def leave(self, connection: Connection) -> None: ...
-    def refuse(self, reason: str, who: str, text: str, party: str = "") -> None: ...
+    def refuse(self, reason: str, who: str, text: str, identity: str = "") -> None: ...
 
 
 class Listener:
@@ -52,13 +52,13 @@ class Listener:
     def __init__(
         self,
         make: Callable[[], Connection],
-        gate: Admission,
+        admission: Admission,
         *,
         tls: Callable[[], ssl.SSLContext] | None,
         tls_seconds: float,
     ) -> None:
         self._make = make
-        self._gate = gate
+        self._admission = admission
         self._tls = tls
         self._tls_seconds = tls_seconds
         self._loop = asyncio.get_running_loop()
@@ -77,9 +77,9 @@ class Listener:
         except (OSError, UnicodeError) as error:
             raise _cannot_listen(address, error) from None
         missing = None
-        for family, _, _, _, place in found:
+        for family, _, _, _, target in found:
             try:
-                listening = _bound(family, (place[0], port, *place[2:]))
+                listening = _bound(family, (target[0], port, *target[2:]))
             except OSError as error:
                 if error.errno not in _NOT_HERE:
                     await self.close()
@@ -120,7 +120,7 @@ class Listener:
         for _ in range(ACCEPTS_MAX):
             try:
                 with descriptors.opening:
-                    sock, place = listening.accept()
+                    sock, target = listening.accept()
                     descriptors.claim(sock.fileno())
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
@@ -128,9 +128,9 @@ class Listener:
                 self._warn(f"accepts nothing for now: {error}")
                 self._pause(listening)
                 return
-            self._take(sock, str(place[0]))
+            self._admit_socket(sock, str(target[0]))
 
-    def _take(self, sock: socket.socket, host: str) -> None:
+    def _admit_socket(self, sock: socket.socket, host: str) -> None:
         if (used := sock.fileno()) >= (most := descriptors_for_connections()):
             sock.close()
             self._warn(
@@ -139,7 +139,7 @@ class Listener:
             return
         sock.setblocking(False)
         connection = self._make()
-        if (replaced := self._gate.arrive(connection, host)) is not None:
+        if (replaced := self._admission.arrive(connection, host)) is not None:
             replaced.abort()
             if replaced in self._joining:
                 self._joining[replaced].cancel()
@@ -158,10 +158,10 @@ class Listener:
                 connection.has_begun_tls = True
                 await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=self._tls())
         except OSError as error:  # of TLS, too
-            self._gate.leave(connection)
+            self._admission.leave(connection)
             if isinstance(error, ssl.SSLError):
                 text = f"the TLS handshake of {host} fails: {error}"
-                self._gate.refuse("certificate", "a connection", text, party_of_host(host))
+                self._admission.refuse("certificate", "a connection", text, identity_of_host(host))
             logger.debug("a connection was not made: %r", error, extra={"peer": host})
 
     async def _first_bytes(self, sock: socket.socket) -> None:
@@ -191,15 +191,15 @@ class Listener:
 
     def _warn(self, what: str) -> None:
         text = f"this node {what}; see the limit of open files (ulimit -n)"
-        self._gate.refuse("descriptors", "a connection", text)
+        self._admission.refuse("descriptors", "a connection", text)
 
 
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors for an address of another machine, and for IPv6 if it is disabled."""
 
 
-def _bound(family: int, place: tuple[Any, ...]) -> socket.socket:
-    where = Address(str(place[0]), int(place[1]))
+def _bound(family: int, target: tuple[Any, ...]) -> socket.socket:
+    where = Address(str(target[0]), int(target[1]))
     try:
         with descriptors.opening:
             listening = platform.current().socket(family)
@@ -211,7 +211,7 @@ def _bound(family: int, place: tuple[Any, ...]) -> socket.socket:
         if family == socket.AF_INET6:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         listening.setblocking(False)
-        listening.bind(place)
+        listening.bind(target)
     except OSError as error:
         listening.close()
         raise _cannot_listen(where, error) from None

@@ -1,12 +1,12 @@
 """The connections of one node: it dials, accepts, greets and pings them, and dials again when they are lost.
 
 How it works. Two nodes have one connection for each lane (`actor`, `raft`) and direction. A node sends its own
-frames on the connections that it dialled, and its answers on the connection of the question (spec PEER-6). If
-it cannot dial the other node, it uses a connection that the other one dialled (spec PEER-13).
+frames on the connections that it dialed, and its answers on the connection of the question (spec PEER-6). If
+it cannot dial the other node, it uses a connection that the other one dialed (spec PEER-13).
 
 A connection passes through these steps:
 
-- `connection_started`: it exists, and is `pending`. If this node dialled, it sends its hello.
+- `connection_started`: it exists, and is `pending`. If this node dialed, it sends its hello.
 - `Handshakes` reads the peer's hello: it accepts it, refuses it, or finds out which process owns a node id.
 - `_accept`: it is open. `AddressBook` notes it, and the observers hear of it.
 - `_tick`: once a second, it pings silent peers; after five silent seconds the connection ends.
@@ -15,7 +15,7 @@ A connection passes through these steps:
 What must never happen:
 
 - a frame is handled, or anything but a hello is sent, before the peer's hello is accepted;
-- a frame of a client, or any frame under TLS, reaches its handler without passing `Gate`;
+- a frame of a client, or any frame under TLS, reaches its handler without passing `AdmissionControl`;
 - a mistake of a peer costs more than its connection: no input of a peer may raise an exception here.
 
 `handle` sets a function for each frame type, and subscribers hear of peers that come and go.
@@ -38,9 +38,9 @@ from casty.base.timer import Timer
 from casty.errors import MessageTooLargeError, ProtocolError
 from casty.network.address import Address, parse_address
 from casty.network.address_book import LANES, AddressBook, Dial
-from casty.network.admission import Gate
+from casty.network.admission import AdmissionControl
 from casty.network.connection import Connection
-from casty.network.dialler import Dialler, failure_of, hand_over, unconnected
+from casty.network.dialer import Dialer, attach_protocol, describe_failure, unconnected
 from casty.network.endpoint import TICK_SECONDS
 from casty.network.handshake import (
     FAULT_CHARS_MAX,
@@ -74,7 +74,7 @@ DEAD_SECONDS = 5.0
 """A silent connection is pinged every second, and ended after five (spec PEER-9)."""
 
 ONE_WAY_SECONDS = 1.0
-"""If a node is connected, but could not be dialled for so long, its own connections are used (spec PEER-13)."""
+"""If a node is connected, but could not be dialed for so long, its own connections are used (spec PEER-13)."""
 
 REDIAL_SECONDS = 0.05
 """Attempts that fail within this time are repeated together, so that many dead addresses cost little (spec
@@ -104,7 +104,7 @@ class Mesh:
         self.node = node
         self.routes = Routes()
         self.pings = Pings(node)
-        self.gate = Gate(node, self._take_waiting)
+        self.admission = AdmissionControl(node, self._handle_waiting)
         self.clients = LightClients(node, self._view_for_clients)
         self._log = LimitedLogger(logger, node.log_limiter)
         self.listener: Listener | None = None
@@ -117,7 +117,7 @@ class Mesh:
         """The function that handles each frame type, once the peer's hello is accepted."""
         self._tls = tls
         self.certificates: Certificates | None = None
-        self._dialler = Dialler()
+        self._dialer = Dialer()
         self._dial_timer = Timer(self._dial_due)
         self._next_tick = inf
         self._seed_lookups: dict[Address, asyncio.Task[None]] = {}
@@ -140,14 +140,14 @@ class Mesh:
     async def listen(self, address: Address) -> Address:
         """Binds to the address, and returns it with the real port. Raises OSError if that fails."""
         if self._tls is not None:
-            self.certificates = Certificates(self._tls, self._note_certificates)
+            self.certificates = Certificates(self._tls, self._on_certificates_changed)
         elif not is_loopback(address.host):
             logger.warning(
                 "listening on %s without TLS: anyone who can reach it can join the cluster", address.host
             )
         self.listener = Listener(
             lambda: Connection(self),
-            self.gate,
+            self.admission,
             tls=self.certificates.for_accepting if self.certificates is not None else None,
             tls_seconds=HELLO_SECONDS,
         )
@@ -179,7 +179,7 @@ class Mesh:
     async def end(self) -> None:
         """Closes all connections after their queued frames have been sent."""
         self._dial_timer.cancel()
-        self.gate.end()
+        self.admission.end()
         if self.listener is not None:
             await self.listener.close()
         await self.routes.close(self.clients.connections)
@@ -190,22 +190,22 @@ class Mesh:
             return
         self.certificates.check()
         for connection in [*self.routes.all(), *self.clients.connections]:
-            if not connection.is_over and (why := self.certificates.distrust(connection.caller)):
+            if not connection.is_closed and (why := self.certificates.distrust(connection.caller)):
                 self.node.refused["certificate"] += 1
                 text = f"closing the connection with {connection.node_id}: {why}"
                 self._log.warning(text, key=("distrusted", why))
                 connection.abort()
 
-    def _note_certificates(self, text: str, is_trouble: bool) -> None:
-        if not is_trouble:
+    def _on_certificates_changed(self, text: str, is_problem: bool) -> None:
+        if not is_problem:
             self._log.reset("certificates")
-        level = logging.WARNING if is_trouble else logging.INFO
-        self._log.log(level, f"this node {text}", key=("certificates", is_trouble), on_change=True)
+        level = logging.WARNING if is_problem else logging.INFO
+        self._log.log(level, f"this node {text}", key=("certificates", is_problem), on_change=True)
 
-    # -------------------------------------------------------------------------------------------- dialling
+    # -------------------------------------------------------------------------------------------- dialing
 
     def keep(self, members: frozenset[ServerId]) -> None:
-        """Sets the members of the cluster. Their addresses are dialled for ever."""
+        """Sets the members of the cluster. Their addresses are dialed for ever."""
         self.address_book.keep(members)
         self._dial_due()
 
@@ -226,10 +226,10 @@ class Mesh:
 
     async def _dial(self, dial: Dial) -> None:
         """Connects to the host's address that answers first."""
-        context = self.certificates.for_dialling() if self.certificates is not None else None
+        context = self.certificates.for_dialing() if self.certificates is not None else None
         try:
-            transport = await self._dialler.connect(dial.address, CONNECT_SECONDS, context, dial.via)
-            hand_over(transport, Connection(self, dial))
+            transport = await self._dialer.connect(dial.address, CONNECT_SECONDS, context, dial.via)
+            attach_protocol(transport, Connection(self, dial))
         except (OSError, ValueError) as error:  # ValueError: an invalid host name
             self._on_failed_dial(dial, error)
 
@@ -237,10 +237,10 @@ class Mesh:
         where = dial.address
         level, said = (
             logging.WARNING if isinstance(error, ssl.SSLError) else logging.INFO,
-            failure_of(where, error),
+            describe_failure(where, error),
         )
-        if self.address_book.lasts(where):
-            self.refusals.trouble(where, said)
+        if self.address_book.is_permanent(where):
+            self.refusals.record_problem(where, said)
             self._log.log(level, said, key=("dial", where), on_change=True, peer=str(where))
         else:
             logger.debug("%s", said, extra={"peer": str(where)})
@@ -252,10 +252,10 @@ class Mesh:
                 observer.dial_refused(dial)
         if isinstance(error, ssl.SSLCertVerificationError):
             why = f"its certificate is not trusted: {error.verify_message}"
-            self._note_refusal(dial, "CERTIFICATE_MISMATCH", why)
+            self._record_refusal(dial, "CERTIFICATE_MISMATCH", why)
 
     def _fail_dial(self, dial: Dial) -> None:
-        """Notes a failed attempt. If the node there has dialled this one, that connection may now be used."""
+        """Notes a failed attempt. If the node there has dialed this one, that connection may now be used."""
         self.address_book.failed(dial, self.node.loop.time())
         for node_id in dict.fromkeys(who for who, _ in self.routes.accepted):
             if self.address_book.address_of(node_id) == dial.address:
@@ -264,13 +264,13 @@ class Mesh:
     @property
     def has_untried_seeds(self) -> bool:
         """Whether no leader is known, and a seed name has an IP address that may still lead to one."""
-        shared = filter(self._dialler.has_alternatives, self.address_book.seeds)
-        return self._cluster.leader_id is None and any(self._dialler.has_untried(seed, "") for seed in shared)
+        shared = filter(self._dialer.has_alternatives, self.address_book.seeds)
+        return self._cluster.leader_id is None and any(self._dialer.has_untried(seed, "") for seed in shared)
 
     def _search_seeds(self) -> None:
         """Dial every address of the seed names while no leader is known (spec PEER-2).
 
-        With one connection per name, nodes that share a name could pair off and never find the rest.
+        With one connection per name, nodes that quota a name could pair off and never find the rest.
         """
         if self._cluster.leader_id is not None:
             self.address_book.forget_alternatives()
@@ -281,13 +281,13 @@ class Mesh:
 
     async def _find_alternatives(self, seed: Address) -> None:
         try:
-            places = await self._dialler.resolve(seed)
+            targets = await self._dialer.resolve(seed)
         except OSError as error:
-            logger.debug("%s", failure_of(seed, error), extra={"peer": str(seed)})
+            logger.debug("%s", describe_failure(seed, error), extra={"peer": str(seed)})
             return
-        dialled = self.routes.dialled.values()
-        connected = {Address(each.peer_host, each.dial.address.port) for each in dialled if each.dial}
-        self.address_book.set_alternatives(seed, unconnected(places, connected))
+        dialed = self.routes.dialed.values()
+        connected = {Address(each.peer_host, each.dial.address.port) for each in dialed if each.dial}
+        self.address_book.set_alternatives(seed, unconnected(targets, connected))
         self._dial_due()
 
     def _dial_soon(self) -> None:
@@ -298,8 +298,8 @@ class Mesh:
     # -------------------------------------------------------------------------------------------- greeting
 
     def connection_started(self, connection: Connection) -> None:
-        """A connection is made, but its peer is not known yet. If this node dialled, it says hello."""
-        if self.node.is_ending or connection.is_over:
+        """A connection is made, but its peer is not known yet. If this node dialed, it says hello."""
+        if self.node.is_ending or connection.is_closed:
             connection.abort()
             return
         if connection.dial is not None and self._drop_alias(connection, connection.dial):
@@ -314,12 +314,12 @@ class Mesh:
 
         A hello would make the peer close the open connection (spec PEER-7).
         """
-        for (node_id, lane), other in self.routes.dialled.items():
+        for (node_id, lane), other in self.routes.dialed.items():
             if lane != dial.lane or not other.is_open or other.dial == dial:
                 continue
             if not connection.leads_to_same(other):
                 continue
-            if self.address_book.is_doubtful(dial):
+            if self.address_book.is_untrusted(dial):
                 self._drop_address(connection, dial)
                 return True
             if lane == "actor" and dial.address.is_name and dial.address in self.address_book.seeds:
@@ -357,16 +357,16 @@ class Mesh:
             self._drop_address(connection, dial)
             return
         self.routes.pending.discard(connection)
-        self.gate.open(connection, is_member=hello.member and not hello.light)
+        self.admission.open(connection, is_member=hello.member and not hello.light)
         if hello.light:
             self.clients.accept(connection, hello, self._handshakes.hello(hello.lane, light=True))
             return
         connection.open(hello, self.node.options.max_frame_size)
         connection.server = ServerId(hello.node_id, StoreId(hello.store_id))
-        self.address_book.greet(
+        self.address_book.record_hello(
             hello.node_id, address_of(connection, hello), member=hello.member, now=loop.time()
         )
-        table = self.routes.accepted if connection.dial is None else self.routes.dialled
+        table = self.routes.accepted if connection.dial is None else self.routes.dialed
         lane = hello.lane if connection.dial is None else connection.dial.lane
         older = table.get((hello.node_id, lane))
         table[hello.node_id, lane] = connection
@@ -416,10 +416,10 @@ class Mesh:
         members = tuple(Peer(who, str(address)) for who, address in addresses.items() if address is not None)
         return Peers(me, members, None, cluster.cluster_id, cluster.leader_id)
 
-    # ------------------------------------------------------------------------------------- one-way dialling
+    # ------------------------------------------------------------------------------------- one-way dialing
 
     def _go_reverse(self, node_id: NodeId) -> None:
-        """PEER-13: uses connections that the other node dialled if this node cannot dial it."""
+        """PEER-13: uses connections that the other node dialed if this node cannot dial it."""
         self.routes.dial_limits.pop(node_id, None)
         for lane in LANES:
             connection = self.routes.reverse_to(node_id, lane)
@@ -431,7 +431,7 @@ class Mesh:
                 continue
             self.routes.reverse[node_id, lane] = connection
             level = logging.INFO if connection.hello is not None and connection.hello.member else logging.DEBUG
-            text = f"node {node_id} cannot be dialled: frames for it go on a connection that it dialled"
+            text = f"node {node_id} cannot be dialed: frames for it go on a connection that it dialed"
             self._log.log(level, text, key=("reverse", node_id), peer=node_id)
             self._announce_route(connection, lane)
 
@@ -443,7 +443,7 @@ class Mesh:
         self.routes.dial_limits[node_id] = limit
 
     def _leave_reverse(self, connection: Connection) -> None:
-        """Replaces a connection that has ended by another one that the same node dialled."""
+        """Replaces a connection that has ended by another one that the same node dialed."""
         for lane in LANES:
             if remove_connection(self.routes.reverse, (connection.node_id, lane), connection):
                 self._go_reverse(connection.node_id)
@@ -475,10 +475,10 @@ class Mesh:
                 text = f"a frame of {frame.name!r:.80} on the connection of {connection.node_id}"
                 raise ProtocolError("IDENTITY_CHANGED", "HELLO-8", text)
             if connection.is_limited:
-                self.gate.pass_on(connection, frame, handler)
+                self.admission.pass_on(connection, frame, handler)
             elif connection.caller is None and frame.name not in OPERATIONS:
                 handler(connection, self.node.wire.decode(frame))
-            elif (message := self.gate.admit(connection, frame)) is not None:
+            elif (message := self.admission.admit(connection, frame)) is not None:
                 handler(connection, message)
         except ProtocolError as fault:
             if fault.code not in KEEPS_CONNECTION:
@@ -487,10 +487,10 @@ class Mesh:
             if fault.rule == "PAYLOAD-6":
                 self._answer_ask(connection, frame, fault)
 
-    def _take_waiting(self, connection: Connection, frame: Frame) -> None:
-        """Handles a frame that `Gate` has let wait."""
+    def _handle_waiting(self, connection: Connection, frame: Frame) -> None:
+        """Handles a frame that `AdmissionControl` has let wait."""
         try:
-            if not connection.is_over:
+            if not connection.is_closed:
                 self.frame_received(connection, frame)
         except ProtocolError as fault:
             self.close_with_error(connection, fault)
@@ -549,7 +549,7 @@ class Mesh:
 
     def _on_ping(self, connection: Connection, message: Ping) -> None:
         if message.pong:
-            self.pings.hear_pong(connection, message.id)
+            self.pings.on_pong(connection, message.id)
         else:
             connection.send(self.node.wire.encode(Ping(message.id, pong=True)))
 
@@ -567,10 +567,10 @@ class Mesh:
     def _on_refusal(self, connection: Connection, frame: Frame) -> None:
         """The peer rejected our hello with ERROR. An ERROR is not answered (spec ERROR-1)."""
         said = self._refusal_in(frame)
-        where = connection.place
+        where = connection.location
         text = f"{where} refuses this node: {shown_error(said) if said else 'it gives no reason'}"
         connection.has_failed = True
-        self.refusals.trouble(where, text)
+        self.refusals.record_problem(where, text)
         code = said.code if said is not None else ""
         self._log.log(level_of(code), text, key=("dial", where, code), peer=connection.peer)
         if connection.dial is not None and code == "SELF_CONNECTION":
@@ -581,7 +581,7 @@ class Mesh:
         if code == "STALE_DATA" and connection.dial is not None:
             self._on_stale_data(str(connection.dial.address), said.text)
         else:
-            self._note_refusal(connection.dial, code, said.text, connection.peer_host)
+            self._record_refusal(connection.dial, code, said.text, connection.peer_host)
 
     def _refusal_in(self, frame: Frame) -> ErrorFrame | None:
         """The content of an ERROR frame; None if it is malformed."""
@@ -596,14 +596,14 @@ class Mesh:
         may be wrong. Its operator must check (spec HELLO-11)."""
         if not self.node.identity.member:
             return
-        if (line := self.refusals.note_stale(who, text)) is not None:
+        if (line := self.refusals.record_stale(who, text)) is not None:
             logger.error("%s: %s", self.node.known_as, line)
         self._announce_refusal()
 
-    def _note_refusal(self, dial: Dial | None, code: str, text: str, host: str = "") -> None:
+    def _record_refusal(self, dial: Dial | None, code: str, text: str, host: str = "") -> None:
         """Record a refusal at the IP address `host`. It counts for a name once all its addresses failed."""
-        if dial is not None and dial.via is None and not self._dialler.has_untried(dial.address, host):
-            self.refusals.note(dial.address, code, text)
+        if dial is not None and dial.via is None and not self._dialer.has_untried(dial.address, host):
+            self.refusals.record(dial.address, code, text)
             self._announce_refusal()
 
     def _announce_refusal(self) -> None:
@@ -612,24 +612,24 @@ class Mesh:
 
     def close_with_error(self, connection: Connection, fault: ProtocolError) -> None:
         """Ends a connection whose peer broke a rule. The node continues (spec ERROR-2, ERROR-3)."""
-        where, connection.has_failed = connection.place, True
+        where, connection.has_failed = connection.location, True
         if fault.code == "CERTIFICATE_MISMATCH":
             self.node.refused["role" if fault.rule == "HELLO-14" else "certificate"] += 1
         said = ErrorFrame(fault.code, fault.rule, fault.text[:FAULT_CHARS_MAX])
         peer = connection.node_id or where or "an unknown peer"
         text = f"closing the connection with {peer}: {shown_error(said)}"
         if connection.hello is None:
-            self.refusals.trouble(where, f"this node refuses {where}: {shown_error(said)}")
+            self.refusals.record_problem(where, f"this node refuses {where}: {shown_error(said)}")
         about = ("dial", where) if connection.dial is not None else ("closing", where)
         self._log.log(level_of(fault.code), text, key=(*about, fault.code), peer=connection.peer)
         connection.send(self.node.wire.encode(said))
         connection.close()
         if connection.hello is None or fault.code == "VERSION_MISMATCH":  # PEER-16 finds that after the hello
-            self._note_refusal(connection.dial, fault.code, fault.text, connection.peer_host)
+            self._record_refusal(connection.dial, fault.code, fault.text, connection.peer_host)
 
     def frame_truncated(self, connection: Connection, what: str) -> None:
         """Logs a connection that ended in the middle of a frame."""
-        self._log.info(f"{connection!r}: {what}", key=("cut", connection.place), peer=connection.peer)
+        self._log.info(f"{connection!r}: {what}", key=("cut", connection.location), peer=connection.peer)
 
     def peer_stalled(self, connection: Connection) -> None:
         """MSG-10: logs that the connection ends because the peer does not read the answers to its asks."""
@@ -637,22 +637,22 @@ class Mesh:
         self._log.warning(text, key=("unread", connection.node_id), peer=connection.peer)
 
     def connection_ended(self, connection: Connection) -> None:
-        """Removes a connection that has ended. If this node dialled it, it dials again."""
+        """Removes a connection that has ended. If this node dialed it, it dials again."""
         self.routes.pending.discard(connection)
         self.clients.connections.discard(connection)
-        self.gate.leave(connection)
+        self.admission.leave(connection)
         now = self.node.loop.time()
         if connection.hello is None or connection.server is None:
             if connection.dial is not None:
-                self._note_silence(connection, connection.dial)
-                self._dialler.was_useless(connection.dial.address, connection.peer_host)
+                self._report_missing_hello(connection, connection.dial)
+                self._dialer.record_failure(connection.dial.address, connection.peer_host)
                 self._fail_dial(connection.dial)
                 if not connection.has_failed:
                     for observer in self._observers:
                         observer.dial_refused(connection.dial)
         elif connection.dial is None:
             remove_connection(self.routes.accepted, (connection.node_id, connection.hello.lane), connection)
-        elif remove_connection(self.routes.dialled, (connection.node_id, connection.dial.lane), connection):
+        elif remove_connection(self.routes.dialed, (connection.node_id, connection.dial.lane), connection):
             self.address_book.closed(connection.node_id, connection.dial, now)
         if connection.server is not None and not any(
             other.server == connection.server for other in self.routes.all()
@@ -667,9 +667,9 @@ class Mesh:
         for observer in self._observers:
             observer.connection_ended(connection)
 
-    def _note_silence(self, connection: Connection, dial: Dial) -> None:
-        """Logs a dialled connection that ended without a hello and without an ERROR."""
-        if connection.has_failed or not self.address_book.lasts(dial.address) or self.node.is_ending:
+    def _report_missing_hello(self, connection: Connection, dial: Dial) -> None:
+        """Logs a dialed connection that ended without a hello and without an ERROR."""
+        if connection.has_failed or not self.address_book.is_permanent(dial.address) or self.node.is_ending:
             return
         if self.address_book.has_skipped_backoff(dial):
             return  # a dying process may close its listener last, which is no configuration mistake
@@ -678,7 +678,7 @@ class Mesh:
         else:
             hint = "check that a node listens there; if it uses TLS, this side needs a certificate"
         text = f"{dial.address} closes the connection without a hello: {hint}"
-        self.refusals.trouble(dial.address, text)
+        self.refusals.record_problem(dial.address, text)
         self._log.warning(text, key=("dial", dial.address), on_change=True, peer=connection.peer)
 
     def _tick(self) -> None:
@@ -690,7 +690,7 @@ class Mesh:
             if not connection.is_open:
                 continue
             connection.out.check_progress()
-            self.address_book.still_here(connection.node_id, now)
+            self.address_book.record_contact(connection.node_id, now)
             silent = now - connection.heard_at
             if connection.pinged_at is not None and blocked > TICK_SECONDS:
                 connection.pinged_at += blocked  # the answer may wait unread

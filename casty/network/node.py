@@ -1,4 +1,4 @@
-"""The state that all parts of a node share: its options, actors and fatal error."""
+"""The state that all parts of a node quota: its options, actors and fatal error."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Failure:
     def listen(self, listener: Callable[[StorageError], None]) -> None:
         self._listeners.append(listener)
 
-    def happen(self, error: StorageError) -> None:
+    def set_error(self, error: StorageError) -> None:
         if self.error is None:
             self.error = error
             for listener in self._listeners:
@@ -39,14 +39,14 @@ class Failure:
     def crash(self, what: str, error: BaseException) -> None:
         """Ends Raft after an exception of the disk or a bug. A stopped server is better than a wrong one."""
         if isinstance(error, StorageError):
-            self.happen(error)
+            self.set_error(error)
             return
         failure = StorageError(f"{what} has failed on this node: {text_of(error, repr)}")
         failure.__cause__ = error
-        self.happen(failure)
+        self.set_error(failure)
 
 
-async def to_the_end(shutdown: Callable[[], Awaitable[None]]) -> None:
+async def finish_shutdown(shutdown: Callable[[], Awaitable[None]]) -> None:
     """Shuts down completely. A cancellation is raised only afterwards; otherwise sockets and locks would stay
     open."""
     try:
@@ -80,7 +80,7 @@ class CancelScope:
         interrupted = self._interrupted
         is_cancelled = interrupted is not None and interrupted.uncancel() > 0
         try:
-            await to_the_end(shutdown)
+            await finish_shutdown(shutdown)
         except asyncio.CancelledError:
             if interrupted is None or is_cancelled or exc is not None:
                 raise
@@ -122,12 +122,12 @@ class Node(Endpoint):
         self.server = ServerId(identity.node_id, identity.store_id)
         self.known_as = identity.node_id
 
-    def note_address(self, bound: Address) -> None:
+    def set_bound_address(self, bound: Address) -> None:
         """Takes the address that the node really listens on."""
         self.listen = bound
         self.advertise = self.options.advertise or bound
 
-    def begin_end(self) -> None:
+    def begin_shutdown(self) -> None:
         """Notes that the node closes its connections, and takes no more calls."""
         self.is_ending = True
 
@@ -142,7 +142,7 @@ class Node(Endpoint):
         else:  # `Failure` reports only the first error
             logger.error("%s has failed", what, exc_info=for_log(error), extra={"node": self.known_as})
 
-    def require_not_over(self, call: str) -> None:
+    def require_not_stopped(self, call: str) -> None:
         """Raises the error that ended Raft here, SystemStoppedError after the end, and RuntimeError outside the
         loop."""
         if self.failure.error is not None:

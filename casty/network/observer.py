@@ -27,7 +27,7 @@ class MeshObserver:
         """An attempt to dial a node has failed."""
 
     def dial_refused(self, dial: Dial) -> None:
-        """The dialled host refused the connection, or closed it without a hello or an ERROR."""
+        """The dialed host refused the connection, or closed it without a hello or an ERROR."""
 
     def refused(self) -> None:
         """A peer refused this node, or this node a peer; `refusals` has the reason."""

@@ -38,7 +38,7 @@ STORE_BYTES_MAX = 1 << 62
 """A report can tell such a limit."""
 
 STORE_SHARE = 0.25
-"""By default the store may take this share of the memory. While a member saves or installs a snapshot, it may
+"""By default the store may take this quota of the memory. While a member saves or installs a snapshot, it may
 hold the store twice. The rest is for the newest entries of the log, the connections and the application."""
 
 ERASE_SECONDS_MIN = 10

@@ -46,7 +46,7 @@ class Pings:
         """Forgets a ping, because its pong is no longer awaited."""
         self._open.close(connection, number)
 
-    def hear_pong(self, connection: Connection, number: int) -> None:
+    def on_pong(self, connection: Connection, number: int) -> None:
         then = self._open.close(connection, number)
         if then is not None:
             then()

@@ -1,10 +1,10 @@
 """How a node divides what is scarce among its clients (spec CLIENT-5). Pure.
 
-A *party* is a certificate, or a host if there is none. One party may use everything while no other one needs
+A *identity* is a certificate, or a host if there is none. It may use everything while no other needs
 it. So many processes behind one certificate, one NAT or the loopback address are no special case.
 
-- `Places` are counted. If none is free, the party with the most loses one.
-- A `Pool` has bytes. If it is full, only a party or a connection below its equal part gets more.
+- `Slots` are counted. If none is free, the identity with the most loses one.
+- A `Pool` has bytes. If it is full, only a identity or a connection below its equal part gets more.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ IPV6_PREFIX_BITS: Final = 64
 """One machine usually has all addresses of such a network."""
 
 
-def party_of_host(host: str) -> str:
-    """The party of an IP address."""
+def identity_of_host(host: str) -> str:
+    """The identity of an IP address."""
     try:
         address = ip_address(host.partition("%")[0])
     except ValueError:
@@ -31,92 +31,101 @@ def party_of_host(host: str) -> str:
     return str(address.ipv4_mapped or IPv6Network((address, IPV6_PREFIX_BITS), strict=False))
 
 
-class Places[T]:
-    """The holders of places, by party, in the order of their arrival."""
+class Slots[T]:
+    """The holders of targets, by identity, in the order of their arrival."""
 
     def __init__(self) -> None:
-        self._party_of: dict[T, str] = {}
-        self._parties: dict[str, OrderedSet[T]] = {}
+        self._identity_of: dict[T, str] = {}
+        self._identities: dict[str, OrderedSet[T]] = {}
 
     def __len__(self) -> int:
-        return len(self._party_of)
+        return len(self._identity_of)
 
     def __iter__(self) -> Iterator[T]:
-        return iter(self._party_of)
+        return iter(self._identity_of)
 
-    def add(self, holder: T, party: str) -> None:
-        self._party_of[holder] = party
-        self._parties.setdefault(party, OrderedSet()).add(holder)
+    def add(self, holder: T, identity: str) -> None:
+        self._identity_of[holder] = identity
+        self._identities.setdefault(identity, OrderedSet()).add(holder)
 
     def discard(self, holder: T) -> None:
-        if (party := self._party_of.pop(holder, None)) is not None:
-            self._parties[party].discard(holder)
-            if not self._parties[party]:
-                del self._parties[party]
+        if (identity := self._identity_of.pop(holder, None)) is not None:
+            self._identities[identity].discard(holder)
+            if not self._identities[identity]:
+                del self._identities[identity]
 
     def of_largest(self) -> list[T]:
-        """The holders of all parties with the most places, the oldest first."""
-        most = max(map(len, self._parties.values()))
-        return [holder for holder, party in self._party_of.items() if len(self._parties[party]) == most]
+        """The holders of all identities with the most targets, the oldest first."""
+        most = max(map(len, self._identities.values()))
+        return [
+            holder for holder, identity in self._identity_of.items() if len(self._identities[identity]) == most
+        ]
 
     def largest(self, size: Callable[[T], int] | None = None) -> list[T]:
-        """The holders of the party with the most places, or with the highest sum of `size`. Of equal parties,
+        """The holders of the identity with the most targets, or with the highest sum of `size`. In a tie,
         it is the oldest."""
-        parties = self._parties.values()
-        return list(max(parties, key=len if size is None else lambda holders: sum(map(size, holders))))
+        identities = self._identities.values()
+        return list(max(identities, key=len if size is None else lambda holders: sum(map(size, holders))))
 
 
 @dataclass(slots=True)
-class _Party:
+class _IdentityUsage:
     used: int = 0
-    accounts: int = 0
+    connections: int = 0
 
 
 @dataclass(slots=True)
 class Pool:
-    """Bytes that connections share. `reason` is the label of its refusals in the metrics."""
+    """Bytes that connections quota. `reason` is the label of its refusals in the metrics."""
 
     reason: str
     limit: int
     used: int = 0
-    parties: dict[str, _Party] = field(default_factory=dict[str, _Party])
+    identities: dict[str, _IdentityUsage] = field(default_factory=dict[str, _IdentityUsage])
 
-    def open(self, name: str) -> Account:
-        party = self.parties.setdefault(name, _Party())
-        party.accounts += 1
-        return Account(self, party)
+    def open(self, name: str) -> Usage:
+        identity = self.identities.setdefault(name, _IdentityUsage())
+        identity.connections += 1
+        return Usage(self, identity)
 
     def sweep(self) -> None:
-        """Forgets the parties that have gone. Their requests count until they have run."""
-        self.parties = {name: party for name, party in self.parties.items() if party.accounts or party.used}
+        """Forgets the identities that have gone. Their requests count until they have run."""
+        self.identities = {
+            name: identity
+            for name, identity in self.identities.items()
+            if identity.connections or identity.used
+        }
 
 
 @dataclass(slots=True, eq=False)
-class Account:
+class Usage:
     """The bytes that one connection has of a pool."""
 
     pool: Pool
-    _party: _Party
+    _identity: _IdentityUsage
     _used: int = 0
 
     def add(self, size: int) -> None:
         """A negative size gives bytes back."""
         self._used += size
-        self._party.used += size
+        self._identity.used += size
         self.pool.used += size
 
     def has_room(self, size: int) -> bool:
-        pool, party = self.pool, self._party
+        pool, identity = self.pool, self._identity
         if pool.used + size <= pool.limit:
             return True
-        share = pool.limit // max(1, len(pool.parties))
-        if party.used + size <= share:
+        quota = pool.limit // max(1, len(pool.identities))
+        if identity.used + size <= quota:
             return True
-        # One process must not stop the others of its party. But new connections must not give it ever more.
-        return self._used + size <= share // max(1, party.accounts) and party.used + size <= 2 * pool.limit
+        # One process must not stop the others of its identity. But new connections must not give it ever more.
+        return (
+            self._used + size <= quota // max(1, identity.connections)
+            and identity.used + size <= 2 * pool.limit
+        )
 
     def close(self) -> None:
-        self._party.accounts -= 1
+        self._identity.connections -= 1
 
 
 class Ask(Protocol):
@@ -126,42 +135,42 @@ class Ask(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class Share:
+class Quota:
     """What one connection uses. A member or an administrator has pools of its own."""
 
-    party: str
-    requests: Account
-    observers: Account
+    identity: str
+    requests: Usage
+    observers: Usage
     refuse: Callable[[str, str], None]
     """Counts and logs a refusal. It takes the reason and a text."""
     weight_max: int | None
     """The limit for decoding one value (spec CLIENT-6); None for a member or an administrator."""
     unsent_bytes: int = 0
     """Responses that wait outside the connection, because the peer does not read."""
-    admitted: tuple[Account, int] | None = None
-    """The account and the size of the last ask that was admitted."""
-    asks: dict[Ask, tuple[Account, int]] = field(default_factory=dict[Ask, tuple[Account, int]])
+    admitted: tuple[Usage, int] | None = None
+    """The usage and the size of the last ask that was admitted."""
+    asks: dict[Ask, tuple[Usage, int]] = field(default_factory=dict[Ask, tuple[Usage, int]])
     """The asks that have no answer yet."""
 
-    def refuse_more(self, account: Account) -> str:
-        """Counts and logs that an account has no room. Returns the text for the client."""
-        text = f"too many {'observers' if account is self.observers else 'requests'} of this client wait"
-        self.refuse(account.pool.reason, text)
+    def refuse_more(self, usage: Usage) -> str:
+        """Counts and logs that an usage has no room. Returns the text for the client."""
+        text = f"too many {'observers' if usage is self.observers else 'requests'} of this client wait"
+        self.refuse(usage.pool.reason, text)
         return text
 
-    def note_unsent(self, size: int) -> None:
+    def record_unsent(self, size: int) -> None:
         self.unsent_bytes = size
 
     def begin_ask(self, ask: Ask) -> None:
         """Counts the last admitted ask, until `end_ask`."""
         if self.admitted is not None:
-            account, size = self.asks[ask] = self.admitted
-            account.add(size)
+            usage, size = self.asks[ask] = self.admitted
+            usage.add(size)
 
     def end_ask(self, ask: Ask) -> None:
         if ask in self.asks:
-            account, size = self.asks.pop(ask)
-            account.add(-size)
+            usage, size = self.asks.pop(ask)
+            usage.add(-size)
 
     def sweep(self) -> None:
         """Ends the asks whose time is over, or whose connection has ended."""

@@ -9,18 +9,16 @@ from dataclasses import dataclass, field
 from casty.base.containers import OrderedSet
 from casty.network.address import Address, parse_address
 from casty.network.connection import LINGER_SECONDS, Connection
-from casty.network.duplicate_ids import DuplicateNodes
+from casty.network.duplicate_ids import DuplicateIds
 from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.wire.messages import Hello
 
 
 @dataclass(slots=True)
 class Routes:
-    """The connections of one node: `dialled` by it, and `accepted` from others."""
+    """The connections of one node: `dialed` by it, and `accepted` from others."""
 
-    dialled: dict[tuple[NodeId, str], Connection] = field(
-        default_factory=dict["tuple[NodeId, str]", Connection]
-    )
+    dialed: dict[tuple[NodeId, str], Connection] = field(default_factory=dict["tuple[NodeId, str]", Connection])
     accepted: dict[tuple[NodeId, str], Connection] = field(
         default_factory=dict["tuple[NodeId, str]", Connection]
     )
@@ -35,12 +33,12 @@ class Routes:
     """The pending connections that claim a node id which another connection has (spec HELLO-7)."""
     dial_limits: dict[NodeId, asyncio.TimerHandle] = field(default_factory=dict["NodeId", asyncio.TimerHandle])
     """Until when this node may try to dial each connected node before it uses the connections of that one."""
-    duplicates: DuplicateNodes = field(default_factory=DuplicateNodes)
+    duplicates: DuplicateIds = field(default_factory=DuplicateIds)
 
-    def note_duplicate(self, connection: Connection, hello: Hello, now: float) -> None:
+    def record_duplicate(self, connection: Connection, hello: Hello, now: float) -> None:
         """Notes that the sender is refused because another process has its node id."""
-        self.duplicates.note(
-            hello, str(address_of(connection, hello)), now, was_dialled=connection.dial is not None
+        self.duplicates.record(
+            hello, str(address_of(connection, hello)), now, was_dialed=connection.dial is not None
         )
 
     def running_duplicates(self, now: float) -> list[tuple[str, str]]:
@@ -48,11 +46,11 @@ class Routes:
         return self.duplicates.running(now, {each.boot_id for each in self.all() if each.is_open})
 
     def all(self) -> list[Connection]:
-        return [*self.pending, *self.dialled.values(), *self.accepted.values()]
+        return [*self.pending, *self.dialed.values(), *self.accepted.values()]
 
     def of(self, node_id: NodeId) -> list[Connection]:
-        """The connections with that node, dialled and accepted."""
-        both = [*self.dialled.items(), *self.accepted.items()]
+        """The connections with that node, dialed and accepted."""
+        both = [*self.dialed.items(), *self.accepted.items()]
         return [connection for (who, _), connection in both if who == node_id]
 
     async def close(self, others: Iterable[Connection] = ()) -> None:
@@ -72,27 +70,27 @@ class Routes:
         """The open connection for this node's own frames to that node; None if there is none (spec PEER-6,
         PEER-13).
 
-        In the lane `actor`, a reverse connection stays in use while it is open, even if the node can be dialled
+        In the lane `actor`, a reverse connection stays in use while it is open, even if the node can be dialed
         now. Otherwise a later frame could overtake an earlier one. The Raft core begins anew on a new
-        connection (LEADER-7), so it always uses the one that this node dialled.
+        connection (LEADER-7), so it always uses the one that this node dialed.
         """
-        dialled = self.dialled.get((node_id, lane))
-        if dialled is not None and not dialled.is_open:
-            dialled = None
-        if self.reverse and (dialled is None or lane != "raft"):
+        dialed = self.dialed.get((node_id, lane))
+        if dialed is not None and not dialed.is_open:
+            dialed = None
+        if self.reverse and (dialed is None or lane != "raft"):
             reverse = self.reverse.get((node_id, lane))
             if reverse is not None and reverse.is_open:
                 return reverse
-        return dialled
+        return dialed
 
     def to_all(self, lane: str) -> list[Connection]:
         """The connections for this node's own frames to all nodes, one for each node."""
-        nodes = {who: None for who, each in [*self.dialled, *self.reverse] if each == lane}
+        nodes = {who: None for who, each in [*self.dialed, *self.reverse] if each == lane}
         connections = (self.to(who, lane) for who in nodes)
         return [connection for connection in connections if connection is not None]
 
     def reverse_to(self, node_id: NodeId, lane: str) -> Connection | None:
-        """An open connection that the other node dialled for this lane or for all lanes; None if there is
+        """An open connection that the other node dialed for this lane or for all lanes; None if there is
         none."""
         connections = (self.accepted.get((node_id, each)) for each in (lane, "all"))
         return next(

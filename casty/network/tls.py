@@ -24,7 +24,7 @@ class TLS:
     encrypted. `ca` is the PEM file of the authority that signs all nodes' certificates.
     Each certificate has a role: member, administrator or client. `casty certificates` makes them.
 
-    `check_hostname` demands that the certificate of a dialled node has the dialled host's name. It is off by
+    `check_hostname` demands that the certificate of a dialed node has the dialed host's name. It is off by
     default, because nodes are often known by IP address only. `check_node_id` demands that the certificate has
     the node id (spec HELLO-9).
 
@@ -50,7 +50,7 @@ class TLS:
         return self._context(ssl.PROTOCOL_TLS_SERVER)
 
     def client_context(self) -> ssl.SSLContext:
-        """The context for dialled connections. Raises ssl.SSLError like `server_context`."""
+        """The context for dialed connections. Raises ssl.SSLError like `server_context`."""
         context = self._context(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = self.check_hostname
         return context
@@ -121,11 +121,11 @@ class Certificates:
     def __init__(self, tls: TLS, note: Callable[[str, bool], None]) -> None:
         """Raises ssl.SSLError, which names the file, if one cannot be used."""
         self._tls = tls
-        self._note = note
-        self._stamp: object = None
+        self._report = note
+        self._fingerprint: object = None
         """The identities, sizes and times of the files when they were read."""
         self._is_settled = False
-        """Whether any later change of the files changes that stamp."""
+        """Whether any later change of the files changes that fingerprint."""
         self._is_broken = False
         self._warned: str | None = None
         self._in_use = self._read()
@@ -133,7 +133,7 @@ class Certificates:
     def for_accepting(self) -> ssl.SSLContext:
         return self._latest().server
 
-    def for_dialling(self) -> ssl.SSLContext:
+    def for_dialing(self) -> ssl.SSLContext:
         return self._latest().client
 
     @property
@@ -185,7 +185,7 @@ class Certificates:
         self._latest()
         before, self._warned = self._warned, self.warning
         if self._warned not in (before, None):
-            self._note(f"{self._warned}: renew it", True)
+            self._report(f"{self._warned}: renew it", True)
 
     def distrust(self, caller: Caller | None) -> str | None:
         """Why a connection with this peer must end; None if it may stay (spec HELLO-16)."""
@@ -196,22 +196,24 @@ class Certificates:
         return None
 
     def _latest(self) -> _Contexts:
-        before, was_broken = self._stamp, self._is_broken
+        before, was_broken = self._fingerprint, self._is_broken
         try:
-            if not self._is_settled or self._look()[0] != before:
+            if not self._is_settled or self._stat_files()[0] != before:
                 self._in_use = self._read()
         except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
             self._is_settled, self._is_broken = False, True
-            self._note(f"keeps its current TLS certificate, because the new one cannot be used: {error}", True)
+            self._report(
+                f"keeps its current TLS certificate, because the new one cannot be used: {error}", True
+            )
         else:
             self._is_broken = False
-            if was_broken or self._stamp != before:
-                self._note(f"now uses the changed TLS certificate in {self._tls.cert}", False)
+            if was_broken or self._fingerprint != before:
+                self._report(f"now uses the changed TLS certificate in {self._tls.cert}", False)
         return self._in_use
 
     def _read(self) -> _Contexts:
         started = time.time()
-        stamp, changed = self._look()
+        fingerprint, changed = self._stat_files()
         server, client = self._tls.server_context(), self._tls.client_context()
         own, trusted = (read_pem(Path(path).read_bytes()) for path in (self._tls.cert, self._tls.ca))
         if not own or not trusted:
@@ -219,15 +221,15 @@ class Certificates:
                 ssl.SSL_ERROR_SSL, f"{self._tls.ca if own else self._tls.cert} has no certificate"
             )
         contexts = _Contexts(server, client, own, {each.signed: each for each in trusted})
-        self._stamp = stamp
-        self._is_settled = stamp is not None and abs(started - changed) >= SETTLED_AFTER
+        self._fingerprint = fingerprint
+        self._is_settled = fingerprint is not None and abs(started - changed) >= SETTLED_AFTER
         return contexts
 
-    def _look(self) -> tuple[object, float]:
-        """The stamp of the files now (None if one is missing), and the time of the last change."""
+    def _stat_files(self) -> tuple[object, float]:
+        """The fingerprint of the files now (None if one is missing), and the time of the last change."""
         try:
             found = [os.stat(path) for path in (self._tls.cert, self._tls.key, self._tls.ca)]
         except OSError:
             return None, 0.0
-        stamp = [(f.st_dev, f.st_ino, f.st_size, f.st_mtime_ns, f.st_ctime_ns) for f in found]
-        return stamp, max(max(f.st_mtime, f.st_ctime) for f in found)
+        fingerprint = [(f.st_dev, f.st_ino, f.st_size, f.st_mtime_ns, f.st_ctime_ns) for f in found]
+        return fingerprint, max(max(f.st_mtime, f.st_ctime) for f in found)

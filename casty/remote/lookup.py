@@ -154,7 +154,7 @@ class Lookups(MeshObserver):
             why: list[str] = []
             if not nodes and node.start_finished.is_set():
                 refusals = self.mesh.refusals
-                why = [*refusals.reasons(), *refusals.troubles()]
+                why = [*refusals.reasons(), *refusals.problems()]
             msg = "; ".join([f"there is no actor named {name!r} {where}, after {timeout:g} s", *why])
             raise ActorNotFoundError(msg) from None
         finally:

@@ -182,8 +182,8 @@ class RemoteAsker:
 
     def reply(self, value: object) -> None:
         self.is_answered = True
-        if self.connection.share.asks:
-            self.connection.share.end_ask(self)
+        if self.connection.quota.asks:
+            self.connection.quota.end_ask(self)
         wire = self._node.wire
         try:
             frame = wire.encode_reply(self.number, value)
@@ -195,7 +195,7 @@ class RemoteAsker:
 
     def fail(self, error: CastyError | ApplicationError) -> None:
         self.is_answered = True
-        self.connection.share.end_ask(self)
+        self.connection.quota.end_ask(self)
         wire = self._node.wire
         if isinstance(error, CastyError):
             self.connection.send(wire.encode(_failure(self.number, *code_of(error))))
@@ -387,7 +387,7 @@ class RemoteMessaging(MeshObserver):
     def _progress(self, connection: Connection, sent: int) -> str:
         """How far an ask has come, as far as this node knows. `sent` is the connection's count of queued bytes
         after the ask."""
-        if connection.is_over:
+        if connection.is_closed:
             return "the connection is being closed"
         if not connection.out.has_left(sent):
             return f"not sent: {connection.out.backlog:,} bytes wait until node {connection.node_id} reads"
@@ -467,7 +467,7 @@ class RemoteMessaging(MeshObserver):
             fail(ask, ResultLostError(f"the message was handled, but {text}"))
         elif code is None:
             ask.set_result(value)
-        elif error is not None and not self.mesh.gate.admit_inner(connection, error):
+        elif error is not None and not self.mesh.admission.admit_inner(connection, error):
             fail(ask, ApplicationError(text or ""))
         elif error is not None:
             fail(ask, application_error(self.node.wire.values, text or "", error))
@@ -526,7 +526,7 @@ class RemoteMessaging(MeshObserver):
             # But a watch begins at once, because the next message may end its actor.
             self.node.registry.deliver(actor, (content, asker), eager=connection.ends_batch or actor == ACTOR)
             if connection.is_limited and not asker.is_answered:
-                connection.share.begin_ask(asker)
+                connection.quota.begin_ask(asker)
 
 
 def _failure(number: int, code: str, kind: str, text: str) -> AskResponse:

@@ -30,7 +30,7 @@ class RemoteContext(MeshObserver):
     def __init__(self, node: Node, mesh: Mesh, tracing: Tracing) -> None:
         """Surrounds the present handlers of ACTOR_MSG and ASK_REQ."""
         self._node = node
-        self._gate = mesh.gate
+        self._gate = mesh.admission
         self._tracing = tracing
         self._log = LimitedLogger(logger, node.log_limiter)
         self._values: dict[Connection, dict[object, object]] = {}

@@ -13,7 +13,7 @@ from pathlib import Path
 from casty.base import descriptors
 from casty.base.disk import Disk
 from casty.errors import UnusableStorageError
-from casty.storage.space import Claims
+from casty.storage.space import SpaceClaims
 
 PIECE_BYTES = 1 << 20
 """How much one system call writes. A single call accepts at most 2 GiB."""
@@ -101,7 +101,7 @@ class Directory:
         """Creates the directory if it is missing, and locks it. Raises UnusableStorageError if it is locked."""
         self.path = path
         self.disk = disk
-        self.claims = Claims(self._free)
+        self.claims = SpaceClaims(self._free)
         self._numbers = itertools.count(1)
         """Numbers for temporary files, because two threads may write the same snapshot."""
         self._locks: list[int] = []
@@ -137,17 +137,17 @@ class Directory:
 
     def begin(self, name: str) -> UnfinishedFile:
         """A new file under a temporary name, which begins with `name`."""
-        self._check_place()
+        self._check_not_replaced()
         return UnfinishedFile(self.disk, self.path / f"{name}.{next(self._numbers)}{_TEMPORARY}")
 
     def rename(self, old: str, new: str) -> None:
-        self._check_place()
+        self._check_not_replaced()
         self.disk.rename(self.path / old, self.path / new)
         self.sync()
 
     def remove(self, names: Iterable[str]) -> None:
         """Removes the files in this order, each durably. After a crash, only the last ones may be left."""
-        self._check_place()
+        self._check_not_replaced()
         for name in names:
             with contextlib.suppress(FileNotFoundError):  # removed before, but the sync after it failed
                 self.disk.unlink(self.path / name)
@@ -170,7 +170,7 @@ class Directory:
         free, total = self.disk.space(self.path)
         return free if total else sys.maxsize
 
-    def _check_place(self) -> None:
+    def _check_not_replaced(self) -> None:
         """Raises OSError if the path now leads to another directory: that one is not locked."""
         if not self.disk.is_at(self.path, self._locks[0]):
             raise OSError(f"{self.path}: no longer the directory that was opened and locked there")

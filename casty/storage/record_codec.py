@@ -25,7 +25,7 @@ from casty.raft.types import (
     Snapshot,
     StoreId,
 )
-from casty.storage.refusals import OtherFormatError
+from casty.storage.refusals import UnsupportedFormatError
 from casty.storage.replayed_state import Change
 
 FORMAT = 5
@@ -95,7 +95,7 @@ def unpack_changes(payload: memoryview) -> list[Change]:
 
 
 def unpack_segment_header(payload: memoryview) -> SegmentHeader:
-    """The header of a segment. Raises OtherFormatError, and ValueError for another payload."""
+    """The header of a segment. Raises UnsupportedFormatError, and ValueError for another payload."""
     try:
         version, *fields = _unpack(payload)
         _check_format(version)
@@ -111,7 +111,7 @@ def unpack_segment_header(payload: memoryview) -> SegmentHeader:
 
 
 def unpack_snapshot_header(payload: memoryview) -> SnapshotHeader:
-    """The header of a snapshot file. Raises OtherFormatError, and ValueError for another payload."""
+    """The header of a snapshot file. Raises UnsupportedFormatError, and ValueError for another payload."""
     try:
         version, *fields = _unpack(payload)
         _check_format(version)
@@ -133,7 +133,7 @@ def _check_format(version: object) -> None:
     if not isinstance(version, int):
         raise TypeError(f"format is {version!r:.100}; expected a number")
     if version != FORMAT:
-        raise OtherFormatError(version, FORMAT)
+        raise UnsupportedFormatError(version, FORMAT)
 
 
 def _fields_of(value: object) -> tuple[object, ...]:

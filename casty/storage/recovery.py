@@ -19,7 +19,7 @@ from casty.storage import snapshots
 from casty.storage.directory import PIECE_BYTES, Directory
 from casty.storage.record_codec import SegmentHeader, unpack_changes, unpack_segment_header
 from casty.storage.records import Record, RecordType, Scan, scan, scan_one
-from casty.storage.refusals import OtherFormatError, damaged, of_other_format
+from casty.storage.refusals import UnsupportedFormatError, damaged, unsupported_format
 from casty.storage.replayed_state import Metadata, ReplayedState
 from casty.storage.segments import (
     EntryIndex,
@@ -67,8 +67,8 @@ def check_format(path: Path, disk: Disk) -> None:
         return
     try:
         unpack_segment_header(record.payload)
-    except OtherFormatError as error:
-        raise of_other_format(oldest, error) from error
+    except UnsupportedFormatError as error:
+        raise unsupported_format(oldest, error) from error
     except ValueError:
         return
 
@@ -209,7 +209,7 @@ class _Reader:
             self._begin(number, found.records[0])
         for record in found.records[1:]:
             self._replay(number, record, found.chain.salt)
-        self._require_whole(found, may_be_torn=may_be_torn)
+        self._require_intact(found, may_be_torn=may_be_torn)
         self._checksum = found.chain.checksum
         return NewestSegment(number, data, found)
 
@@ -253,7 +253,7 @@ class _Reader:
         except ValueError as error:
             raise _corrupt(self._path, record.offset, str(error)) from error
 
-    def _require_whole(self, found: Scan, *, may_be_torn: bool) -> None:
+    def _require_intact(self, found: Scan, *, may_be_torn: bool) -> None:
         damage = found.damage
         if damage is None and not found.records:
             raise _corrupt(self._path, 0, "the file is empty or all zeros; expected the header of a segment")
@@ -266,8 +266,8 @@ def _segment_header(path: Path, record: Record) -> SegmentHeader:
         raise _corrupt(path, 0, f"record of type {record.type.name}; expected SEGMENT")
     try:
         return unpack_segment_header(record.payload)
-    except OtherFormatError as error:
-        raise of_other_format(path, error) from error
+    except UnsupportedFormatError as error:
+        raise unsupported_format(path, error) from error
     except ValueError as error:
         raise _corrupt(path, 0, str(error)) from error
 

@@ -13,7 +13,7 @@ REMEDY: Final = (
 )
 
 
-class OtherFormatError(Exception):
+class UnsupportedFormatError(Exception):
     """A header is intact, but of a format that this version does not read."""
 
     def __init__(self, found: int, readable: int) -> None:
@@ -30,7 +30,7 @@ def damaged(path: Path, what: str) -> UnusableStorageError:
     return UnusableStorageError(f"{path}: {what}; {REMEDY}")
 
 
-def of_other_format(path: Path, error: OtherFormatError) -> UnusableStorageError:
+def unsupported_format(path: Path, error: UnsupportedFormatError) -> UnusableStorageError:
     """The error for an intact directory that another version has written (STORE-3)."""
     if error.is_older:
         remedy = "this version cannot convert it: start a new cluster with empty directories, and copy the data"

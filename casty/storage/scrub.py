@@ -92,7 +92,7 @@ class Scrubber:
     def _data(self, ref: Snapshot, name: str) -> str | None:
         size = checksum = 0
         for number, piece in enumerate(self._pieces(name)):
-            data = piece if number else piece[snapshots.begin_of_data(piece) :]
+            data = piece if number else piece[snapshots.data_offset(piece) :]
             size, checksum = size + len(data), crc32(data, checksum)
         if self._ended.is_set() or (size, checksum) == (ref.size, ref.checksum):
             return None

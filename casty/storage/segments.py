@@ -30,7 +30,7 @@ class Owner(NamedTuple):
     store_id: StoreId
 
 
-class Place(NamedTuple):
+class Extent(NamedTuple):
     """A part of a segment that is read at a time, with the log from the entry `first_index` on."""
 
     first_index: Index
@@ -49,7 +49,7 @@ class EntryIndex:
 
     def __init__(self, step_bytes: int) -> None:
         self._step_bytes = step_bytes
-        self._places: list[Place] = []
+        self._extents: list[Extent] = []
         """Index and position rise, because a rewritten entry replaces all later ones, too."""
         self._end = 0
         """The end of the last place."""
@@ -59,43 +59,43 @@ class EntryIndex:
     def record(self, first_index: Index, number: int, before: tuple[int, int, int], end: int) -> None:
         """Records that segment `number` has the log from `first_index` on.
 
-        `before` is that of `Place`, and `end` the offset after the record, which must be durable.
+        `before` is that of `Extent`, and `end` the offset after the record, which must be durable.
         """
-        places = self._places
-        if places:
-            latest, segment, start, _ = places[-1]
+        extents = self._extents
+        if extents:
+            latest, segment, start, _ = extents[-1]
             if first_index > latest and number == segment and before[0] - start[0] < self._step_bytes:
                 self._end = end
                 return
         with self._lock:
-            if places:
-                places[-1] = places[-1]._replace(end=self._end)
-            while places and places[-1].first_index >= first_index:
-                places.pop()
-            places.append(Place(first_index, number, before))
+            if extents:
+                extents[-1] = extents[-1]._replace(end=self._end)
+            while extents and extents[-1].first_index >= first_index:
+                extents.pop()
+            extents.append(Extent(first_index, number, before))
             self._end = end
 
     def segment_of(self, index: Index) -> int:
         """The number of the segment with this entry, which must be in the log."""
-        return self._places[self._place_of(index)].segment
+        return self._extents[self._extent_of(index)].segment
 
-    def find(self, index: Index) -> tuple[Place, Index | None] | None:
+    def find(self, index: Index) -> tuple[Extent, Index | None] | None:
         """The place to read this entry, and the first entry of the next place. None if it was discarded."""
         with self._lock:
-            found = self._place_of(index)
+            found = self._extent_of(index)
             if found < 0:
                 return None
-            if found + 1 == len(self._places):
-                return self._places[found]._replace(end=self._end), None
-            return self._places[found], self._places[found + 1].first_index
+            if found + 1 == len(self._extents):
+                return self._extents[found]._replace(end=self._end), None
+            return self._extents[found], self._extents[found + 1].first_index
 
     def discard(self, first_index: Index) -> None:
-        """Forgets the places that only entries before `first_index` need."""
+        """Forgets the extents that only entries before `first_index` need."""
         with self._lock:
-            del self._places[: max(self._place_of(first_index), 0)]
+            del self._extents[: max(self._extent_of(first_index), 0)]
 
-    def _place_of(self, index: Index) -> int:
-        return bisect_right(self._places, index, key=attrgetter("first_index")) - 1
+    def _extent_of(self, index: Index) -> int:
+        return bisect_right(self._extents, index, key=attrgetter("first_index")) - 1
 
 
 class Segment:

@@ -1,4 +1,4 @@
-"""`Space` says how full a disk is. `Claims` makes the writers of a store check for space before they write."""
+"""`Space` says how full a disk is. `SpaceClaims` makes writers check for space before they write."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Space(NamedTuple):
         return max(min(self.total // 8, WARNING_BYTES_MAX), self.snapshot // 2)
 
 
-class Claims:
+class SpaceClaims:
     """The bytes that the threads of one store are about to write.
 
     A failed write ends the store (spec PERSIST-4), so a write that would not fit must not begin (PERSIST-8).

@@ -171,7 +171,7 @@ async def test_after_a_disk_error_every_call_raises_it(call: str) -> None:
     with pytest.raises(StorageError, match="on fire"):  # noqa: PT012 (the block is what raises)
         async with node(size=1, node_id="n1") as system:
             await system.wait_ready(BOUND)
-            node_of(system).failure.happen(StorageError("on fire"))
+            node_of(system).failure.set_error(StorageError("on fire"))
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(BOUND)
             with pytest.raises(StorageError, match="on fire"):

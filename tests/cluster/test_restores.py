@@ -142,6 +142,6 @@ def test_a_client_follows_only_a_successor_at_its_seeds(
 ) -> None:
     """CLIENT-2: and it never goes back."""
     binding = ClusterBinding()
-    assert binding.meet(first, SEED, is_dialled=True, has_leader=False)
-    assert binding.meet(second, seed, is_dialled=True, has_leader=has_leader) == follows
-    assert binding.meet(first, SEED, is_dialled=True, has_leader=False) != follows
+    assert binding.meet(first, SEED, is_dialed=True, has_leader=False)
+    assert binding.meet(second, seed, is_dialed=True, has_leader=has_leader) == follows
+    assert binding.meet(first, SEED, is_dialed=True, has_leader=False) != follows

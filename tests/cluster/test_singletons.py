@@ -152,7 +152,7 @@ async def test_an_ask_ends_with_its_node() -> None:
     async def fail() -> None:
         async with node(size=1) as alone:
             ref = await alone.singleton("scheduler", Scheduler)
-            node_of(alone).failure.happen(StorageError("the disk is gone"))
+            node_of(alone).failure.set_error(StorageError("the disk is gone"))
             with pytest.raises(ActorStoppedError, match="the disk is gone"):
                 await ref.ask("who", timeout=None)
 

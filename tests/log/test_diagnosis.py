@@ -156,13 +156,13 @@ async def test_a_mix_of_tls_and_plain_tcp_is_explained_on_both_sides(
     """A timeout alone would suggest a broken network."""
     ca = authority(tmp_path)
     async with node(node_id="plain") as plain, node(plain, node_id="tls", tls=ca.issue("tls")) as secured:
-        await until(lambda: mesh_of(secured).refusals.troubles())
+        await until(lambda: mesh_of(secured).refusals.problems())
         with pytest.raises(
             TimeoutError, match=rf"TLS with {plain.listen} fails: .*check that the node there uses TLS"
         ):
             await secured.wait_ready(0.01)
         async with node(secured, node_id="other") as other:
-            await until(lambda: mesh_of(other).refusals.troubles())
+            await until(lambda: mesh_of(other).refusals.problems())
             with pytest.raises(
                 TimeoutError, match=r"closes the connection without a hello: .* needs a certificate"
             ):
@@ -198,7 +198,7 @@ async def test_a_dialler_whose_certificate_is_not_trusted_hears_of_it(tmp_path: 
     mine, other = ours.issue("a"), theirs.issue("b")
     other = type(other)(other.cert, other.key, ours.file)  # it trusts a, but a does not trust it
     async with client(node_id="a", tls=mine) as a, node(a, node_id="b", tls=other) as b:
-        await until(lambda: mesh_of(b).refusals.troubles())
+        await until(lambda: mesh_of(b).refusals.problems())
         with pytest.raises(TimeoutError, match=r"check that it trusts this node's certificate"):
             await within(b.wait_ready(0.01))
 
@@ -208,9 +208,9 @@ async def test_a_seed_that_cannot_be_reached_is_named(tmp_path: Path) -> None:
     async with client(node_id="a") as a:
         port = a.listen.port
     async with node(f"127.0.0.1:{port}", node_id="b") as b:
-        await until(lambda: mesh_of(b).refusals.troubles())
+        await until(lambda: mesh_of(b).refusals.problems())
         with pytest.raises(TimeoutError, match=rf"127\.0\.0\.1:{port} cannot be reached: "):
             await b.wait_ready(0.01)
         async with client(node_id="a", port=port) as a:
             await meshed(a, b)
-            await until(lambda: not mesh_of(b).refusals.troubles())
+            await until(lambda: not mesh_of(b).refusals.problems())

@@ -312,7 +312,7 @@ async def test_a_failing_state_machine_ends_the_wait() -> None:
             await until(lambda: alone.commit_index == 2)
             waiting = asyncio.create_task(alone.wait_ready())
             await until(lambda: raft_host_of(alone).applier._callback.applied._waiting)
-            node_of(alone).failure.happen(StorageError("no sense"))
+            node_of(alone).failure.set_error(StorageError("no sense"))
             try:
                 await asyncio.sleep(BOUND)
             finally:

@@ -130,7 +130,7 @@ def test_a_connected_node_that_cannot_be_dialled_is_remembered() -> None:
     known = book()
     known.greet(A, ONE, member=False, now=0.0)
     for now in range(0, 2 * int(FORGET_PEER_AFTER), 100):
-        known.still_here(A, now)
+        known.record_contact(A, now)
         known.due(now)
         known.failed(Dial(ONE, "actor"), now)
         assert known.address_of(A) == ONE

@@ -1,4 +1,4 @@
-"""`Gate`: what strangers and clients may send and use, on real sockets (CLIENT-5, CLIENT-6)."""
+"""`AdmissionControl`: what strangers and clients may send and use, on real sockets (CLIENT-5, CLIENT-6)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from casty import Actor, Context, DistributedActorSystem, ReplicatedActor, Repli
 from casty.base import _protocol as p
 from casty.dead_letters import DeadLetter
 from casty.network import admission
-from casty.network.quotas import Pool, party_of_host
+from casty.network.quotas import Pool, identity_of_host
 from casty.raft.types import NodeId
 from casty.replicated.leader import sessions
 from casty.replicated.protocol.requests import EXPIRED, OK
@@ -81,7 +81,7 @@ async def request(peer: Peer, kind: str, *items: object) -> list[str]:
 
 def test_a_host_is_an_address_or_an_ipv6_network() -> None:
     hosts = ["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.2", "2001:db8::1", "2001:db8::2%eth0", "2001:db8:0:1::1"]
-    parties = [party_of_host(host) for host in hosts]
+    parties = [identity_of_host(host) for host in hosts]
     assert [parties.index(party) for party in parties] == [0, 0, 2, 3, 3, 5]
 
 
@@ -160,7 +160,7 @@ async def test_open_asks_and_watches_have_shares(ca: Authority, monkeypatch: pyt
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     async with leader(ca) as n1, peer_of(n1, "web", tls=other) as web:
         await n1.spawn(Silent, name="silent")
-        pools = mesh_of(n1).gate._pools
+        pools = mesh_of(n1).admission._pools
         async with peer_of(n1, "greedy", tls=greedy) as peer, peer_of(n1, "twin", tls=greedy) as twin:
             peer.send(*[frame(p.ASK_REQ, "silent", {"id": n, "message": "answer"}) for n in range(8)])
             await peer.answer(7)
@@ -191,7 +191,7 @@ async def test_messages_that_a_member_passes_on_have_a_share(monkeypatch: pytest
         await n1.wait_ready()
         peer.send(*[frame(p.ACTOR_MSG, "notes", number) for number in range(8)])
         await until(lambda: refused(n1) == {"overloaded": 3})
-        await until(lambda: not mesh_of(n1).gate._pools[0].used)
+        await until(lambda: not mesh_of(n1).admission._pools[0].used)
         assert [letter.message for letter in letters] == [5, 6, 7]
         peer.say(p.ACTOR_MSG, "notes", 8)
         assert (await peer.ask("notes", 9))["value"] == "0123489"
@@ -210,7 +210,7 @@ async def test_observers_do_not_use_the_share_of_requests(monkeypatch: pytest.Mo
             peer.say(p.REQUESTS, "", {"requests": msgpack.packb(["observe", b"", 0, observers])})
             assert await request(peer, "observe", *observers) == ["overloaded"] * 10
             assert await request(peer, "open", *[[n] for n in range(10)]) == [OK] * 10
-        await until(lambda: not any(pool.used for pool in mesh_of(n1).gate._pools))
+        await until(lambda: not any(pool.used for pool in mesh_of(n1).admission._pools))
         assert refused(n1) == {"observers": 1}
 
 
@@ -226,12 +226,12 @@ async def test_the_party_with_the_largest_buffers_loses_a_connection(
     async with leader(ca) as n1, peer_of(n1, tls=other, **LIGHT) as web, AsyncExitStack() as stack:
         await n1.spawn(Echo, name="echo")
         web.send(largest[:-1])
-        connections = set(mesh_of(n1).gate.clients)
+        connections = set(mesh_of(n1).admission.clients)
         for _ in range(4):
             peer = await stack.enter_async_context(peer_of(n1, tls=greedy, **LIGHT))
             peer.stop_reading()
             peer.send(large if is_reply else large[:-1])
-            connections.update(mesh_of(n1).gate.clients)
+            connections.update(mesh_of(n1).admission.clients)
         await until(lambda: refused(n1).get("buffers") and any(each.lost for each in connections))
         assert not any(each.buffered_bytes for each in connections if each.lost)
         web.send(largest[-1:])
@@ -248,7 +248,7 @@ async def test_without_tls_the_host_with_the_most_sessions_loses_one(
         modest = RawClient(await stack.enter_async_context(cluster.connect()))
         session = await modest.open()
         monkeypatch.setattr(
-            admission, "party_of_host", "another {}".format
+            admission, "identity_of_host", "another {}".format
         )  # all clients of a test have one computer
         greedy = RawClient(await stack.enter_async_context(cluster.connect()))
         opened = [await greedy.open() for _ in range(5)]
@@ -353,7 +353,7 @@ async def test_a_member_sends_values_of_any_weight() -> None:
 
 async def test_heavy_frames_of_many_connections_leave_time_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each has a loop iteration of its own. None is lost, even if its connection is closed after it."""
-    monkeypatch.setattr(admission, "REST_WEIGHT", 1000)
+    monkeypatch.setattr(admission, "THROTTLE_COST", 1000)
     async with client(node_id="a") as a, AsyncExitStack() as stack:
         events: list[object] = []
 

@@ -247,7 +247,7 @@ async def test_senders_wait_for_stall_seconds() -> None:
         for each in (waiting, connection.out.wait_writable(lambda: connection.send(b"x"))):
             with pytest.raises(NodeUnreachableError, match="has read nothing for 10 s"):
                 await each
-        assert not connection.is_over
+        assert not connection.is_closed
 
 
 async def test_frames_that_have_waited_are_handled_before_the_waiting_senders() -> None:
@@ -308,7 +308,7 @@ async def test_too_many_unread_bytes_end_the_connection_unless_the_peer_reads() 
         connection.send(b"one more")
         assert (transport.ended, owner.events.count("unread")) == ("aborted", 1)
         connection.send(b"nothing more")
-        assert connection.is_over
+        assert connection.is_closed
 
 
 async def test_the_backlog_has_a_limit_even_if_the_peer_reads() -> None:

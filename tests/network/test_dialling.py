@@ -1,4 +1,4 @@
-"""`Dialler`: hosts with several addresses, some of which fail in different ways."""
+"""`Dialer`: hosts with several addresses, some of which fail in different ways."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 
 from casty.network import mesh as mesh_module
 from casty.network.address import Address
-from casty.network.dialler import PLACES_MAX, Dialler, first_of, hand_over, interleaved
+from casty.network.dialer import ADDRESSES_MAX, Dialer, attach_protocol, first_of, interleaved
 from tests.cluster.harness import client, meshed, until, within
 from tests.network.test_tls import Authority, authority, fails_to_dial
 
@@ -152,7 +152,7 @@ async def test_a_timeout_names_the_step_that_was_slow(monkeypatch: pytest.Monkey
     monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **kwargs: [answer.wait(20.0)][:0])
     try:
         with pytest.raises(TimeoutError, match=r"looking up hanging\.test took longer than 0\.05 s"):
-            await Dialler().connect(Address("hanging.test", 1), 0.05, None)
+            await Dialer().connect(Address("hanging.test", 1), 0.05, None)
     finally:
         answer.set()
 
@@ -161,7 +161,7 @@ async def test_a_name_without_an_address_is_an_error(monkeypatch: pytest.MonkeyP
     """It is dialled again like any other."""
     monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **kwargs: [])
     with pytest.raises(OSError, match="the name has no address"):
-        await Dialler().connect(Address("empty.test", 1), 5.0, None)
+        await Dialer().connect(Address("empty.test", 1), 5.0, None)
 
 
 async def test_what_the_other_side_says_first_is_not_lost() -> None:
@@ -185,10 +185,10 @@ async def test_what_the_other_side_says_first_is_not_lost() -> None:
 
     async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
         place = Address(*server.sockets[0].getsockname())
-        transport = await Dialler().connect(place, 5.0, None)
+        transport = await Dialer().connect(place, 5.0, None)
         await asyncio.sleep(0.02)  # uvloop reads meanwhile
         heard = Heard()
-        hand_over(transport, heard)
+        attach_protocol(transport, heard)
         await until(lambda: heard.data == said)
 
 
@@ -203,13 +203,13 @@ def test_ipv4_and_ipv6_addresses_alternate() -> None:
 
 def test_failed_addresses_come_last_and_removed_ones_are_forgotten() -> None:
     """So each address is tried at some time, although only some are tried at once."""
-    dialler, name = Dialler(), Address("name", 1)
-    places = [Address(f"10.0.0.{n}", 1) for n in range(PLACES_MAX + 2)]
-    assert dialler._in_order(name, places) == places[:PLACES_MAX]
-    for place in places[:PLACES_MAX]:
-        dialler.was_useless(name, place.host)
-    assert dialler._in_order(name, places) == [*places[PLACES_MAX:], *places[: PLACES_MAX - 2]]
-    dialler.was_useless(name, places[0].host)
+    dialler, name = Dialer(), Address("name", 1)
+    places = [Address(f"10.0.0.{n}", 1) for n in range(ADDRESSES_MAX + 2)]
+    assert dialler._in_order(name, places) == places[:ADDRESSES_MAX]
+    for place in places[:ADDRESSES_MAX]:
+        dialler.record_failure(name, place.host)
+    assert dialler._in_order(name, places) == [*places[ADDRESSES_MAX:], *places[: ADDRESSES_MAX - 2]]
+    dialler.record_failure(name, places[0].host)
     assert dialler._in_order(name, places[:2]) == [places[1], places[0]]
     assert len(dialler._useless[name]) == 2
 
@@ -289,17 +289,17 @@ async def test_a_cancelled_caller_ends_all_attempts() -> None:
 async def test_a_connection_that_comes_too_late_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     """PEER-12: it was made at the moment when its caller was cancelled."""
     made: list[asyncio.Transport] = []
-    attempt = Dialler._attempt
+    attempt = Dialer._attempt
 
-    async def late(self: Dialler, *arguments: Any) -> asyncio.Transport:
+    async def late(self: Dialer, *arguments: Any) -> asyncio.Transport:
         made.append(await attempt(self, *arguments))
         connecting.cancel()
         return made[0]
 
-    monkeypatch.setattr(Dialler, "_attempt", late)
+    monkeypatch.setattr(Dialer, "_attempt", late)
     with listening("127.0.0.1", 0) as there:
         place = Address("127.0.0.1", there.getsockname()[1])
-        connecting = asyncio.create_task(Dialler().connect(place, 5.0, None))
+        connecting = asyncio.create_task(Dialer().connect(place, 5.0, None))
         with pytest.raises(asyncio.CancelledError):
             await connecting
         assert made[0].is_closing()

@@ -76,7 +76,8 @@ async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: p
 async def test_the_second_listener_on_a_port_gets_an_error_with_the_address() -> None:
     """Both may bind the port before either listens."""
     one, two = (
-        Listener(_no_connection, mesh_of(client(node_id="a")).gate, tls=None, tls_seconds=1) for _ in range(2)
+        Listener(_no_connection, mesh_of(client(node_id="a")).admission, tls=None, tls_seconds=1)
+        for _ in range(2)
     )
     address = await one.listen(Address("127.0.0.1", 0))
     await two.listen(address)
@@ -111,7 +112,7 @@ async def test_an_invalid_host_name_is_refused() -> None:
 async def test_a_connection_in_its_tls_handshake_counts_as_pending(tmp_path: Path) -> None:
     """The limit pending_hellos_max: a TLS handshake that never ends counts like a missing hello."""
     async with client(node_id="a", tls=authority(tmp_path).issue("a")) as a:
-        handshakes = mesh_of(a).gate.handshakes
+        handshakes = mesh_of(a).admission.handshakes
         async with dialled_by(a.listen, PENDING_HELLOS_MAX + 3) as readers:
             for reader in readers[:3]:
                 assert await within(reader.read()) == b""
@@ -127,7 +128,7 @@ async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> Non
             pairs = [await asyncio.open_connection(*a.listen) for _ in range(3)]
             listener = mesh_of(a).listener
             assert listener is not None
-            await until(lambda: mesh_of(a).gate.handshakes)
+            await until(lambda: mesh_of(a).admission.handshakes)
             await within(a.shutdown())
             for reader, writer in pairs:
                 with contextlib.suppress(ConnectionError):

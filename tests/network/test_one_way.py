@@ -166,8 +166,8 @@ async def test_raft_changes_over_as_soon_as_the_node_can_be_dialled() -> None:
             async with peer_of(a, boot_id=listener.boot_id, **more):
                 for _ in range(2):  # one for each lane
                     await listener.greeted(**hello)
-                await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(routes.dialled))
-                assert routes.to(peer, "raft") is routes.dialled[peer, "raft"]
+                await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(routes.dialed))
+                assert routes.to(peer, "raft") is routes.dialed[peer, "raft"]
                 assert routes.to(peer, "actor") is routes.reverse[peer, "actor"]
 
 

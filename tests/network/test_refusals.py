@@ -26,10 +26,10 @@ def test_the_error_needs_a_refusal_of_every_seed() -> None:
     """A seed that has not answered yet may accept the node."""
     refusals = Refusals([A, B])
     assert refusals.fatal_error() is None
-    refusals.note(A, "SIZE_MISMATCH", "three, not five")
+    refusals.record(A, "SIZE_MISMATCH", "three, not five")
     assert refusals.fatal_error() is None
     assert refusals.reasons() == ["a:1 and this node refuse each other: three, not five"]
-    refusals.note(B, "CLUSTER_MISMATCH", "another")
+    refusals.record(B, "CLUSTER_MISMATCH", "another")
     assert str(refusals.fatal_error()) == (
         "a:1 and this node refuse each other: three, not five; b:2 and this node refuse each other: another"
     )
@@ -41,7 +41,7 @@ def test_the_error_needs_a_refusal_of_every_seed() -> None:
 def test_a_node_without_seeds_has_no_refusal_error() -> None:
     """Refusals of other nodes do not count."""
     refusals = Refusals([])
-    refusals.note(C, "SIZE_MISMATCH", "no seed")
+    refusals.record(C, "SIZE_MISMATCH", "no seed")
     refusals.forget(C)
     assert refusals.fatal_error() is None
     assert refusals.reasons() == []
@@ -50,17 +50,17 @@ def test_a_node_without_seeds_has_no_refusal_error() -> None:
 def test_a_node_that_only_joins_waits_for_seeds_that_form_a_cluster() -> None:
     """HELLO-4: they refuse it with SIZE_MISMATCH meanwhile."""
     refusals = Refusals([A], join_only=True)
-    refusals.note(A, "SIZE_MISMATCH", "in none yet")
+    refusals.record(A, "SIZE_MISMATCH", "in none yet")
     assert refusals.fatal_error() is None
-    refusals.note(A, "CLUSTER_MISMATCH", "another")
+    refusals.record(A, "CLUSTER_MISMATCH", "another")
     assert refusals.fatal_error() is not None
 
 
 def test_the_own_address_does_not_count_as_a_seed() -> None:
     """PEER-3: all nodes may be given the same seeds."""
     refusals = Refusals([A, B])
-    refusals.note(B, "NODE_ID_IN_USE", "taken")
-    refusals.note(A, "SELF_CONNECTION", "it is me")
+    refusals.record(B, "NODE_ID_IN_USE", "taken")
+    refusals.record(A, "SELF_CONNECTION", "it is me")
     assert isinstance(refusals.fatal_error(), HandshakeError)
 
 
@@ -68,14 +68,14 @@ def test_the_own_address_does_not_count_as_a_seed() -> None:
 def test_temporary_problems_are_not_refusals(code: str) -> None:
     """For example a seed that hangs."""
     refusals = Refusals([A])
-    refusals.note(A, code, "nothing decided")
+    refusals.record(A, code, "nothing decided")
     assert refusals.fatal_error() is None
 
 
 def test_the_text_of_a_seed_is_shortened_and_escaped() -> None:
     """It may be printed on a terminal."""
     refusals = Refusals([A])
-    refusals.note(A, "SIZE_MISMATCH", "\x1b[2J" + "x" * 10_000)
+    refusals.record(A, "SIZE_MISMATCH", "\x1b[2J" + "x" * 10_000)
     fatal_error = str(refusals.fatal_error())
     assert "\\x1b[2Jxxx" in fatal_error
     assert len(fatal_error) < TEXT_MAX + 100

@@ -375,7 +375,7 @@ async def test_only_a_member_can_call_the_data_stale(role: str, ca: Authority) -
     async with await asyncio.start_server(refuse, "127.0.0.1", ssl=tls) as server, leader(ca) as n1:
         mesh = mesh_of(n1)
         mesh.learn([("x", f"127.0.0.1:{server.sockets[0].getsockname()[1]}")])
-        await until(lambda: any("delete it" in text for text in mesh.refusals.troubles()))
+        await until(lambda: any("delete it" in text for text in mesh.refusals.problems()))
         assert mesh.refusals.stale == ("delete it" if role == "member" else None)
 
 

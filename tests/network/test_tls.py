@@ -335,7 +335,7 @@ def test_certificates_are_read_again_only_where_they_have_changed(tmp_path: Path
         patch.setattr(time, "time", lambda: now + 10)
         checked = Certificates(mine, lambda text, is_trouble: said.append(text))
         assert checked.for_accepting() is checked.for_accepting()
-        assert checked.for_dialling() is checked.for_dialling()
+        assert checked.for_dialing() is checked.for_dialing()
         assert said == []
         context = checked.for_accepting()
         rewrite(mine, authority(tmp_path).issue("a"))

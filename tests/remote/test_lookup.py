@@ -50,7 +50,7 @@ async def test_lookup_without_any_other_node_says_why_no_node_is_connected() -> 
         unused.bind(("127.0.0.1", 0))
         seed = f"127.0.0.1:{unused.getsockname()[1]}"
         async with client(seed, node_id="a") as a:
-            await until(lambda: mesh_of(a).refusals.troubles() != [])
+            await until(lambda: mesh_of(a).refusals.problems() != [])
             with pytest.raises(ActorNotFoundError, match=rf"is connected, .*; {seed} cannot be reached: Conn"):
                 await a.lookup("x", timeout=0.05)
 

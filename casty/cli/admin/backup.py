@@ -30,7 +30,7 @@ from casty.replicated.store.pauses import batch_of_restore
 from casty.replicated.store.state_machine import head_of
 from casty.storage import snapshots
 from casty.storage.files import FileStorage
-from casty.storage.refusals import OtherFormatError
+from casty.storage.refusals import UnsupportedFormatError
 
 PART_BYTES = 1 << 20
 """How much of a log is in memory at a time."""
@@ -112,7 +112,7 @@ def _may_be_replaced(file: Path) -> bool:
     try:
         return not file.stat().st_size or bool(snapshots.read_file(file))
     except UnusableStorageError as error:
-        if isinstance(error.__cause__, OtherFormatError):
+        if isinstance(error.__cause__, UnsupportedFormatError):
             raise ValueError(f"{error}; give the new backup another name") from None
         return False
 

@@ -124,7 +124,7 @@ async def _find(system: DistributedActorSystem, seeds: int) -> str | None:
         try:
             await system.lookup(ACTOR, timeout=1.0)
         except ActorNotFoundError:
-            reasons = [*refusals.reasons(), *refusals.troubles()]
+            reasons = [*refusals.reasons(), *refusals.problems()]
             if parts_of(system).mesh.has_untried_seeds:
                 await asyncio.sleep(ANSWER_SECONDS / FIND_ATTEMPTS)  # the next address is dialled with backoff
             elif len(reasons) >= seeds:

@@ -92,6 +92,6 @@ async def _live(client: Client, app: Application) -> None:
         logger.info("worker %s takes the jobs %s", name, jobs, extra={"node": name})
         try:
             await parts_of(client).crashed.wait()
-            parts_of(client).require_not_over("casty worker")
+            parts_of(client).require_not_stopped("casty worker")
         finally:
             logger.info("worker %s ends its attempts", name, extra={"node": name})

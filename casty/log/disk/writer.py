@@ -289,7 +289,9 @@ class LogStorage:
         node = self._node
         if isinstance(self.storage, FileStorage):
             self.storage.claims.begin_waiting()
-            self.writer = LogWriter(self.storage, node.loop, self._durable, node.failure.happen, self.durations)
+            self.writer = LogWriter(
+                self.storage, node.loop, self._durable, node.failure.set_error, self.durations
+            )
             self.writer.start()
             if node.options.scrub_rate is not None:
                 self.storage.scrub(node.options.scrub_rate, damaged)
@@ -338,6 +340,6 @@ class LogStorage:
             entries = await self.entries(load.first, load.bytes_max)
         except StorageError as error:
             if self._loop.raft is not None:
-                self._node.failure.happen(error)
+                self._node.failure.set_error(error)
         else:
             self._loop.post(EntriesLoaded(load.first, entries))

@@ -172,8 +172,8 @@ class ClusterIdentity(MeshObserver):
         if self.cluster_id is None and hello.member and theirs is not None:
             seed = dial.address if dial is not None and dial.address in seeds else None
             # A member also dials back the strangers that a client refuses.
-            is_dialled = (dial if is_client else seed) is not None
-            self.binding.meet(hello, seed, is_dialled=is_dialled, has_leader=self.leader_id is not None)
+            is_dialed = (dial if is_client else seed) is not None
+            self.binding.meet(hello, seed, is_dialed=is_dialed, has_leader=self.leader_id is not None)
             if self.bound_cluster_id != before:
                 self._switch_cluster(before, connection)
         if is_client and (error := cluster_mismatch(hello.node_id, theirs, self.bound_cluster_id, "CLIENT-1")):
@@ -186,7 +186,7 @@ class ClusterIdentity(MeshObserver):
         if before is not None:
             text = "%s follows the cluster %s at %s, which replaces %s. Its open commands are uncertain"
             fields = {"peer": via.peer}
-            logger.warning(text, self._node.known_as, home.hex(), via.place, before.hex(), extra=fields)
+            logger.warning(text, self._node.known_as, home.hex(), via.location, before.hex(), extra=fields)
         if self._node.identity.member:
             return
         if before is not None:

@@ -30,7 +30,7 @@ from casty.errors import (
 )
 from casty.log.calls.log_service import checked
 from casty.log.entries import check_size
-from casty.network.admission import Gate
+from casty.network.admission import AdmissionControl
 from casty.network.endpoint import Endpoint
 from casty.network.node import Node
 from casty.network.options import EVERY_MEMBER
@@ -288,7 +288,7 @@ class Proxy:
     """Executes the messages of nodes that do not know replicated actors (spec REPLICA-13)."""
 
     def __init__(
-        self, node: Node, gate: Gate, client: ActorClient, class_at: Callable[[str], str | None]
+        self, node: Node, gate: AdmissionControl, client: ActorClient, class_at: Callable[[str], str | None]
     ) -> None:
         self._node = node
         self._gate = gate

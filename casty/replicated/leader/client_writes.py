@@ -80,8 +80,8 @@ class Messages:
         requests = frame.requests
         if self._pipeline.is_ready and (session := self._session_of(frame)) is not None:
             self._pipeline.sessions.acknowledge(session, requests.first_open)
-            if session.party != frame.caller.share.party:
-                session.count_for(frame.caller.share.party)
+            if session.party != frame.caller.share.identity:
+                session.count_for(frame.caller.share.identity)
 
     def run(self, frame: OpenFrame, request: MessageRequest | SessionRequest) -> bool:
         """See `callers.Run`."""
@@ -127,7 +127,7 @@ class Messages:
             self._node.refused["sessions"] += 1
             text = "all sessions are in use, so the client that has the most loses its least recently used"
             self._log.warning(text, key=("sessions",))
-        return sessions.open(caller.owner.name, caller.share.party).id
+        return sessions.open(caller.owner.name, caller.share.identity).id
 
     def _close(self, frame: OpenFrame) -> bytes:
         self._pipeline.commit(Writes(), Priority.EXEMPT, reply_bytes=RECORD_BYTES)

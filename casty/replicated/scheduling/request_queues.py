@@ -2,7 +2,7 @@
 answers.
 
 What must never happen: a client that asks for large replies, or does not read them, holds up the others or
-fills the memory. So its requests wait while answers wait for it, and only as many may wait as its `Share`
+fills the memory. So its requests wait while answers wait for it, and only as many may wait as its `Quota`
 allows (spec MSG-10, CLIENT-5).
 """
 
@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from casty.errors import CastyError, MessageTooLargeError, NodeUnreachableError, SerializationError
 from casty.network.endpoint import TICK_SECONDS, Endpoint
-from casty.network.quotas import Account, Share
+from casty.network.quotas import Quota, Usage
 from casty.network.send_queue import SendQueue
 from casty.raft.types import Millis
 from casty.replicated.protocol.requests import (
@@ -51,7 +51,7 @@ class OpenFrame:
 
     caller: Caller
     requests: RequestFrame
-    account: Account
+    account: Usage
     size: int
     """In memory, in bytes. The account has them until the last request has run."""
     arrived: Millis
@@ -172,7 +172,7 @@ class Caller:
         endpoint: Endpoint,
         scheduler: Scheduler,
         owner: Owner,
-        share: Share,
+        share: Quota,
         send: Callable[[list[Answer]], None],
         out: SendQueue | None,
     ) -> None:
@@ -244,7 +244,7 @@ class Caller:
             self._send_frame()
         is_unread = out is not None and out.is_paused and not out.is_closed
         if is_unread or self.share.unsent_bytes:
-            self.share.note_unsent(sum([len(data) for _, _, data in self._unsent]) if is_unread else 0)
+            self.share.record_unsent(sum([len(data) for _, _, data in self._unsent]) if is_unread else 0)
         if not is_unread:
             self._unsent.clear()
         elif not self._waits_for_reader:

@@ -57,7 +57,7 @@ class RequestHandler(MeshObserver, PipelineObserver):
         if (caller := self._callers.get(connection)) is None:
             send = partial(self._send, connection)
             owner = _owner_of(connection.caller)
-            caller = Caller(self._node, self._scheduler, owner, connection.share, send, connection.out)
+            caller = Caller(self._node, self._scheduler, owner, connection.quota, send, connection.out)
             self._callers[connection] = caller
         self._take(caller, requests, len(message.requests))
 
@@ -66,7 +66,9 @@ class RequestHandler(MeshObserver, PipelineObserver):
         if self._own is None:
             certificates = self._mesh.certificates
             owner = _owner_of(None if certificates is None else certificates.own)
-            self._own = Caller(self._node, self._scheduler, owner, self._mesh.gate.own_share(), respond, None)
+            self._own = Caller(
+                self._node, self._scheduler, owner, self._mesh.admission.own_quota(), respond, None
+            )
         self._take(self._own, requests, size)
 
     def _send(self, connection: Connection, answers: list[Answer]) -> None:

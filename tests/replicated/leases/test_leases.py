@@ -128,7 +128,7 @@ async def test_a_failed_disk_ends_the_block() -> None:
 
     async def use() -> None:
         async with node(size=1) as alone, alone.lease(NAME, duration=600):
-            node_of(alone).failure.happen(StorageError("the disk is gone"))
+            node_of(alone).failure.set_error(StorageError("the disk is gone"))
             await asyncio.sleep(BOUND)
 
     with pytest.raises(StorageError, match="the disk is gone"):

@@ -171,7 +171,7 @@ async def test_only_so_many_requests_of_one_client_wait(cluster: Cluster, raw: R
     """MSG-10, SESSION-3: the others are refused at once, and may be repeated. Another client is not refused."""
     session, calls = await raw.open(), list[asyncio.Task[Any]]()
     for system in cluster.systems.values():
-        mesh_of(system).gate._pools[0].limit = 5000
+        mesh_of(system).admission._pools[0].limit = 5000
     async with cluster.connect() as other:
         await other.ref("it/b", Scripted).ask(ADD)
         await hold_commits(cluster)

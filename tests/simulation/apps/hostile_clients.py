@@ -135,7 +135,7 @@ ACTS: dict[Callable[[Intruder], Awaitable[None]], str] = {
 
 @contextlib.contextmanager
 def _small_limits(leader: Node) -> Generator[None]:
-    requests, observers = mesh_of(leader.started).gate._pools
+    requests, observers = mesh_of(leader.started).admission._pools
     with (
         patch.multiple(admission, CONNECTIONS_MAX=CONNECTIONS, BUFFER_BYTES=BUFFER_BYTES),
         patch.object(requests, "limit", POOL_BYTES),

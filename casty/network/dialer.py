@@ -26,27 +26,27 @@ from casty.network.address import Address
 NEXT_AFTER = 0.25
 """Seconds until the next address is tried as well (RFC 8305 section 5)."""
 
-PLACES_MAX = 4
+ADDRESSES_MAX = 4
 """Limit of addresses of one host in one attempt. The others follow when these have failed."""
 
 REMEMBERED_MAX = 1024
 """Limit of hosts whose failed addresses are remembered, and of finished DNS lookups that were not used."""
 
 
-class Dialler:
+class Dialer:
     """Connects to hosts, and remembers which of their addresses failed."""
 
     def __init__(self) -> None:
         self._lookups: dict[Address, asyncio.Future[list[Any]]] = {}
         """DNS lookups by host: running ones, and those that ended after the attempt that began them."""
-        self._useless: OrderedDict[Address, dict[str, int]] = OrderedDict()
+        self._failed: OrderedDict[Address, dict[str, int]] = OrderedDict()
         """The addresses of each host. A higher number means a later failure, and 0 means none."""
         self._order = count(1)
 
     async def connect(
         self, address: Address, seconds: float, context: ssl.SSLContext | None, via: Address | None = None
     ) -> asyncio.Transport:
-        """A new connection, after the TLS handshake if `context` is given. It reads nothing before `hand_over`.
+        """A new connection, with TLS if `context` is given. It reads nothing before `attach_protocol`.
 
         `via` selects one IP address of the host. Without it, a name is resolved again on every call.
 
@@ -55,42 +55,44 @@ class Dialler:
         stage = f"looking up {address.host}"
         try:
             async with asyncio.timeout(seconds):
-                places = [via] if via else self._in_order(address, await self.resolve(address))
-                stage = f"connecting to {', '.join(place.host for place in places)}"
-                attempts = [partial(self._attempt, address, place, context) for place in places]
+                targets = [via] if via else self._in_order(address, await self.resolve(address))
+                stage = f"connecting to {', '.join(target.host for target in targets)}"
+                attempts = [partial(self._attempt, address, target, context) for target in targets]
                 return await first_of(attempts, NEXT_AFTER, _abort)
         except TimeoutError:
             raise TimeoutError(f"{stage} took longer than {seconds:g} s") from None
 
-    def was_useless(self, address: Address, host: str) -> None:
+    def record_failure(self, address: Address, host: str) -> None:
         """Notes that the connection to this address failed: it leads to no node that this one can talk to."""
         self._failures(address)[host] = next(self._order)
 
     def has_alternatives(self, address: Address) -> bool:
-        """Whether the name had several IP addresses when it was last dialled."""
-        return len(self._useless.get(address, ())) > 1
+        """Whether the name had several IP addresses when it was last dialed."""
+        return len(self._failed.get(address, ())) > 1
 
     def has_untried(self, address: Address, besides: str) -> bool:
         """Whether the name has an IP address, other than `besides`, that has not failed yet."""
-        failures = self._useless.get(address, {})
+        failures = self._failed.get(address, {})
         return address.is_name and any(host != besides and not failed for host, failed in failures.items())
 
     def _failures(self, address: Address) -> dict[str, int]:
-        hosts = self._useless.setdefault(address, {})
-        self._useless.move_to_end(address)
-        if len(self._useless) > REMEMBERED_MAX:
-            self._useless.popitem(last=False)
+        hosts = self._failed.setdefault(address, {})
+        self._failed.move_to_end(address)
+        if len(self._failed) > REMEMBERED_MAX:
+            self._failed.popitem(last=False)
         return hosts
 
     async def _attempt(
-        self, address: Address, place: Address, context: ssl.SSLContext | None
+        self, address: Address, target: Address, context: ssl.SSLContext | None
     ) -> asyncio.Transport:
         name = address.host if context is not None else None
         loop = asyncio.get_running_loop()
         try:
-            transport, _ = await loop.create_connection(_Silent, *place, ssl=context, server_hostname=name)
+            transport, _ = await loop.create_connection(
+                _PausedProtocol, *target, ssl=context, server_hostname=name
+            )
         except BaseException:
-            self.was_useless(address, place.host)
+            self.record_failure(address, target.host)
             raise
         return transport
 
@@ -113,33 +115,33 @@ class Dialler:
             try:
                 lookup = run_in_thread(look_up)
             except RuntimeError:  # no thread can start while the interpreter exits, but a client still sends
-                return [Address(str(place[0]), address.port) for *_, place in look_up()]
-            lookup.add_done_callback(_see)
+                return [Address(str(target[0]), address.port) for *_, target in look_up()]
+            lookup.add_done_callback(_retrieve_exception)
             self._lookups[address] = lookup
         try:
             found = await asyncio.shield(lookup)
         finally:
             if lookup.done() and self._lookups.get(address) is lookup:
                 del self._lookups[address]
-        return [Address(str(place[0]), address.port) for *_, place in found]
+        return [Address(str(target[0]), address.port) for *_, target in found]
 
     def _drop_old_lookups(self) -> None:
         if len(self._lookups) >= REMEMBERED_MAX:
             for address in [address for address, lookup in self._lookups.items() if lookup.done()]:
                 del self._lookups[address]
 
-    def _in_order(self, address: Address, places: Sequence[Address]) -> list[Address]:
+    def _in_order(self, address: Address, targets: Sequence[Address]) -> list[Address]:
         """The addresses to try now: IPv4 and IPv6 alternate, and failed ones come last."""
-        useless = self._failures(address)
-        for place in places:
-            useless.setdefault(place.host, 0)
-        for host in useless.keys() - {place.host for place in places}:
-            del useless[host]  # DNS no longer lists it
-        return sorted(interleaved(places), key=lambda place: useless.get(place.host, 0))[:PLACES_MAX]
+        failed = self._failures(address)
+        for target in targets:
+            failed.setdefault(target.host, 0)
+        for host in failed.keys() - {target.host for target in targets}:
+            del failed[host]  # DNS no longer lists it
+        return sorted(interleaved(targets), key=lambda target: failed.get(target.host, 0))[:ADDRESSES_MAX]
 
 
-def failure_of(address: Address, error: Exception) -> str:
-    """Why `Dialler.connect` has failed, for people."""
+def describe_failure(address: Address, error: Exception) -> str:
+    """Why `Dialer.connect` has failed, for people."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{address} cannot be a peer: its certificate is not trusted: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
@@ -159,22 +161,22 @@ def _abort(transport: asyncio.Transport) -> None:
     transport.abort()  # `asyncio.Transport.abort` itself is abstract
 
 
-def unconnected(places: Sequence[Address], connected: Container[Address]) -> list[Address]:
+def unconnected(targets: Sequence[Address], connected: Container[Address]) -> list[Address]:
     """Select the IP addresses of a name that may lead to nodes which are not connected yet.
 
     If one address family is in use, the other is skipped: it lists the same dual-stack nodes again.
     """
-    families = {":" in place.host for place in places if place in connected}
-    others = [place for place in places if place not in connected]
-    return [place for place in others if not families or (":" in place.host) in families]
+    families = {":" in target.host for target in targets if target in connected}
+    others = [target for target in targets if target not in connected]
+    return [target for target in others if not families or (":" in target.host) in families]
 
 
-def interleaved(places: Sequence[Address]) -> list[Address]:
+def interleaved(targets: Sequence[Address]) -> list[Address]:
     """The same addresses, with IPv4 and IPv6 alternating (RFC 8305 section 4)."""
     families: dict[bool, list[Address]] = {}
-    for place in dict.fromkeys(places):
-        families.setdefault(":" in place.host, []).append(place)
-    return [place for place in chain.from_iterable(zip_longest(*families.values())) if place is not None]
+    for target in dict.fromkeys(targets):
+        families.setdefault(":" in target.host, []).append(target)
+    return [target for target in chain.from_iterable(zip_longest(*families.values())) if target is not None]
 
 
 async def first_of[T](
@@ -215,7 +217,7 @@ async def first_of[T](
             for result in won:
                 discard(result)
             raise
-    raise min(errors, key=_says_less, default=OSError("the name has no address"))
+    raise min(errors, key=_error_rank, default=OSError("the name has no address"))
 
 
 def _discard_result[T](discard: Callable[[T], object], attempt: asyncio.Task[T]) -> None:
@@ -224,16 +226,16 @@ def _discard_result[T](discard: Callable[[T], object], attempt: asyncio.Task[T])
         discard(attempt.result())
 
 
-def _says_less(error: OSError) -> int:
+def _error_rank(error: OSError) -> int:
     ranks = (ssl.SSLCertVerificationError, ssl.SSLError)
     return next((rank for rank, kind in enumerate(ranks) if isinstance(error, kind)), len(ranks))
 
 
-def hand_over(transport: asyncio.Transport, protocol: asyncio.BufferedProtocol) -> None:
-    """Gives a connection of `Dialler.connect` to its protocol. Raises OSError if the connection has ended."""
+def attach_protocol(transport: asyncio.Transport, protocol: asyncio.BufferedProtocol) -> None:
+    """Gives a connection of `Dialer.connect` to its protocol. Raises OSError if the connection has ended."""
     if transport.is_closing():
         raise ConnectionResetError("the connection was closed at once")
-    early = cast("_Silent", transport.get_protocol()).early
+    early = cast("_PausedProtocol", transport.get_protocol()).early
     transport.set_protocol(protocol)
     protocol.connection_made(transport)
     while early:
@@ -246,7 +248,7 @@ def hand_over(transport: asyncio.Transport, protocol: asyncio.BufferedProtocol) 
         transport.resume_reading()
 
 
-class _Silent(asyncio.Protocol):
+class _PausedProtocol(asyncio.Protocol):
     """The protocol of a connection until one of several attempts has won. It writes nothing, and reads no more
     than it must: uvloop begins to read after `connection_made`, whatever that has said."""
 
@@ -265,6 +267,6 @@ class _Silent(asyncio.Protocol):
         self._transport.pause_reading()
 
 
-def _see(lookup: asyncio.Future[list[Any]]) -> None:
+def _retrieve_exception(lookup: asyncio.Future[list[Any]]) -> None:
     if not lookup.cancelled():
         lookup.exception()  # marks it as seen: its attempt may have ended
