@@ -34,7 +34,7 @@ from casty.raft.node import Raft
 from casty.raft.types import Millis, NodeId, ServerId
 from casty.remote.messaging import RemoteMessaging
 from casty.remote.service import Service
-from casty.replicated.jobs.queue_view import figures_of_jobs
+from casty.replicated.jobs.queue_view import job_statistics
 from casty.replicated.server.admin_service import waiting_work
 from casty.replicated.server.engine import Engine
 from casty.replicated.store.pauses import Pauses
@@ -316,7 +316,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
             "classes": {name: kind.name for name, kind in sorted(host.compatibility.here.classes.items())},
             "outbox": waiting_work(replicas),
             "paused": dict(Pauses.of(replicas.store.data)),
-            "jobs": figures_of_jobs(replicas.store.data, replicas.clock.now()),
+            "jobs": job_statistics(replicas.store.data, replicas.clock.now()),
             "check": replicas.check.status(),
             "erasure": replicas.file_erasure.status(),
             "stuck": host.health.stuck_seconds,

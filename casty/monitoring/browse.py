@@ -176,7 +176,7 @@ class _View:
             if isinstance(stored, int):
                 rows = inspection.table_rows(data, address, stored)
                 yield self._paginated(
-                    f"Table {name.removesuffix(store_keys.KEPT)}", ("key", "value"), rows, _table_row
+                    f"Table {name.removesuffix(store_keys.UNKNOWN_SUFFIX)}", ("key", "value"), rows, _table_row
                 )
         timers = inspection.timers(data, address)
         yield self._paginated("Timers", ("id", "due", "repeats", "message"), timers, _timer_row)
@@ -184,8 +184,8 @@ class _View:
         yield self._dead_letters(letters)
 
     def _attribute_row(self, address: str, name: str, stored: bytes | int) -> Row:
-        if name.endswith(store_keys.KEPT):
-            name = f"{name.removesuffix(store_keys.KEPT)} (kept for another version of the class)"
+        if name.endswith(store_keys.UNKNOWN_SUFFIX):
+            name = f"{name.removesuffix(store_keys.UNKNOWN_SUFFIX)} (kept for another version of the class)"
         if isinstance(stored, bytes):
             return [name, value_text(inspection.value_or_size(stored))]
         size = inspection.table_rows(self._data, address, stored).count()
@@ -213,11 +213,11 @@ class _View:
         return Section(title, header, map(to_row, queues))
 
     def _job(self, queue: StoredQueue, job_id: str, address: str) -> Iterator[Section]:
-        stamp = store_keys.stamp_of(job_id)
-        if stamp is None:
+        revision = store_keys.revision_of(job_id)
+        if revision is None:
             raise BadQueryError(f"The job id is {shown(job_id)}; expected one such as 1.42.")
-        letter = inspection.failed_job(self._data, queue.address, address, stamp)
-        job = queue.find(stamp, include_failed=True)
+        letter = inspection.failed_job(self._data, queue.address, address, revision)
+        job = queue.find(revision, include_failed=True)
         rows: list[Row]
         if letter is not None:
             item = letter

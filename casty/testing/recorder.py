@@ -90,8 +90,8 @@ class _NodeRecorder:
         wrap(parts.barriers, "wait", self._pass_barrier)
 
     @property
-    def _stamp(self) -> int:
-        return int.from_bytes(self._parts.replicas.store.stamp)
+    def _revision(self) -> int:
+        return int.from_bytes(self._parts.replicas.store.revision)
 
     async def _check_outcome(
         self, history: History, method: Callable[..., Awaitable[object]], *arguments: object
@@ -151,7 +151,7 @@ class _NodeRecorder:
                 del recorder.sent[sent]
         for place, request in enumerate(_successes_in(writes)):
             if (found := recorder.by_serial.get(request)) is not None:
-                recorder.messages.apply(found, self._stamp, self._name, place)
+                recorder.messages.apply(found, self._revision, self._name, place)
 
     # ------------------------------------------------------------------------------------------------ commands
 
@@ -186,9 +186,9 @@ class _NodeRecorder:
             self._recorder.commands,
             self._parts.raft_host.applier,
         )
-        stamp, index = messages.last_index, commands.last_index
+        revision, index = messages.last_index, commands.last_index
         await wait(seconds)
-        messages.read(stamp, self._stamp, f"a barrier on {self._name}")
+        messages.read(revision, self._revision, f"a barrier on {self._name}")
         if applier.is_active:
             commands.read(index, applier.last_applied, f"a barrier on {self._name}")
 
@@ -219,7 +219,7 @@ class _NodeRecorder:
         result = run(view, address, message, *others, **named)
         for query in self._recorder.queries if view.is_read_only else ():
             if (query.address, query.message) == (address, message):
-                query.seen[result.data] = max(self._stamp, query.seen.get(result.data, 0))
+                query.seen[result.data] = max(self._revision, query.seen.get(result.data, 0))
         return result
 
 

@@ -43,7 +43,7 @@ class Charge(Job[None]):
     """Its actor takes `Failed`."""
 
     cents: int
-    pause: ClassVar[float] = 60
+    retry_delay: ClassVar[float] = 60
 
 
 @dataclass(frozen=True)

@@ -299,9 +299,9 @@ async def test_no_worker_takes_a_held_job(cluster: Cluster, system: DistributedA
     await fail_over(cluster)
     await asyncio.sleep(30)
     store = store_of(await leader_of(cluster))
-    stamp = store.stamp
+    revision = store.revision
     await asyncio.sleep(40)
-    assert store.stamp == stamp
+    assert store.revision == revision
     assert sent == ["running", *["free"] * 2 * bool(name)]
     assert await ask(system, "a/running", 0) == 0
     assert not any(figures["needs_attention"] for figures in (await look(system)).jobs.values())

@@ -15,7 +15,7 @@ from casty.cli.admin.backup import back_up
 from casty.cluster.backups import KEEP_SECONDS, PART_BYTES
 from casty.log.disk.snapshot_files import SnapshotFiles
 from casty.monitoring.survey import ask_again
-from casty.replicated.store.keys import NAMESAKES
+from casty.replicated.store.keys import NAME_COLLISIONS
 from casty.storage import snapshots
 from casty.testing import Cluster
 from tests.cluster.inside import node_parts
@@ -38,7 +38,9 @@ async def states_in_backup(system: DistributedActorSystem, path: Path) -> tuple[
     """
     assert await back_up(system, Namespace(file=str(path))) == 0
     store, state = states_in(b"".join(snapshots.read_file(path)[1]))
-    items = [key + value for key, value in store.data.items(b"", b"\xff") if not key.startswith(NAMESAKES)]
+    items = [
+        key + value for key, value in store.data.items(b"", b"\xff") if not key.startswith(NAME_COLLISIONS)
+    ]
     return b"".join(items), state and json.loads(state)
 
 

@@ -17,7 +17,7 @@ from casty.replicated.execution.transaction import DEPTH_MAX
 from casty.replicated.leader.client_writes import OUTBOX_MAX
 from casty.replicated.leader.sessions import SESSIONS_MAX
 from casty.replicated.protocol.lease_messages import MILLIS_MAX
-from casty.replicated.store.change_index import DELETION_MILLIS
+from casty.replicated.store.change_index import TOMBSTONE_MILLIS
 from casty.replicated.store.keys import KEY_BYTES_MAX
 from tests.project import test_replicated_page, test_services_page
 from tests.project.test_docs import BLOCK, GUIDE, GUIDE_TESTS, PAGES, VIRTUAL_TESTS
@@ -73,5 +73,5 @@ def test_the_fixed_limits_are_those_of_the_code() -> None:
     table = (DOCS / "reference" / "limits.md").read_text().partition("## Fixed limits")[2]
     stated = [int(number.replace(",", "")) for number in re.findall(r"\| (\d[\d,]*\d)", table)]
     wire = [p.MEMBERS_MAX, p.FRAME_BYTES_MAX, p.NAME_BYTES_MAX, p.DEPTH_MAX, p.WEIGHT_MAX]
-    replicated = [SESSIONS_MAX, OUTBOX_MAX, DEPTH_MAX, KEY_BYTES_MAX, DELETION_MILLIS // 3_600_000]
+    replicated = [SESSIONS_MAX, OUTBOX_MAX, DEPTH_MAX, KEY_BYTES_MAX, TOMBSTONE_MILLIS // 3_600_000]
     assert stated == [*wire, *replicated, MILLIS_MAX // 1000, p.GROUP_MEMBERS_MAX]

@@ -250,7 +250,7 @@ async def outcome(cluster: Cluster) -> None:
 async def undo(cluster: Cluster) -> None:
     """Only 1 stays paid. 2 is cancelled in its first attempt, 3 in the one that succeeds, and 7 gives up."""
     names = code("job", "undo", provider=(provider := Provider()))
-    names["Charge"].pause = names["Charge"].pause_max = 0.01
+    names["Charge"].retry_delay = names["Charge"].max_retry_delay = 0.01
     system = await start(cluster, names, "Booking")
     system.worker(names["Refund"], names["refund"])
     for cents in (1, 2, 3, 7, 13):

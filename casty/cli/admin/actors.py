@@ -16,7 +16,7 @@ from casty.monitoring.report import aligned, counted, duration, job_findings, jo
 from casty.monitoring.values import OUTSIDE_QUEUE, time_text, value_text
 from casty.replicated.admin.inspection import DEAD_MARK
 from casty.replicated.server.admin_service import Message
-from casty.replicated.store.keys import KEPT, address_of
+from casty.replicated.store.keys import UNKNOWN_SUFFIX, address_of
 
 
 class Change(NamedTuple):
@@ -141,9 +141,9 @@ def _actor_lines(actor: Message, options: str) -> Iterator[str]:
 def _state_lines(actor: Message) -> Iterator[str]:
     yield f"{actor['actor']}, version {actor['version']}"
     for name, value in actor["attributes"].items():
-        note = "  # kept for another version of the class" if name.endswith(KEPT) else ""
+        note = "  # kept for another version of the class" if name.endswith(UNKNOWN_SUFFIX) else ""
         text = value if isinstance(value, str) else f"Table with {counted(value['size'], 'row')}"
-        yield f"  {name.removesuffix(KEPT)} = {text}{note}"
+        yield f"  {name.removesuffix(UNKNOWN_SUFFIX)} = {text}{note}"
         if not isinstance(value, str):
             yield from (f"    {key}: {row}" for key, row in value["rows"])
             yield from _more("    ", value["size"] - len(value["rows"]))

@@ -157,10 +157,10 @@ def log_of_restore(snapshot: Snapshot, read: Read) -> tuple[bool, list[Entry]]:
 
     An empty store has no work to hold. It gets no batch, because each member would have to support batches.
     """
-    stamp, time = head_of(read_chunks(read, *read_contents(read, snapshot.size).store))
-    batch = batch_of_restore(stamp, time)
+    revision, time = head_of(read_chunks(read, *read_contents(read, snapshot.size).store))
+    batch = batch_of_restore(revision, time)
     log = [] if batch is None else [Entry(snapshot.last_included_term, EntryKind.COMMAND, batch.encode())]
-    return bool(stamp), log
+    return bool(revision), log
 
 
 def _recover(arguments: argparse.Namespace) -> int:

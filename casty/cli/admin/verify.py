@@ -15,11 +15,11 @@ from casty.log.apply.snapshot_format import read_chunks, read_contents
 from casty.monitoring.report import counted
 from casty.raft.types import Millis
 from casty.replicated.admin.inspection import outbox_status
-from casty.replicated.execution.idempotency import First
+from casty.replicated.execution.idempotency import IdempotencyRecord
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.lease_messages import PREFIX
-from casty.replicated.store.change_index import Switch
+from casty.replicated.store.change_index import FeedState
 from casty.replicated.store.keys import (
     ACTORS,
     DEAD,
@@ -68,7 +68,7 @@ def _actor_lines(data: SortedMap) -> Iterator[str]:
     names = Counter(actor_type_of(key[1:].decode()) for key, _ in data.with_prefix(ACTORS))
     for name, count in names.items():
         if name + "/" not in (PREFIX, job_messages.PREFIX):
-            feed = "" if Switch.find(data, name) is None else ", with a feed of changes"
+            feed = "" if FeedState.find(data, name) is None else ", with a feed of changes"
             yield f"replicated actors {name!r}: {count:,}{feed}"
     for queue in StoredQueue.all_in(data):
         yield f"open jobs {queue.name!r}: {sum(1 for _ in queue.jobs()):,}"
@@ -77,7 +77,7 @@ def _actor_lines(data: SortedMap) -> Iterator[str]:
     for space, decode in (
         (OUTBOX, OutboxMessage.decode),
         (DEAD, DeadLetterRecord.decode),
-        (IDEMPOTENCY, First.decode),
+        (IDEMPOTENCY, IdempotencyRecord.decode),
     ):
         for _, value in data.with_prefix(space):
             decode(value)

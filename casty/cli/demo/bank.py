@@ -40,7 +40,7 @@ class Deposit(Internal):
 @dataclass(frozen=True)
 class SendReceipt(Job[None]):
     number: int
-    pause = 0.2
+    retry_delay = 0.2
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,7 @@ from casty.errors import CastyError, NotExecutedError
 from casty.network.node import Node
 from casty.raft.types import Index, Millis
 from casty.replicated.execution.executor import Executor
-from casty.replicated.execution.idempotency import First
+from casty.replicated.execution.idempotency import IdempotencyRecord
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline
@@ -159,7 +159,7 @@ class Erasure:
     def _erase_record(self, key: bytes, value: bytes) -> Writes | None:
         """Also those of actors that exist, because a message or a reply may hold data of any actor."""
         self._left["keys"] += self._is_deleted(store_keys.address_in(key))
-        first = First.decode(value)
+        first = IdempotencyRecord.decode(value)
         if first.is_erased:
             return None
         writes = Writes()
@@ -171,7 +171,7 @@ class Erasure:
         data, expiring = self._pipeline.pending.data, key[len(EXPIRY) + TIME_BYTES :]
         if expiring.startswith(CHANGES):
             writes = _deletion(key, expiring)
-            change_index.note_forgotten(data, expiring, writes)
+            change_index.on_tombstone_expired(data, expiring, writes)
             return writes
         return _deletion(key) if data.get(expiring) is None else None
 
@@ -182,11 +182,11 @@ class Erasure:
         """A job that has ended no longer waits for a late report."""
         pending = self._pipeline.pending
         queue = StoredQueue.at(pending.data, address)
-        stamp = queue.stamp_in(value)
-        if (job := queue.find(stamp)) is not None:
+        revision = queue.revision_in(value)
+        if (job := queue.find(revision)) is not None:
             self._left["jobs"] += self._is_deleted(job.entry.actor)
             return None
-        return self._executor.run(pending, address, job_messages.due(stamp), None).writes
+        return self._executor.run(pending, address, job_messages.due(revision), None).writes
 
     def _count_message(self, began: Millis, key: bytes, value: bytes) -> None:
         """A stored message never disappears, so it is only counted."""

@@ -13,7 +13,7 @@ from typing import Any, Final
 from casty.base.sorted_map import SortedMap, end_of
 from casty.raft.types import Millis
 from casty.replicated.api.table_state import split_row
-from casty.replicated.jobs.queue_view import OpenJob, StoredQueue, figures_of_jobs
+from casty.replicated.jobs.queue_view import OpenJob, StoredQueue, job_statistics
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.lease_messages import PREFIX as LEASES
 from casty.replicated.store import ids
@@ -30,7 +30,7 @@ from casty.replicated.store.keys import (
     TimerRecord,
 )
 from casty.replicated.store.pauses import Pauses
-from casty.replicated.store.state_machine import STAMP_BYTES
+from casty.replicated.store.state_machine import REVISION_BYTES
 from casty.values.packing import unpack
 
 VALUE_BYTES_MAX: Final = 16_384
@@ -133,9 +133,9 @@ def all_dead_letters(data: SortedMap) -> Listing[Item]:
     return Listing(data, [(DEAD, jobs), (end_of(jobs), end_of(DEAD)), *_ranges(jobs)], _letter_item)
 
 
-def failed_job(data: SortedMap, queue: str, address: str, stamp: bytes) -> Item | None:
+def failed_job(data: SortedMap, queue: str, address: str, revision: bytes) -> Item | None:
     """Return the dead letter of a job that the actor at `address` enqueued, if there is one."""
-    key = Channel(queue, address).prefix(DEAD) + stamp
+    key = Channel(queue, address).prefix(DEAD) + revision
     value = data.get(key)
     return None if value is None else _letter_item(key, value)
 
@@ -144,18 +144,18 @@ def actor_jobs(data: SortedMap, address: str, now: Millis) -> Listing[Item]:
     """List the jobs whose outcome an actor has not received yet, oldest first."""
 
     def decode(key: bytes, value: bytes) -> Item:
-        stamp = key[-STAMP_BYTES:]
+        revision = key[-REVISION_BYTES:]
         queue = value.decode()
         item = {
-            "id": store_keys.id_of(stamp),
+            "id": store_keys.id_of(revision),
             "class": queue.removeprefix(job_messages.PREFIX),
             "sender": address,
         }
         record = data.get(store_keys.actor_key(queue))
-        job = StoredQueue(data, queue, record).find(stamp) if record else None
+        job = StoredQueue(data, queue, record).find(revision) if record else None
         if job is not None:
             return item | job_item(job, now)
-        if failed_job(data, queue, address, stamp) is not None:
+        if failed_job(data, queue, address, revision) is not None:
             return item | {"phase": "dead"}
         return item | {"phase": "outbox"}
 
@@ -166,7 +166,7 @@ def queued_jobs(data: SortedMap, queue: StoredQueue, now: Millis) -> Listing[Ite
     """List the jobs of a class, oldest first, including failed ones that still await a worker's late report."""
 
     def decode(_: bytes, row: bytes) -> Item:
-        job = queue.find(queue.stamp_in(row), include_failed=True)
+        job = queue.find(queue.revision_in(row), include_failed=True)
         assert job is not None, "every entry has a progress row"
         return job_item(job, now) | {"class": queue.name}
 
@@ -188,9 +188,9 @@ def message_item(key: bytes, stored: OutboxMessage | DeadLetterRecord) -> Item:
 
 
 def job_item(job: OpenJob, now: Millis) -> Item:
-    stamp, entry, progress = job
+    revision, entry, progress = job
     return {
-        "id": store_keys.id_of(stamp),
+        "id": store_keys.id_of(revision),
         "time": progress.enqueued,
         "message": value_or_size(entry.job),
         "job_id": ids.text_of(entry.id),
@@ -203,7 +203,11 @@ def job_item(job: OpenJob, now: Millis) -> Item:
 
 
 def timer_item(timer: TimerRecord) -> Item:
-    fields = {"id": store_keys.id_of(timer.stamp), "time": timer.time, "message": value_or_size(timer.message)}
+    fields = {
+        "id": store_keys.id_of(timer.revision),
+        "time": timer.time,
+        "message": value_or_size(timer.message),
+    }
     return fields | Channel(timer.address, timer.address)._asdict()
 
 
@@ -296,7 +300,7 @@ def outbox_report(
 
 def job_report(data: SortedMap, name: str | None, now: Millis) -> Report:
     """Return the statistics of every job class, and the oldest jobs of the class called `name`."""
-    answer: Report = {"classes": figures_of_jobs(data, now), "jobs": [], "letters": []}
+    answer: Report = {"classes": job_statistics(data, now), "jobs": [], "letters": []}
     for queue in StoredQueue.all_in(data):
         if queue.name == name:
             answer["jobs"] = [job_item(job, now) for job in queue.oldest()]
@@ -316,8 +320,8 @@ def _channels(data: SortedMap, problems: Mapping[bytes, str]) -> list[Item]:
     pauses = Pauses.of(data)
     prefixes, start = dict.fromkeys(islice(problems, ITEMS_MAX)), OUTBOX
     while len(prefixes) < CHANNELS_MAX and (key := data.first(OUTBOX, start)) is not None:
-        prefixes[key if key in problems else key[:-STAMP_BYTES]] = None
-        start = end_of(key[:-STAMP_BYTES])
+        prefixes[key if key in problems else key[:-REVISION_BYTES]] = None
+        start = end_of(key[:-REVISION_BYTES])
     firsts = [(prefix, key, data.get(key) or b"") for prefix in prefixes if (key := data.first(prefix))]
     firsts.sort(key=lambda first: (first[0] not in problems, store_keys.time_of(first[2])))
     return [

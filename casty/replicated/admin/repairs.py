@@ -31,9 +31,9 @@ from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import (
     ACTORS,
     DEAD,
-    KEPT,
-    LINE_STARTS,
+    READY_QUEUE_STARTS,
     TIMERS,
+    UNKNOWN_SUFFIX,
     Channel,
     DeadLetterRecord,
     OutboxMessage,
@@ -41,7 +41,7 @@ from casty.replicated.store.keys import (
 )
 from casty.replicated.store.pauses import ALL, BY_OPERATOR, BY_RESTORE, pause_key
 from casty.replicated.store.pending import PendingState
-from casty.replicated.store.state_machine import STAMP_BYTES, Writes
+from casty.replicated.store.state_machine import REVISION_BYTES, Writes
 from casty.values.packing import check_msgpack, pack, unpack
 
 logger = logger_of(__name__)
@@ -122,7 +122,7 @@ class Repairs(PipelineObserver):
         for number, key in enumerate(keys):
             if number == STEP_KEYS or self._written >= STEP_BYTES:
                 return Progress(done, key)
-            if until is None or key[-STAMP_BYTES:] <= until:
+            if until is None or key[-REVISION_BYTES:] <= until:
                 done += change(key, pending)
         return Progress(done, None)
 
@@ -151,10 +151,10 @@ class Repairs(PipelineObserver):
             return {"refusal": "actor"}
         head, (attributes, notes) = actor_type_of(address), store_keys.split_record(record)
         known = self._registry.classes[head].types if head in self._registry.classes else {}
-        stored_name = name + KEPT if name + KEPT in attributes else name
+        stored_name = name + UNKNOWN_SUFFIX if name + UNKNOWN_SUFFIX in attributes else name
         old = attributes.get(stored_name)
         if old is None and name not in known:
-            names = {*known, *(each.removesuffix(KEPT) for each in attributes)}
+            names = {*known, *(each.removesuffix(UNKNOWN_SUFFIX) for each in attributes)}
             return {"refusal": "attribute", "attributes": sorted(names)}
         if isinstance(old, int):
             return {"refusal": "table"}
@@ -165,8 +165,8 @@ class Repairs(PipelineObserver):
         if name in known:
             notes[name] = known[name].kind, ()  # the operator has chosen the type
         writes = Writes()
-        writes.keys[key] = pending.new_stamp() + pack(
-            attributes | {store_keys.NOTES: notes} if notes else attributes
+        writes.keys[key] = pending.new_revision() + pack(
+            attributes | {store_keys.METADATA: notes} if notes else attributes
         )
         try:
             self._pipeline.commit(writes, Priority.EXEMPT, max_bytes=self._pipeline.bytes_max)
@@ -188,14 +188,14 @@ class Repairs(PipelineObserver):
             timer = TimerRecord.decode(key, value)
             timer.delete_in(writes)
             record = pending.data.get(store_keys.actor_key(timer.address))
-            store_keys.note_change(writes, timer.address, record, pending.new_stamp())
+            store_keys.bump_revision(writes, timer.address, record, pending.new_revision())
         else:
             writes.keys[key] = None
             if (job_key := _job_key_of(key, value)) is not None:
                 writes.keys[job_key] = None
                 address = store_keys.address_in(job_key)
                 record = pending.data.get(store_keys.actor_key(address))
-                store_keys.note_change(writes, address, record, pending.new_stamp())
+                store_keys.bump_revision(writes, address, record, pending.new_revision())
         self._write(writes)
         return True
 
@@ -204,21 +204,21 @@ class Repairs(PipelineObserver):
         if (value := pending.data.get(key)) is None:
             return False
         letter, channel = DeadLetterRecord.decode(value), Channel.of(key)
-        sent = OutboxMessage(pending.now, letter.message, letter.context, letter.cause)
+        sent = OutboxMessage(pending.now, letter.message, letter.context, letter.causation_id)
         writes = Writes()
         writes.keys[key] = None
-        writes.keys[channel.prefix() + pending.new_stamp()] = sent.encode()
+        writes.keys[channel.prefix() + pending.new_revision()] = sent.encode()
         self._write(writes, channel)
         return True
 
     def cancel(self, name: str, pending: PendingState) -> bool:
         """Sends the queue what `JobHandle.cancel` would."""
-        stamp = store_keys.stamp_of(name) or b""
+        revision = store_keys.revision_of(name) or b""
         for queue in StoredQueue.all_in(pending.data):
-            if (job := queue.find(stamp)) is not None:
+            if (job := queue.find(revision)) is not None:
                 channel, writes = Channel(queue.address, job.entry.actor), Writes()
-                sent = OutboxMessage(pending.now, job_messages.cancel(stamp), None, job.entry.id)
-                writes.keys[channel.prefix() + pending.new_stamp()] = sent.encode()
+                sent = OutboxMessage(pending.now, job_messages.cancel(revision), None, job.entry.id)
+                writes.keys[channel.prefix() + pending.new_revision()] = sent.encode()
                 self._write(writes, channel)
                 return True
         return False
@@ -243,9 +243,9 @@ class Repairs(PipelineObserver):
             writes = Writes()
             writes.keys[pause_key(name)] = BY_OPERATOR.encode() if is_paused else None
             if not is_paused:
-                writes.delete_prefix(LINE_STARTS)
+                writes.delete_prefix(READY_QUEUE_STARTS)
             for key, record in pending.data.with_prefix(store_keys.actor_key(job_messages.PREFIX)):
-                store_keys.note_change(writes, key[len(ACTORS) :].decode(), record, pending.new_stamp())
+                store_keys.bump_revision(writes, key[len(ACTORS) :].decode(), record, pending.new_revision())
             self._write(writes)  # the new versions of the queues wake their workers
             pending.read_pauses()
             for stored in self._stored:
@@ -281,9 +281,9 @@ def _job_key_of(key: bytes, value: bytes) -> bytes | None:
     receiver, sender = Channel.of(key)
     if key.startswith(DEAD):
         return (
-            store_keys.job_key(sender, key[-STAMP_BYTES:])
+            store_keys.job_key(sender, key[-REVISION_BYTES:])
             if receiver != sender and is_reserved(receiver)
             else None
         )
     end = OutboxMessage.decode(value).job
-    return None if end is None else store_keys.job_key(receiver, end.stamp)
+    return None if end is None else store_keys.job_key(receiver, end.revision)

@@ -33,11 +33,11 @@ class Job[R]:
     max_attempts: ClassVar[int | None] = None
     """After so many attempts the job has failed; None means no limit."""
 
-    pause: ClassVar[float] = 1.0
+    retry_delay: ClassVar[float] = 1.0
     """Seconds before the second attempt. Each further pause is twice as long, and all are up to a half shorter
     at random."""
 
-    pause_max: ClassVar[float] = 300.0
+    max_retry_delay: ClassVar[float] = 300.0
     """The longest pause in seconds."""
 
     if TYPE_CHECKING:

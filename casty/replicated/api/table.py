@@ -48,38 +48,38 @@ class Table[K, V](MutableMapping[K, V]):
 
     def __setitem__(self, key: K, value: V) -> None:
         state = self._state
-        found = state.key_at(place := sort_key(key), key)
+        found = state.key_at(encoded_key := sort_key(key), key)
         if found is ABSENT:
             found = key
-            if place in state.deleted:
-                state.deleted.remove(place)
+            if encoded_key in state.deleted:
+                state.deleted.remove(encoded_key)
             else:
-                state.added.setdefault(place, len(state.added))
-            state.count(place, key, 1)
+                state.added.setdefault(encoded_key, len(state.added))
+            state.count(encoded_key, key, 1)
         elif found != key and _differ(found, key):
             raise TypeError(f"a Table cannot have both keys {found!r} and {key!r}: they have the same values")
-        state.touched[place] = found, value
+        state.touched[encoded_key] = found, value
 
     def __delitem__(self, key: K) -> None:
         state = self._state
-        found = state.key_at(place := sort_key(key), key)
+        found = state.key_at(encoded_key := sort_key(key), key)
         if found is ABSENT or (found != key and _differ(found, key)):
             raise KeyError(key)
-        if state.touched.pop(place, None) is None or state.stored_row(place) is not None:
-            state.deleted.add(place)
-        state.count(place, found, -1)
+        if state.touched.pop(encoded_key, None) is None or state.stored_row(encoded_key) is not None:
+            state.deleted.add(encoded_key)
+        state.count(encoded_key, found, -1)
 
     def __bool__(self) -> bool:
         state = self._state
-        return bool(state.touched) or next(state.places(b"", LAST), None) is not None
+        return bool(state.touched) or next(state.encoded_keys(b"", LAST), None) is not None
 
     def __iter__(self) -> Iterator[K]:
         state = self._state
-        return map(state.key_at, state.places(b"", LAST))
+        return map(state.key_at, state.encoded_keys(b"", LAST))
 
     def __reversed__(self) -> Iterator[K]:
         state = self._state
-        return map(state.key_at, state.places(b"", LAST, reverse=True))
+        return map(state.key_at, state.encoded_keys(b"", LAST, reverse=True))
 
     def range(
         self, start: K | None = None, stop: K | None = None, *, reverse: bool = False
@@ -90,7 +90,11 @@ class Table[K, V](MutableMapping[K, V]):
         """
         state = self._state
         first, last = b"" if start is None else sort_key(start), LAST if stop is None else sort_key(stop)
-        return (row for place in state.places(first, last, reverse=reverse) if (row := state.row_at(place)))
+        return (
+            row
+            for encoded_key in state.encoded_keys(first, last, reverse=reverse)
+            if (row := state.row_at(encoded_key))
+        )
 
     def clear(self) -> None:
         """Deletes all rows."""

@@ -72,32 +72,36 @@ class TableState[K, V]:
         self.touched.clear()
         self.deleted.clear()
 
-    def stored_row(self, place: bytes) -> bytes | None:
-        if self._rows is None or self._is_cleared or place in self.deleted:
+    def stored_row(self, encoded_key: bytes) -> bytes | None:
+        if self._rows is None or self._is_cleared or encoded_key in self.deleted:
             return None
-        return self._rows.data.get(self._rows.prefix + place)
+        return self._rows.data.get(self._rows.prefix + encoded_key)
 
-    def row_at(self, place: bytes) -> tuple[K, V] | None:
-        if place not in self.touched and self._rows is not None and (row := self.stored_row(place)) is not None:
+    def row_at(self, encoded_key: bytes) -> tuple[K, V] | None:
+        if (
+            encoded_key not in self.touched
+            and self._rows is not None
+            and (row := self.stored_row(encoded_key)) is not None
+        ):
             key, value = split_row(row)
-            self.touched[place] = self._rows.decode(key), self._rows.decode(value)
-        return self.touched.get(place)
+            self.touched[encoded_key] = self._rows.decode(key), self._rows.decode(value)
+        return self.touched.get(encoded_key)
 
-    def key_at(self, place: bytes, sought: object = None) -> Any:
+    def key_at(self, encoded_key: bytes, sought: object = None) -> Any:
         """The key of the row at this place, or `ABSENT`. `sought` is a key that belongs there."""
-        if place in self.touched:
-            return self.touched[place][0]
-        if self._rows is None or (row := self.stored_row(place)) is None:
+        if encoded_key in self.touched:
+            return self.touched[encoded_key][0]
+        if self._rows is None or (row := self.stored_row(encoded_key)) is None:
             return ABSENT
         if sought.__class__ in (str, bytes) and not self._samples:  # no other key has this place
             return sought
         return self._rows.decode(split_row(row)[0])
 
-    def count(self, place: bytes, key: object, change: int) -> None:
+    def count(self, encoded_key: bytes, key: object, change: int) -> None:
         """Notes a row more or less."""
         self._growth += change
         if self._order is not None:
-            self._order.set(self._prefix + place, b"" if change > 0 else None)
+            self._order.set(self._prefix + encoded_key, b"" if change > 0 else None)
         if key.__class__ not in (str, bytes, int):
             for sample in samples_in(key):
                 self._samples = self._samples or Counter()
@@ -116,12 +120,12 @@ class TableState[K, V]:
             order = self._rows.data.draft([(self._rows.prefix, self._rows.prefix + LAST)])
         else:
             return self._rows.data
-        for place in (*self.deleted, *self.touched):
-            order.set(self._prefix + place, b"" if place in self.touched else None)
+        for encoded_key in (*self.deleted, *self.touched):
+            order.set(self._prefix + encoded_key, b"" if encoded_key in self.touched else None)
         self._order = order
         return order
 
-    def places(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
+    def encoded_keys(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
         """It looks up each leaf anew, because the caller may change the table between two places."""
         prefix, added = self._prefix, len(self.added)
         start, stop = prefix + start, prefix + stop
@@ -132,12 +136,12 @@ class TableState[K, V]:
                 return
             start, stop = (start, keys[0]) if reverse else (keys[-1] + b"\0", stop)
             for key in keys[::-1] if reverse else keys:
-                place = key[len(prefix) :]
-                if place not in self.touched:
-                    if self.stored_row(place) is not None:
-                        yield place
-                elif self.added.get(place, -1) < added:
-                    yield place
+                encoded_key = key[len(prefix) :]
+                if encoded_key not in self.touched:
+                    if self.stored_row(encoded_key) is not None:
+                        yield encoded_key
+                elif self.added.get(encoded_key, -1) < added:
+                    yield encoded_key
 
     def stored_prefix(self) -> bytes | None:
         """Where the stored rows are; None if there are none."""
@@ -150,7 +154,7 @@ class TableState[K, V]:
     def as_dict(self) -> dict[Any, Any]:
         """All rows, wherever they are. Raises SerializationError if two keys are now equal."""
         rows: dict[Any, Any] = {}
-        for key, value in filter(None, map(self.row_at, self.places(b"", LAST))):
+        for key, value in filter(None, map(self.row_at, self.encoded_keys(b"", LAST))):
             if key in rows:
                 raise SerializationError(f"two rows of a table now have the key {shown(key)}")
             rows[key] = value
@@ -168,11 +172,11 @@ class TableState[K, V]:
         """Adds the writes that save the table under this prefix."""
         if self._is_cleared and self._rows is not None and self._rows.data.first(prefix) is not None:
             writes.delete_prefix(prefix)
-        for place in sorted(self.deleted):
-            writes.keys[prefix + place] = None
-        for place, (key, value) in self.touched.items():
-            if (row := pack([encode(key), encode(value)])) != self.stored_row(place):
-                writes.keys[prefix + place] = row
+        for encoded_key in sorted(self.deleted):
+            writes.keys[prefix + encoded_key] = None
+        for encoded_key, (key, value) in self.touched.items():
+            if (row := pack([encode(key), encode(value)])) != self.stored_row(encoded_key):
+                writes.keys[prefix + encoded_key] = row
 
 
 def split_row(row: bytes) -> list[bytes]:

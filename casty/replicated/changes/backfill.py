@@ -27,7 +27,7 @@ class IndexBuilder(PipelineObserver):
     def _build_next(self) -> bool:
         pipeline, pending = self._pipeline, self._pipeline.pending
         for name in sorted(self.declared | {each.decode() for each in pending.indexed}):
-            if writes := change_index.build(pending.data, name, pending.stamps):
+            if writes := change_index.build(pending.data, name, pending.revisions):
                 try:
                     pipeline.commit(writes, Priority.BACKFILL)
                 except NotExecutedError:

@@ -37,17 +37,17 @@ from casty.replicated.scheduling.observers import Observers
 from casty.replicated.scheduling.request_queues import OpenFrame
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.change_index import DELETED, Switch, last_change_key, switch_key
+from casty.replicated.store.change_index import DELETED, FeedState, feed_state_key, last_change_key
 from casty.replicated.store.clock import LogClock
 from casty.replicated.store.keys import CHANGES
 from casty.replicated.store.pending import View
-from casty.replicated.store.state_machine import STAMP_BYTES, Store
+from casty.replicated.store.state_machine import REVISION_BYTES, Store
 from casty.values.packing import pack
 
 PAGE_STEPS: Final = 256
 """So many keys of the index make a page, so the other reads of a client wait only for these."""
 
-_NO_STAMP: Final = bytes(STAMP_BYTES)
+_NO_REVISION: Final = bytes(REVISION_BYTES)
 _FEED_BYTES: Final = 8
 
 type Forward = Callable[[OpenFrame, tuple[str, bytes, bytes | None], UnreadableError, OutcomeCallback], bool]
@@ -65,7 +65,7 @@ class Cursor(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> Cursor:
-        return cls(data[:_FEED_BYTES], data[_FEED_BYTES:-STAMP_BYTES], data[-STAMP_BYTES:])
+        return cls(data[:_FEED_BYTES], data[_FEED_BYTES:-REVISION_BYTES], data[-REVISION_BYTES:])
 
     def encode(self) -> bytes:
         return b"".join(self)
@@ -144,8 +144,8 @@ class Feeds:
             text = f"the changes are those of {shown(name)}; expected the name of actors"
             frame.caller.share.refuse("name", text)
             return SerializationError(text)
-        data, keys = self._store.data, (switch_key(name), last_change_key(name))
-        switch = Switch.find(data, name)
+        data, keys = self._store.data, (feed_state_key(name), last_change_key(name))
+        switch = FeedState.find(data, name)
         if switch is None and name not in self._declared:
             return failure(NOT_FOUND, f"{name!r} has no changes: call replicate({name!r}, …, changes=True)")
         if switch is None or switch.unindexed is not None:
@@ -154,10 +154,10 @@ class Feeds:
             self._executor.check_query(self._view(), name, query)
         except UnreadableError as error:
             return failure(error.kind, str(error))
-        feed = ids.derive(self._home(), name, switch.stamp, ids.fingerprint(query))[:_FEED_BYTES]
-        last = data.get(last_change_key(name)) or _NO_STAMP
-        cursor = Cursor(feed, last, _NO_STAMP) if known is None else Cursor.decode(known)
-        if cursor.feed != feed or len(cursor.start) != STAMP_BYTES:
+        feed = ids.derive(self._home(), name, switch.revision, ids.fingerprint(query))[:_FEED_BYTES]
+        last = data.get(last_change_key(name)) or _NO_REVISION
+        cursor = Cursor(feed, last, _NO_REVISION) if known is None else Cursor.decode(known)
+        if cursor.feed != feed or len(cursor.start) != REVISION_BYTES:
             return failure(CURSOR_EXPIRED, "the cursor is one of another query, or from before a restore")
         if is_up_to_date and frame.may_wait and self._next_key(name, cursor) is None:
             return self._wait(keys, frame, request)
@@ -178,7 +178,7 @@ class Feeds:
         name = request.actor_type
         query = request.message
         context = request.context
-        data, switch = self._store.data, Switch.find(self._store.data, name)
+        data, switch = self._store.data, FeedState.find(self._store.data, name)
         if switch is None or switch.forgotten > max(page.cursor.start, page.cursor.position):
             expired = failure(CURSOR_EXPIRED, "an actor was deleted after the cursor, and that is forgotten")
             done(self._telemetry.report_if_failed(name, expired, context))
@@ -186,7 +186,7 @@ class Feeds:
         if (place := self._next_key(name, page.cursor)) is None or page.steps == PAGE_STEPS:
             done(page.response(is_last=place is None))
             return False
-        value, cursor = data.get(place) or b"", page.cursor._replace(position=place[-STAMP_BYTES:])
+        value, cursor = data.get(place) or b"", page.cursor._replace(position=place[-REVISION_BYTES:])
         address = store_keys.address_of(name, key := value[1:].decode())
         response: Response | None
         if value.startswith(DELETED):

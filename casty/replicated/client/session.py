@@ -48,12 +48,12 @@ from casty.replicated.client.route import Route
 from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.protocol.requests import (
     CLOSE,
-    EARLY,
     EXPIRED,
     MESSAGE,
     NIL,
     OK,
     OPEN,
+    OUT_OF_ORDER,
     OUTDATED,
     OutcomeCallback,
     Response,
@@ -429,7 +429,7 @@ class SessionClient:
         call.is_sent = False
         if not isinstance(outcome, Response):
             self._take_error(call, outcome)
-        elif outcome.status == EARLY:
+        elif outcome.status == OUT_OF_ORDER:
             self._pause(call)
         elif outcome.status == EXPIRED:
             self._expire(call)

@@ -23,7 +23,7 @@ from casty.replicated.api.table_keys import Sample, sort_key
 from casty.replicated.execution.attribute_types import AttributeType, shared_object
 from casty.replicated.protocol.job_messages import DONE_TYPE, FAILED_TYPE
 from casty.replicated.store.ids import derive
-from casty.replicated.store.keys import KEPT, NO_NOTE, Note
+from casty.replicated.store.keys import NO_METADATA, UNKNOWN_SUFFIX, TypeMetadata
 from casty.replicated.store.state_machine import Writes
 from casty.runtime.hooks import HOOKS
 from casty.runtime.message_types import Types, class_name, message_types, type_arguments
@@ -84,15 +84,15 @@ class ActorClass:
         declared = [(name, kind.cls.__name__, kind.kind, kind.declared) for name, kind in self.types.items()]
         return derive(sorted(declared)).hex()[:12]
 
-    def needs_check_on_load(self, values: Values, notes: Mapping[str, Note]) -> bool:
+    def needs_check_on_load(self, values: Values, metadata: Mapping[str, TypeMetadata]) -> bool:
         """Whether a record with these values and notes must be checked even by a class of the same shape."""
-        for name, (declared, samples) in notes.items():
+        for name, (declared, samples) in metadata.items():
             # The order of table keys depends on their enums and named tuples, which the shape does not cover.
             if samples:
                 return True
             # For example, a dict that was assigned to a Table attribute is converted by the next message.
             kind = self.types[name]
-            if type(values[name]) is not kind.cls and kind.misfit(values[name], declared):
+            if type(values[name]) is not kind.cls and kind.mismatch(values[name], declared):
                 return True
         return False
 
@@ -166,7 +166,7 @@ class ActorClass:
             text = f"attribute {name!r} of {self.kind.__qualname__} cannot be saved: {error}{hint}"
             raise SerializationError(text) from None
 
-    def samples_in(self, note: Note) -> tuple[Counter[Sample], str]:
+    def samples_in(self, note: TypeMetadata) -> tuple[Counter[Sample], str]:
         """The samples of a stored table, and its `Rows.fault`. Raises SerializationError."""
         samples, fault = Counter[Sample](), ""
         for data, place, count in note[1]:
@@ -188,19 +188,19 @@ class ActorClass:
     def _encode_sample_anew(self, sample: Sample) -> tuple[bytes, bytes]:
         return self._codec.encode(sample[1]), sort_key(sample[1])
 
-    def notes_for(self, values: Values, stored: Mapping[str, Note]) -> dict[str, Note]:
+    def metadata_for(self, values: Values, stored: Mapping[str, TypeMetadata]) -> dict[str, TypeMetadata]:
         """The notes of the record. `values` may have other attributes, which keep what `stored` declares."""
-        notes: dict[str, Note] = {}
+        metadata: dict[str, TypeMetadata] = {}
         for key, value in values.items():
             if (kind := self.types.get(key)) is None:
-                declared = stored.get(key.removesuffix(KEPT), NO_NOTE)[0]
+                declared = stored.get(key.removesuffix(UNKNOWN_SUFFIX), NO_METADATA)[0]
             else:
-                declared = kind.declared if value.__class__ is kind.cls else kind.note_for(value)
+                declared = kind.declared if value.__class__ is kind.cls else kind.metadata_for(value)
             samples = state_of(value).samples() if value.__class__ is Table else None
             if declared or samples:
                 counted = [(*self._encode_sample(each), samples[each]) for each in samples] if samples else []
-                notes[key.removesuffix(KEPT)] = declared, counted
-        return notes
+                metadata[key.removesuffix(UNKNOWN_SUFFIX)] = declared, counted
+        return metadata
 
     def values_of(self, actor: ReplicatedActor[Any]) -> Values:
         """The actor's instance attributes, except those that have not been loaded yet."""
@@ -222,12 +222,12 @@ class ActorClass:
             remedy = "it would be saved as two objects, so store a copy, or a key that leads to it"
             raise TypeError(f"in {self.kind.__qualname__}, {shared}: {remedy}")
 
-    def misfits(self, values: Values, notes: Mapping[str, Note]) -> dict[str, str]:
+    def mismatches(self, values: Values, metadata: Mapping[str, TypeMetadata]) -> dict[str, str]:
         """Why stored values are not those of the class's attributes, by name."""
         return {
             name: why
             for name, kind in self.types.items()
-            if name in values and (why := kind.misfit(values[name], notes.get(name, NO_NOTE)[0]))
+            if name in values and (why := kind.mismatch(values[name], metadata.get(name, NO_METADATA)[0]))
         }
 
     def varying_defaults(self, names: Collection[str]) -> list[str]:

@@ -19,14 +19,14 @@ from casty.replicated.execution.migration import Migration, ShapeError
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import (
-    KEPT,
-    NO_NOTE,
-    NOTES,
+    METADATA,
+    NO_METADATA,
     SHAPE,
+    UNKNOWN_SUFFIX,
     Attributes,
-    Note,
+    TypeMetadata,
 )
-from casty.replicated.store.state_machine import STAMP_BYTES
+from casty.replicated.store.state_machine import REVISION_BYTES
 from casty.values.packing import pack
 
 _set_attribute: Final = object.__setattr__
@@ -40,10 +40,10 @@ class ActorState:
         "_class",
         "_invocation",
         "_is_converted",
-        "_kept",
-        "_notes",
+        "_metadata",
         "_others",
         "_stored",
+        "_unknown",
         "is_partly_loaded",
         "row_bytes",
         "tables",
@@ -60,9 +60,9 @@ class ActorState:
         self.unloaded: Attributes = {}
         """The stored attributes that have not been decoded. Unless assigned to, they are saved unchanged."""
         self.is_partly_loaded = False
-        self._kept: Attributes = {}
+        self._unknown: Attributes = {}
         self._others: Mapping[str, object] = {}
-        self._notes: Mapping[str, Note] = {}
+        self._metadata: Mapping[str, TypeMetadata] = {}
         self._is_converted = False
 
     def load(self, context: ReplicatedContext[Any]) -> ReplicatedActor[Any]:
@@ -75,9 +75,9 @@ class ActorState:
         if invocation.record is None:
             values = actor_class.initial()
         else:
-            self._stored, notes = store_keys.split_record(invocation.record)
-            shape, _ = notes.pop(SHAPE, (None, ()))
-            self._notes = notes
+            self._stored, metadata = store_keys.split_record(invocation.record)
+            shape, _ = metadata.pop(SHAPE, (None, ()))
+            self._metadata = metadata
             has_same_types = actor_class.is_built_in or shape == actor_class.shape
             if has_same_types and self._stored.keys() == actor_class.attributes:
                 self.unloaded = self._stored.copy()
@@ -127,7 +127,7 @@ class ActorState:
         invocation = self._invocation
         actor_class = self._class
         stored = self._stored
-        notes = self._notes
+        metadata = self._metadata
         try:
             if stored.keys() == actor_class.attributes:
                 values: Values = {}
@@ -135,15 +135,17 @@ class ActorState:
                 for name in stored:
                     values[name] = self._decode(name)
                     is_usual &= type(values[name]) is actor_class.usual.get(name)
-                if is_usual or not actor_class.misfits(values, notes):
+                if is_usual or not actor_class.mismatches(values, metadata):
                     return values
             invocation.transaction.begin_conversion()
-            migration = Migration(actor_class, stored, notes)
-            values, self._others, unread, self._is_converted = migration.fit(self._decode)
+            migration = Migration(actor_class, stored, metadata)
+            values, self._others, unread, self._is_converted = migration.run(self._decode)
             if not self._is_converted:
                 invocation.transaction.cancel_conversion()
-            self._kept = {name.removesuffix(KEPT) + KEPT: stored[name] for name in unread}
-            self.tables = {at: table for at, table in self.tables.items() if at not in self._kept.values()}
+            self._unknown = {
+                name.removesuffix(UNKNOWN_SUFFIX) + UNKNOWN_SUFFIX: stored[name] for name in unread
+            }
+            self.tables = {at: table for at, table in self.tables.items() if at not in self._unknown.values()}
             return values
         except (SerializationError, ShapeError, ActorStartError) as error:
             raise self._unreadable(error) from error
@@ -155,10 +157,10 @@ class ActorState:
         try:
             if not isinstance(data, int):
                 return invocation.environment.states.decode(data)
-            note = self._notes.get(name.removesuffix(KEPT), NO_NOTE)
+            note = self._metadata.get(name.removesuffix(UNKNOWN_SUFFIX), NO_METADATA)
             samples, fault = self._class.samples_in(note) if note[1] else (None, "")
         except SerializationError as error:
-            raise SerializationError(f"attribute {name.removesuffix(KEPT)!r}: {error}") from error
+            raise SerializationError(f"attribute {name.removesuffix(UNKNOWN_SUFFIX)!r}: {error}") from error
         rows = Rows(invocation.data, store_keys.table_prefix(invocation.address, data), self.decode_row, fault)
         return self.tables.setdefault(data, open_table(TableState(rows, samples)))
 
@@ -184,10 +186,14 @@ class ActorState:
         else:
             attributes = self.encode(actor)
             restart_idle_timers(invocation)
-            if invocation.record is None or attributes != invocation.record[STAMP_BYTES:] or invocation.writes:
-                invocation.writes.keys[invocation.actor_key] = invocation.view.new_stamp() + attributes
+            if (
+                invocation.record is None
+                or attributes != invocation.record[REVISION_BYTES:]
+                or invocation.writes
+            ):
+                invocation.writes.keys[invocation.actor_key] = invocation.view.new_revision() + attributes
         for channel, sent in invocation.sent:
-            invocation.writes.keys[channel.prefix() + invocation.view.new_stamp()] = sent.encode()
+            invocation.writes.keys[channel.prefix() + invocation.view.new_revision()] = sent.encode()
 
     def _delete_actor(self) -> None:
         invocation = self._invocation
@@ -206,7 +212,7 @@ class ActorState:
         # Starting from the record keeps the unloaded attributes, and makes the order independent of use.
         attributes = self._stored.copy() if self.is_partly_loaded else {}
         if self._others:
-            values = values | {name + KEPT: value for name, value in self._others.items()}
+            values = values | {name + UNKNOWN_SUFFIX: value for name, value in self._others.items()}
         unusual: Values = {}
         for name, value in values.items():
             if type(value) is not actor_class.usual.get(name):
@@ -219,13 +225,13 @@ class ActorState:
             self._save_tables(unusual, attributes)
         if invocation.environment.checks_sharing and invocation.name in invocation.environment.classes:
             actor_class.check_sharing(values)
-        attributes |= self._kept
+        attributes |= self._unknown
         # Delete the rows of replaced tables, including those that were never loaded.
         for number in self._stored.values():
             if type(number) is int and number not in attributes.values():
                 invocation.writes.delete_prefix(store_keys.table_prefix(invocation.address, number))
-        notes = self._notes_for(values, unusual)
-        data = pack(attributes | {NOTES: notes} if notes else attributes)
+        metadata = self._metadata_for(values, unusual)
+        data = pack(attributes | {METADATA: metadata} if metadata else attributes)
         if (
             self._is_converted
             and (size := len(data) + invocation.writes.size()) > invocation.environment.bytes_max
@@ -235,23 +241,23 @@ class ActorState:
             raise self._unreadable(f"{why}; {remedy}")
         return data
 
-    def _notes_for(self, values: Values, unusual: Values) -> dict[str, Note]:
+    def _metadata_for(self, values: Values, unusual: Values) -> dict[str, TypeMetadata]:
         """The notes of the new record. `unusual` are those of the loaded `values` that may need one."""
         actor_class = self._class
-        notes: dict[str, Note] = {}
-        has_shape = bool(actor_class.shape) and not self._kept and not self._others
+        metadata: dict[str, TypeMetadata] = {}
+        has_shape = bool(actor_class.shape) and not self._unknown and not self._others
         if unusual and not actor_class.is_built_in:
-            notes = actor_class.notes_for(unusual, self._notes)
-            has_shape = has_shape and not actor_class.needs_check_on_load(unusual, notes)
-        for name, note in self._notes.items():
+            metadata = actor_class.metadata_for(unusual, self._metadata)
+            has_shape = has_shape and not actor_class.needs_check_on_load(unusual, metadata)
+        for name, note in self._metadata.items():
             is_untouched = name in self.unloaded and name not in values
-            if is_untouched or name + KEPT in self._kept:
-                notes[name] = note
-        if len(notes) > 1:
-            notes = dict(sorted(notes.items()))  # the order of use must not change the bytes
+            if is_untouched or name + UNKNOWN_SUFFIX in self._unknown:
+                metadata[name] = note
+        if len(metadata) > 1:
+            metadata = dict(sorted(metadata.items()))  # the order of use must not change the bytes
         if has_shape:
-            notes[SHAPE] = (actor_class.shape, ())
-        return notes
+            metadata[SHAPE] = (actor_class.shape, ())
+        return metadata
 
     def _save_tables(self, values: Values, attributes: Attributes) -> None:
         """Saves the tables among these values, and puts their numbers into `attributes`."""

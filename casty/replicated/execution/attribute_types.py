@@ -48,7 +48,7 @@ class AttributeType:
             self.declared += "=" + _name_of(self._value_type)
         self._first = first
 
-    def note_for(self, value: object) -> str:
+    def metadata_for(self, value: object) -> str:
         """What the record must note, so that this version reads a value of another class as it is."""
         return "" if self._fits(type(value)) else self.kind
 
@@ -57,19 +57,19 @@ class AttributeType:
             return True
         return _kind_of(cls) == self.kind
 
-    def misfit(self, value: Any, note: str) -> str | None:
+    def mismatch(self, value: Any, note: str) -> str | None:
         """Why a stored value with this note is not one of this attribute; None if it is."""
         cls = type(cast("object", value))
         if cls is Table and (fault := state_of(value).fault()):
             return fault
         if cls is self.cls:
-            return self._row_misfit(value) if self.declared and note != self.declared else None
+            return self._row_mismatch(value) if self.declared and note != self.declared else None
         is_other_mapping = Table in (cls, self.cls) and cls in _MAPPINGS and self.cls in _MAPPINGS
         if not is_other_mapping and (note == self.kind or self._fits(cls)):
             return None
         return f"it has the type {cls.__qualname__}; expected {self.cls.__qualname__}"
 
-    def _row_misfit(self, table: Table[Any, Any]) -> str | None:
+    def _row_mismatch(self, table: Table[Any, Any]) -> str | None:
         """Compares the first and the last row with the declared types."""
         for key in (*islice(table, 1), *islice(reversed(table), 1)):
             if not matches(self._keys, key):
@@ -93,7 +93,7 @@ class AttributeType:
             converted = cast("Any", self.cls)(content)
         except TypeError:  # a Table does not take all keys
             return None
-        return None if self.misfit(converted, "") else cast("object", converted)
+        return None if self.mismatch(converted, "") else cast("object", converted)
 
 
 def _name_of(hint: object) -> str:

@@ -125,8 +125,8 @@ class SystemContext(ActorContext):
 
     def add_dead_letter(self, receiver: str, letter: store_keys.DeadLetterRecord) -> None:
         """Store a dead letter from this actor to `receiver`."""
-        stamp = self._invocation.new_stamp("report")
-        self.write(Channel(receiver, self.address).prefix(DEAD) + stamp, letter.encode())
+        revision = self._invocation.new_revision("report")
+        self.write(Channel(receiver, self.address).prefix(DEAD) + revision, letter.encode())
 
     def new_token(self) -> int:
         """A fencing token for a lease: above all earlier ones, also those of a cluster before a restore."""

@@ -30,7 +30,7 @@ from casty.replicated.store.keys import (
     OutboxMessage,
     TimerKind,
 )
-from casty.replicated.store.state_machine import STAMP_BYTES
+from casty.replicated.store.state_machine import REVISION_BYTES
 from casty.runtime.no_await import WAITS
 
 _IDLE: Final = IDLE.encode()
@@ -92,7 +92,7 @@ class Effects:
         invocation = self._invocation
         kind = (purpose, type(value).__qualname__, *details)
         number = invocation.next_number(kind)
-        return ids.derive(invocation.transaction.cause, invocation.address, kind, number)
+        return ids.derive(invocation.transaction.causation_id, invocation.address, kind, number)
 
     def _context(self) -> bytes | None:
         invocation = self._invocation
@@ -100,7 +100,10 @@ class Effects:
 
     def enqueue(self, job: Job[Any]) -> JobHandle:
         invocation = self._invocation
-        stamp, own = invocation.new_stamp("enqueue a job"), invocation.environment.classes[invocation.name]
+        revision, own = (
+            invocation.new_revision("enqueue a job"),
+            invocation.environment.classes[invocation.name],
+        )
         if not isinstance(cast("object", job), Job):
             raise TypeError(f"enqueue() takes a Job, not {shown_value(job)}")
         if fields := [name for name in Limits._fields if name in getattr(job, "__dict__", ())]:
@@ -109,12 +112,12 @@ class Effects:
         queue = self.queue_for(invocation.environment.types.codec_for(type(job)).name)
         if not store_keys.is_address(queue):
             raise ValueError(f"the name of {type(job).__qualname__} is too long; see register_type")
-        job_id, key = self._new_id("job", job), store_keys.job_key(invocation.address, stamp)
+        job_id, key = self._new_id("job", job), store_keys.job_key(invocation.address, revision)
         with invocation.around("enqueue", TransactionRef[Any](invocation.address), job):
             takes_done, takes_failed = own.takes(Done, job), own.takes(Failed, job)
             entry = Entry(job_id, invocation.address, data, self._context(), takes_done, takes_failed, *limits)
             self.check_job_size(f"the job {type(job).__qualname__}", data + (entry.context or b""))
-        invocation.enqueued.setdefault(queue, []).append((stamp, entry))
+        invocation.enqueued.setdefault(queue, []).append((revision, entry))
         invocation.writes.keys[key] = queue.encode()
         return StoredJob(ids.text_of(job_id), key)
 
@@ -147,9 +150,9 @@ class Effects:
         if (queue := self.queue_of(key)) is None:
             return
         self.flush_jobs()
-        self.ask_queue(queue, job_messages.cancel(stamp := key[-STAMP_BYTES:]))
+        self.ask_queue(queue, job_messages.cancel(revision := key[-REVISION_BYTES:]))
         if (
-            invocation.view.data.get(letter := Channel(queue, invocation.address).prefix(DEAD) + stamp)
+            invocation.view.data.get(letter := Channel(queue, invocation.address).prefix(DEAD) + revision)
             is not None
         ):
             invocation.writes.keys[letter] = invocation.writes.keys[key] = (
@@ -171,7 +174,7 @@ class Effects:
         timer = store_keys.TimerRecord(
             invocation.address,
             Millis(due),
-            invocation.new_stamp("start a timer"),
+            invocation.new_revision("start a timer"),
             invocation.encode_message(invocation.address, message),
             self._context(),
             kind,

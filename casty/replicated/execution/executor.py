@@ -77,7 +77,7 @@ def _check_reply_is_optional(actor_type: type, message_type: type) -> None:
         )
 
 
-class LateError(Exception):
+class InspectionTimeoutError(Exception):
     """The time limit has interrupted the work of `inspect`."""
 
 
@@ -121,10 +121,10 @@ class Executor:
 
     def adopt_context(self) -> None:
         """Lets each `receive` begin with the caller's context variables, except for those that travel."""
-        travelling = self._tracing.variables if self._tracing is not None else ()
+        propagated = self._tracing.variables if self._tracing is not None else ()
         self._variables = contextvars.Context()
         for variable, value in contextvars.copy_context().items():
-            if variable not in travelling:
+            if variable not in propagated:
                 self._variables.run(variable.set, value)
 
     def run(
@@ -135,7 +135,7 @@ class Executor:
         context: bytes | None,
         sender: Owner | None = None,
         *,
-        cause: bytes | None = None,
+        causation_id: bytes | None = None,
         before: Writes | None = None,
         may_ask: bool = True,
     ) -> Result:
@@ -144,7 +144,7 @@ class Executor:
 
         Raises UnreadableError. Every other failure is a result.
         """
-        transaction = Transaction(view, cause, may_ask=may_ask)
+        transaction = Transaction(view, causation_id, may_ask=may_ask)
         invocation = Invocation(self._environment, transaction, address, sender)
         if before is not None:
             invocation.begin_with(before)
@@ -152,7 +152,7 @@ class Executor:
         if context is not None:
             restore_context(variables, self._tracing, self._environment.replies, context)
         try:
-            status, data = variables.run(self._guard.call, self._invoke, invocation, message, cause)
+            status, data = variables.run(self._guard.call, self._invoke, invocation, message, causation_id)
         except AbortedError as error:
             read = transaction.read or (address,)
             return Result(*error.response, Writes(), (), read, transaction.conversions)
@@ -182,7 +182,7 @@ class Executor:
         finally:
             invocation.end()
             if place := limit.leave():
-                raise LateError(f"has taken more than {limit.seconds:g} s, at {place}")
+                raise InspectionTimeoutError(f"has taken more than {limit.seconds:g} s, at {place}")
 
     def check_query(self, view: View, name: str, message: bytes) -> None:
         """Raises UnreadableError unless clients may ask these actors this query."""
@@ -241,7 +241,7 @@ class Executor:
         finally:
             invocation.end()
         if self._time_limit.place:
-            self._guard.note_interrupted(invocation.address, data)
+            self._guard.record_interrupted(invocation.address, data)
             raise TimeLimitExceeded
         if transaction.unreadable is not None:
             raise transaction.unreadable

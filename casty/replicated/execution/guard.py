@@ -14,7 +14,7 @@ from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.invocation import Invocation
 from casty.replicated.execution.time_limit import TimeLimit
 from casty.replicated.protocol.requests import (
-    SET_ASIDE,
+    POISON_MESSAGE,
     TIME_LIMIT,
     failure,
 )
@@ -58,7 +58,7 @@ class Guard:
         work: Callable[[Invocation, bytes], T],
         invocation: Invocation,
         message: bytes,
-        cause: bytes | None = None,
+        causation_id: bytes | None = None,
     ) -> T:
         """Calls the user's code for a message, which may loop or end the process. Raises AbortedError."""
         if invocation.name in self._built_in:
@@ -66,9 +66,9 @@ class Guard:
         address = invocation.address
         crashes = self._crashes
         limit = self._time_limit
-        if not crashes.enter(number := id_of(invocation.name, address, cause or message)):
+        if not crashes.enter(number := id_of(invocation.name, address, causation_id or message)):
             text = f"{_kind_in(message)} for {address} has ended processes (message {number:016x})"
-            raise self._abort(address, SET_ASIDE, f"{text}, so it is set aside for {CRASH_SECONDS} s")
+            raise self._abort(address, POISON_MESSAGE, f"{text}, so it is set aside for {CRASH_SECONDS} s")
         limit.enter()
         try:
             result = work(invocation, message)
@@ -89,7 +89,7 @@ class Guard:
         )
         raise self._abort(address, TIME_LIMIT, text)
 
-    def note_interrupted(self, address: str, message: bytes) -> None:
+    def record_interrupted(self, address: str, message: bytes) -> None:
         """Records which message was interrupted. As nested asks unwind, the innermost one is kept."""
         if self._interrupted is None:
             self._interrupted = f"{_kind_in(message)} for {address}"

@@ -16,7 +16,7 @@ from casty.replicated.store.state_machine import Writes
 from casty.values.packing import pack, unpack
 
 
-class First(NamedTuple):
+class IdempotencyRecord(NamedTuple):
     """The first message with a key, and its response."""
 
     expires: int
@@ -25,26 +25,26 @@ class First(NamedTuple):
     data: bytes
 
     @classmethod
-    def decode(cls, value: bytes) -> First:
+    def decode(cls, value: bytes) -> IdempotencyRecord:
         return cls(*cast("list[Any]", unpack(value)))
 
     @property
     def is_erased(self) -> bool:
         return not self.message
 
-    def erased(self) -> First:
+    def erased(self) -> IdempotencyRecord:
         """The record without the message and the response. It still tells whether the message had an effect."""
         if self.status == OK:
             response = failure(LOST, "a message with this key has taken effect, but its reply was erased")
         else:
             response = failure("ApplicationError", "a message with this key was rejected; the error was erased")
-        return First(self.expires, b"", *response)
+        return IdempotencyRecord(self.expires, b"", *response)
 
 
 def is_recorded(view: View, address: str, key: str) -> bool:
     """Whether `run_once` would answer from the record of this idempotency key, without running the actor."""
     stored = view.data.get(store_keys.idempotency_key(address, key))
-    return stored is not None and First.decode(stored).expires > view.now
+    return stored is not None and IdempotencyRecord.decode(stored).expires > view.now
 
 
 def run_once(
@@ -60,18 +60,18 @@ def run_once(
     """Like `Executor.run`. The writes also store the response, also that of an ApplicationError."""
     place = store_keys.idempotency_key(address, key)
     stored = view.data.get(place)
-    first = None if stored is None else First.decode(stored)
+    first = None if stored is None else IdempotencyRecord.decode(stored)
     if first is not None and first.expires > view.now:
         is_same = first.is_erased or first.message == message
         if is_same or executor.are_equal(view, address, first.message, message):
             return Result(first.status, first.data, Writes())
         return Result(*failure(KEY_REUSED, f"the key {key!r} came with another message before"), Writes())
-    cause = ids.derive("key", address, key, ids.fingerprint(message))
-    result = executor.run(view, address, message, context, sender, cause=cause)
+    causation_id = ids.derive("key", address, key, ids.fingerprint(message))
+    result = executor.run(view, address, message, context, sender, causation_id=causation_id)
     if result.status in (OK, REJECTED):
         expires = view.now + math.ceil(1000 * registry.classes[actor_type_of(address)].idempotency_seconds)
         if first is not None:
             result.writes.keys[store_keys.expiry_key(first.expires, place)] = None
-        result.writes.keys[place] = pack(First(expires, message, result.status, result.data))
+        result.writes.keys[place] = pack(IdempotencyRecord(expires, message, result.status, result.data))
         result.writes.keys[store_keys.expiry_key(expires, place)] = b""
     return result

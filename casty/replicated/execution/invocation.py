@@ -175,9 +175,9 @@ class Invocation:
         if self.is_read_only:
             raise RuntimeError(f"a query cannot {call}, because it changes nothing; derive it from Request")
 
-    def new_stamp(self, call: str) -> bytes:
+    def new_revision(self, call: str) -> bytes:
         self.require_writable(call)
-        return self.view.new_stamp()
+        return self.view.new_revision()
 
     def ask(self, ref: ReplicatedRef[Any], message: object) -> Any:
         """See `ReplicatedContext.ref`."""

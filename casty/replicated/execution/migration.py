@@ -10,7 +10,7 @@ from casty.errors import SerializationError
 from casty.replicated.api.table import Table, state_of
 from casty.replicated.execution.actor_class import ActorClass, Values
 from casty.replicated.execution.attribute_types import shared_object
-from casty.replicated.store.keys import KEPT, NO_NOTE, Note, looks_renamed
+from casty.replicated.store.keys import NO_METADATA, UNKNOWN_SUFFIX, TypeMetadata, looks_renamed
 from casty.values.dataclass_codec import listed
 from casty.values.migration import StoredValues
 
@@ -21,7 +21,7 @@ class ShapeError(Exception):
     """The stored attributes do not fit the class. The text names both shapes and the remedy."""
 
 
-class Fitted(NamedTuple):
+class MigratedState(NamedTuple):
     """The stored attributes of another version, as this one uses them."""
 
     values: Values
@@ -36,20 +36,22 @@ class Fitted(NamedTuple):
 class Migration:
     """The migration of one record, given its stored attribute names and their type notes."""
 
-    __slots__ = ("_class", "_notes", "_stored")
+    __slots__ = ("_class", "_metadata", "_stored")
 
-    def __init__(self, actor_class: ActorClass, stored: Collection[str], notes: Mapping[str, Note]) -> None:
+    def __init__(
+        self, actor_class: ActorClass, stored: Collection[str], metadata: Mapping[str, TypeMetadata]
+    ) -> None:
         self._class = actor_class
         self._stored = stored
-        self._notes = notes
+        self._metadata = metadata
 
-    def fit(self, read: Callable[[str], object]) -> Fitted:
+    def run(self, read: Callable[[str], object]) -> MigratedState:
         """Fits attributes with other names or types than those of the class. `read` decodes one, or raises
         SerializationError.
 
         Raises ShapeError, and SerializationError for an attribute of the class.
         """
-        keys, values = {key.removesuffix(KEPT): key for key in self._stored}, dict[str, Any]()
+        keys, values = {key.removesuffix(UNKNOWN_SUFFIX): key for key in self._stored}, dict[str, Any]()
         for name, key in keys.items():
             try:
                 if name in self._class.attributes or self._class.migrate is not None:
@@ -58,13 +60,13 @@ class Migration:
                 if name in self._class.attributes:
                     raise
         unread, names = keys.keys() - values.keys(), set(values)
-        is_converted = bool(misfits := self._class.misfits(values, self._notes))
+        is_converted = bool(mismatches := self._class.mismatches(values, self._metadata))
         if self._class.migrate is not None and self._class.attributes != keys.keys():
-            values = self._migrated(values, unread, may_repeat=not misfits)
-        elif (misfits := self._convert(values, misfits)) and self._class.migrate is not None:
+            values = self._migrated(values, unread, may_repeat=not mismatches)
+        elif (mismatches := self._convert(values, mismatches)) and self._class.migrate is not None:
             values = self._migrated(values, unread, may_repeat=False)
-        elif misfits:
-            raise self._misfit_error(misfits)
+        elif mismatches:
+            raise self._mismatch_error(mismatches)
         kept = [key for name, key in keys.items() if name in unread and name not in values]
         if looks_renamed([*(keys.get(name, name) for name in values), *kept], self._class.attributes):
             remedy = "define" if self._class.migrate is None else "rename or remove the old attributes in"
@@ -73,15 +75,15 @@ class Migration:
         if new := self._class.attributes - values.keys():
             values = self._with_initial(values, new)
         others = {name: values.pop(name) for name in list(values) if name not in self._class.attributes}
-        return Fitted(values, others, kept, is_converted)
+        return MigratedState(values, others, kept, is_converted)
 
-    def _convert(self, values: Values, misfits: dict[str, str]) -> dict[str, str]:
+    def _convert(self, values: Values, mismatches: dict[str, str]) -> dict[str, str]:
         """Converts collections in place. Returns the misfits that remain."""
-        for name in list(misfits):
+        for name in list(mismatches):
             if (converted := self._class.types[name].convert(values[name])) is not None:
                 values[name] = converted
-                del misfits[name]
-        return misfits
+                del mismatches[name]
+        return mismatches
 
     def _with_initial(self, values: Values, new: Collection[str]) -> Values:
         """A query saves nothing, so each one would show another initial value if these differ."""
@@ -120,13 +122,15 @@ class Migration:
                 del migrated[name]
             elif name in self._class.attributes and faults.get(old):
                 migrated[name] = stored_values[old]  # so it still has its fault
-        own_notes = {name: (kind.kind, ()) for name, kind in self._class.types.items() if kind.cls is not Table}
-        old_notes = {name: self._notes.get(old, NO_NOTE) for name, old in old_names.items()}
-        self._convert(migrated, self._class.misfits(migrated, old_notes))
-        if misfits := self._class.misfits(
-            migrated, own_notes | old_notes
+        own_metadata = {
+            name: (kind.kind, ()) for name, kind in self._class.types.items() if kind.cls is not Table
+        }
+        old_metadata = {name: self._metadata.get(old, NO_METADATA) for name, old in old_names.items()}
+        self._convert(migrated, self._class.mismatches(migrated, old_metadata))
+        if mismatches := self._class.mismatches(
+            migrated, own_metadata | old_metadata
         ):  # `migrate` may choose any type itself
-            raise self._misfit_error(misfits)
+            raise self._mismatch_error(mismatches)
         if not (may_repeat and migrated.keys() <= values.keys()):  # or else saving would blame the message
             if shared := shared_object(migrated):
                 raise self._error(f"after `migrate`, {shared}")
@@ -144,8 +148,8 @@ class Migration:
             raise self._error(f"`migrate` returned {kind.__name__}; expected a dict by name")
         return dict(cast("Values", result))
 
-    def _misfit_error(self, misfits: Mapping[str, str]) -> ShapeError:
-        name, why = next(iter(misfits.items()))
+    def _mismatch_error(self, mismatches: Mapping[str, str]) -> ShapeError:
+        name, why = next(iter(mismatches.items()))
         remedy = f"convert it in {_MIGRATE}"
         if self._class.types[name].cls is Table:
             remedy += ", which must make a new Table from the old `items()`"
@@ -153,7 +157,7 @@ class Migration:
 
     def _error(self, why: str) -> ShapeError:
         theirs, mine = (
-            listed(sorted(key.removesuffix(KEPT) for key in self._stored)),
+            listed(sorted(key.removesuffix(UNKNOWN_SUFFIX) for key in self._stored)),
             listed(sorted(self._class.attributes)),
         )
         return ShapeError(

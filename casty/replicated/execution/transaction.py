@@ -60,7 +60,7 @@ class Transaction:
     """Reads the view, which must not change meanwhile. Without a `cause`, it gets a random one."""
 
     __slots__ = (
-        "_cause",
+        "_causation_id",
         "_latest",
         "_running",
         "_steps",
@@ -71,7 +71,7 @@ class Transaction:
         "view",
     )
 
-    def __init__(self, view: View, cause: bytes | None = None, *, may_ask: bool = True) -> None:
+    def __init__(self, view: View, causation_id: bytes | None = None, *, may_ask: bool = True) -> None:
         self.view = view
         self.may_ask = may_ask
         self.read: dict[str, None] = {}
@@ -80,16 +80,16 @@ class Transaction:
         """It ends the whole transaction, even if `receive` has caught it."""
         self.conversions = 0
         """How many states of another version it converts. With one, a limit is not the fault of its message."""
-        self._cause = cause
+        self._causation_id = causation_id
         self._running: list[str] = []
         self._steps: list[Step] = []
         self._latest: dict[str, Step | None] = {}
 
     @property
-    def cause(self) -> bytes:
+    def causation_id(self) -> bytes:
         """The id of the message that has begun it."""
-        self._cause = self._cause or platform.current().random.randbytes(ids.ID_BYTES)
-        return self._cause
+        self._causation_id = self._causation_id or platform.current().random.randbytes(ids.ID_BYTES)
+        return self._causation_id
 
     def abort(self, error: UnreadableError) -> UnreadableError:
         """Ends the whole transaction. Returns the first of such errors."""

@@ -39,7 +39,7 @@ from casty.replicated.protocol.job_messages import (
 )
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.keys import LINE_STARTS, DeadLetterRecord, JobEnd, OutboxMessage
+from casty.replicated.store.keys import READY_QUEUE_STARTS, DeadLetterRecord, JobEnd, OutboxMessage
 from casty.replicated.store.pauses import ALL, Pauses
 from casty.replicated.store.state_machine import TIME_BYTES
 from casty.values.application_errors import ORIGINAL, describe_encoded_error
@@ -136,16 +136,16 @@ class JobQueue(SystemActor):
             case ["status"]:
                 ctx.reply(list(self._status()))
             case ["enqueue", *jobs] if sender is None:
-                for stamp, entry in batched(jobs, 2):
-                    self._enqueue(stamp, entry)
-            case ["cancel", bytes(stamp)] if sender is None:
-                self._cancel(stamp)
-            case ["due", bytes(stamp)] if sender is None:
-                self._on_timer(stamp)
+                for revision, entry in batched(jobs, 2):
+                    self._enqueue(revision, entry)
+            case ["cancel", bytes(revision)] if sender is None:
+                self._cancel(revision)
+            case ["due", bytes(revision)] if sender is None:
+                self._on_timer(revision)
             case ["take", int(count)] if count >= 0:
                 ctx.reply(self._take(min(count, TAKE_MAX)))
-            case ["report", bytes(stamp), int(serial), str(outcome), bytes(data)] if outcome in _OUTCOMES:
-                self._report(stamp, serial, cast("Outcome", outcome), data)
+            case ["report", bytes(revision), int(serial), str(outcome), bytes(data)] if outcome in _OUTCOMES:
+                self._report(revision, serial, cast("Outcome", outcome), data)
             case _:
                 raise ValueError(f"a job queue takes take, report and status, not {shown(msg)}")
         if ctx.is_new and not self.entries:
@@ -158,59 +158,59 @@ class JobQueue(SystemActor):
         return None if queue == self.context.address else queue
 
     def _status(self) -> Status:
-        first = next(self._places(Pauses.of(self.context.view.data)), None)
+        first = next(self._ready_keys(Pauses.of(self.context.view.data)), None)
         waiting, since = (0, None) if first is None else (self.counts["waiting"], store_keys.time_of(first))
         return Status(waiting, self.counts["running"], self.counts["paused"], since, self.attempts)
 
-    def _places(self, pauses: Pauses) -> Iterator[bytes]:
+    def _ready_keys(self, pauses: Pauses) -> Iterator[bytes]:
         """The places in the line, without those that are known to be held."""
         if not pauses:
             return iter(self.line)
         if ALL in pauses:
             return iter(())
-        start = self.context.view.data.get(line_start_key(self.context.address))
-        return (place for place, _ in self.line.range(start))
+        start = self.context.view.data.get(ready_queue_start_key(self.context.address))
+        return (ready_key for ready_key, _ in self.line.range(start))
 
     # ------------------------------------------------------------------------------------------ the phases
 
-    def _leave(self, stamp: bytes) -> Progress:
+    def _leave(self, revision: bytes) -> Progress:
         """Takes a job out of its phase. `_enter` or `_delete` follows."""
-        progress = Progress(*self.progress[stamp])
+        progress = Progress(*self.progress[revision])
         self.counts[progress.phase] -= 1
         if progress.phase == "waiting":
-            del self.line[progress.since.to_bytes(TIME_BYTES) + stamp]
+            del self.line[progress.since.to_bytes(TIME_BYTES) + revision]
         else:
             StoredTimer(progress.timer).cancel()
         return progress
 
-    def _enter(self, stamp: bytes, progress: Progress, phase: Phase, seconds: float = 0.0) -> None:
+    def _enter(self, revision: bytes, progress: Progress, phase: Phase, seconds: float = 0.0) -> None:
         """All phases but the first end after `seconds`."""
         progress.phase = phase
         progress.since = self._now
         self.counts[phase] += 1
         if phase == "waiting":
-            self.line[progress.since.to_bytes(TIME_BYTES) + stamp] = None
+            self.line[progress.since.to_bytes(TIME_BYTES) + revision] = None
         else:
-            progress.timer = cast("StoredTimer", self.context.send_after(seconds, ["due", stamp])).key
-        self._save(stamp, progress)
+            progress.timer = cast("StoredTimer", self.context.send_after(seconds, ["due", revision])).key
+        self._save(revision, progress)
 
-    def _save(self, stamp: bytes, progress: Progress) -> None:
-        self.progress[stamp] = list(_fields_of(progress))
+    def _save(self, revision: bytes, progress: Progress) -> None:
+        self.progress[revision] = list(_fields_of(progress))
 
-    def _delete(self, stamp: bytes) -> None:
-        del self.entries[stamp], self.progress[stamp]
+    def _delete(self, revision: bytes) -> None:
+        del self.entries[revision], self.progress[revision]
 
     # ---------------------------------------------------------------------------------------- the messages
 
-    def _enqueue(self, stamp: bytes, entry: list[Any]) -> None:
+    def _enqueue(self, revision: bytes, entry: list[Any]) -> None:
         """An operator may send a job again while it still waits for a late report."""
         progress = Progress(self._now, self._now, cluster=self._cluster)
-        if stamp in self.progress:
-            earlier = self._leave(stamp)
+        if revision in self.progress:
+            earlier = self._leave(revision)
             progress.serial = earlier.serial
             progress.is_overdue = progress.may_have_acted = True
-        self.entries[stamp] = entry
-        self._enter(stamp, progress, "waiting")
+        self.entries[revision] = entry
+        self._enter(revision, progress, "waiting")
 
     def _take(self, count: int) -> list[list[Any]]:
         taken, room = list[list[Any]](), min(TAKE_BYTES, self.context.environment.bytes_max // 2)
@@ -218,40 +218,40 @@ class JobQueue(SystemActor):
             len(store_keys.actor_key(self.context.address)) + 64
         )  # of the rows and the timer of one job
         pauses, skipped = Pauses.of(self.context.view.data), False
-        for place in list(islice(self._places(pauses), SKIP_MAX if pauses else count)):
-            stamp = place[TIME_BYTES:]
-            entry = Entry(*self.entries[stamp])
-            room -= key_bytes + len(pack([entry, self.progress[stamp]]))
+        for ready_key in list(islice(self._ready_keys(pauses), SKIP_MAX if pauses else count)):
+            revision = ready_key[TIME_BYTES:]
+            entry = Entry(*self.entries[revision])
+            room -= key_bytes + len(pack([entry, self.progress[revision]]))
             if len(taken) == count or ((taken or skipped) and room < 0):
                 break
             if pauses and pauses.holds(entry.actor):
                 skipped = True
                 if (
-                    store_keys.time_of(place) < self._now
+                    store_keys.time_of(ready_key) < self._now
                 ):  # another job may still get a place before a newer one
-                    self.context.write(line_start_key(self.context.address), place + b"\0")
+                    self.context.write(ready_queue_start_key(self.context.address), ready_key + b"\0")
                 continue
-            progress = self._leave(stamp)
+            progress = self._leave(revision)
             progress.serial += 1
             progress.attempts += 1
             self.attempts += 1
-            self._enter(stamp, progress, "running", entry.timeout / 1000 + MARGIN_SECONDS)
-            taken.append(list(Attempt(stamp, progress.serial, progress.attempts, *entry[:4], entry.timeout)))
+            self._enter(revision, progress, "running", entry.timeout / 1000 + MARGIN_SECONDS)
+            taken.append(list(Attempt(revision, progress.serial, progress.attempts, *entry[:4], entry.timeout)))
         return taken
 
-    def _report(self, stamp: bytes, serial: int, outcome: Outcome, data: bytes) -> None:
+    def _report(self, revision: bytes, serial: int, outcome: Outcome, data: bytes) -> None:
         """A report may come late, and more than once."""
         if outcome in ("done", "rejected"):
             check_msgpack(data)  # it becomes a part of a message
             self.context.effects.check_job_size("its result", data)
             if decoding_cost(data, most := decoding_cost_limit(self.context.environment.bytes_max)) > most:
                 raise too_expensive_error(most)
-        if stamp not in self.progress:
+        if revision not in self.progress:
             return
-        seen, text = Progress(*self.progress[stamp]), data[:PROBLEM_MAX].decode(errors="replace")
+        seen, text = Progress(*self.progress[revision]), data[:PROBLEM_MAX].decode(errors="replace")
         if seen.phase == "failed":
             if outcome == "done":
-                self._note_late_success(stamp, data)
+                self._record_late_success(revision, data)
             return
         if outcome == "done" and seen.result is None:
             seen.result = data
@@ -265,91 +265,94 @@ class JobQueue(SystemActor):
             seen.problem = text if outcome in ("failed", "unreadable") else seen.problem
             seen.may_have_acted |= outcome in ("failed", "lost")
             seen.attempts -= outcome in ("returned", "unreadable")
-        self._save(stamp, seen)
+        self._save(revision, seen)
         if is_current:
             unread = (
-                _pause(*UNREADABLE_MILLIS, seen.serial - seen.attempts) if outcome == "unreadable" else None
+                _backoff(*UNREADABLE_MILLIS, seen.serial - seen.attempts) if outcome == "unreadable" else None
             )
-            self._continue(stamp, 0.0 if outcome == "returned" else unread)
+            self._continue(revision, 0.0 if outcome == "returned" else unread)
         elif seen.phase != "running" and (seen.result is not None or seen.error is not None):
-            self._continue(stamp)
+            self._continue(revision)
 
-    def _cancel(self, stamp: bytes) -> None:
-        if stamp not in self.progress:
+    def _cancel(self, revision: bytes) -> None:
+        if revision not in self.progress:
             return
-        progress = Progress(*self.progress[stamp])
+        progress = Progress(*self.progress[revision])
         progress.error = progress.error or self._error(CANCELLED)
-        self._save(stamp, progress)
+        self._save(revision, progress)
         if progress.phase in ("waiting", "paused"):
-            self._continue(stamp)
+            self._continue(revision)
 
-    def _on_timer(self, stamp: bytes) -> None:
-        if stamp not in self.progress:  # an operator has sent the dead letter of this timer again
+    def _on_timer(self, revision: bytes) -> None:
+        if revision not in self.progress:  # an operator has sent the dead letter of this timer again
             return
-        progress = Progress(*self.progress[stamp])
+        progress = Progress(*self.progress[revision])
         grace = GRACE_SECONDS - (self._now - self.context.view.began) / 1000
         if progress.phase == "failed":
-            self._leave(stamp)
-            self._delete(stamp)
+            self._leave(revision)
+            self._delete(revision)
         elif progress.phase != "running":
-            self._enter(stamp, self._leave(stamp), "waiting")
+            self._enter(revision, self._leave(revision), "waiting")
         elif grace > 0:
-            self._enter(stamp, self._leave(stamp), "running", grace)
+            self._enter(revision, self._leave(revision), "running", grace)
         else:
             progress.problem = "its worker has not reported until the deadline"
             progress.may_have_acted = progress.is_overdue = True
-            self._save(stamp, progress)
-            self._continue(stamp)
+            self._save(revision, progress)
+            self._continue(revision)
 
     # --------------------------------------------------------------------------------------------- the end
 
-    def _continue(self, stamp: bytes, pause: float | None = None) -> None:
+    def _continue(self, revision: bytes, retry_delay: float | None = None) -> None:
         """Ends a job that no attempt works on, or prepares the next attempt. By default the pause grows."""
-        entry, progress = Entry(*self.entries[stamp]), self._leave(stamp)
+        entry, progress = Entry(*self.entries[revision]), self._leave(revision)
         if progress.error is None and progress.attempts == entry.max_attempts:
             progress.error = self._error(f"attempt {progress.attempts} was the last: {progress.problem}")
         if progress.result is not None:
             done = _done(entry, progress.result) if entry.takes_done else b""
-            self._tell_actor(entry, done, JobEnd(stamp, None, ""))
-            self._delete(stamp)
+            self._notify_actor(entry, done, JobEnd(revision, None, ""))
+            self._delete(revision)
         elif progress.error is not None:
-            self._fail(stamp, entry, progress, progress.error)
-        elif pause == 0:
-            self._enter(stamp, progress, "waiting")
+            self._fail(revision, entry, progress, progress.error)
+        elif retry_delay == 0:
+            self._enter(revision, progress, "waiting")
         else:
             self._enter(
-                stamp, progress, "paused", pause or _pause(entry.pause, entry.pause_max, progress.attempts)
+                revision,
+                progress,
+                "paused",
+                retry_delay or _backoff(entry.retry_delay, entry.max_retry_delay, progress.attempts),
             )
 
-    def _fail(self, stamp: bytes, entry: Entry, progress: Progress, error: bytes) -> None:
+    def _fail(self, revision: bytes, entry: Entry, progress: Progress, error: bytes) -> None:
         self.failures += 1
         progress.may_have_acted |= progress.cluster != self._cluster
         fields = {"job": entry.job, "error": error, "may_have_acted": pack(progress.may_have_acted)}
         failed = record_of_packed(FAILED_TYPE, fields | {"id": pack(ids.text_of(entry.id))})
         is_void = error == self._error(CANCELLED) and not progress.may_have_acted  # so it needs no operator
         end = JobEnd(
-            stamp,
-            None if is_void else job_messages.enqueue((stamp, entry)),
+            revision,
+            None if is_void else job_messages.enqueue((revision, entry)),
             describe_encoded_error(error)[:PROBLEM_MAX],
         )
-        self._tell_actor(entry, failed if entry.takes_failed else b"", end)
+        self._notify_actor(entry, failed if entry.takes_failed else b"", end)
         if progress.is_overdue:
-            self._enter(stamp, progress, "failed", LATE_SECONDS)
+            self._enter(revision, progress, "failed", LATE_SECONDS)
         else:
-            self._delete(stamp)
+            self._delete(revision)
 
-    def _tell_actor(self, entry: Entry, message: bytes, end: JobEnd) -> None:
+    def _notify_actor(self, entry: Entry, message: bytes, end: JobEnd) -> None:
         sent = OutboxMessage(self.context.view.now, message, entry.context, entry.id, end)
         self.context.send_encoded(entry.actor, sent)
 
-    def _note_late_success(self, stamp: bytes, result: bytes) -> None:
+    def _record_late_success(self, revision: bytes, result: bytes) -> None:
         """The actor has got `Failed`, so an operator must decide."""
-        entry = Entry(*self.entries[stamp])
+        entry = Entry(*self.entries[revision])
         text = "the job has succeeded after its actor was told that it had failed"
         letter = DeadLetterRecord(self.context.view.now, _done(entry, result), entry.context, entry.id, text)
         self.context.add_dead_letter(entry.actor, letter)
-        self._leave(stamp)
-        self._delete(stamp)
+        self._leave(revision)
+        self._delete(revision)
 
     def _readable(self, error: bytes) -> bytes:
         """An error may hold any value of the worker. Its `Failed` must not wait for a deploy (ACTOR-77)."""
@@ -363,16 +366,16 @@ class JobQueue(SystemActor):
         return self.context.environment.states.encode(ApplicationError(text))
 
 
-def line_start_key(queue: str) -> bytes:
+def ready_queue_start_key(queue: str) -> bytes:
     """Its value is a place in the line of that queue. All jobs before it are held."""
-    return LINE_STARTS + queue.encode()
+    return READY_QUEUE_STARTS + queue.encode()
 
 
 def _done(entry: Entry, result: bytes) -> bytes:
     return record_of_packed(DONE_TYPE, {"job": entry.job, "result": result, "id": pack(ids.text_of(entry.id))})
 
 
-def _pause(first_millis: int, millis_max: int, attempts: int) -> float:
+def _backoff(first_millis: int, millis_max: int, attempts: int) -> float:
     """The seconds after so many attempts. They differ, so jobs that have failed together do not return so."""
     longest = min(first_millis << min(attempts - 1, 64), millis_max) / 1000
     return longest * platform.current().random.uniform(0.5, 1.0)

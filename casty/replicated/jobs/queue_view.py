@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, cast
 from casty.base.sorted_map import SortedMap, end_of
 from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import split_row
-from casty.replicated.jobs.queue import Progress, line_start_key
+from casty.replicated.jobs.queue import Progress, ready_queue_start_key
 from casty.replicated.protocol.job_messages import PREFIX, Entry
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import ACTORS, DEAD
@@ -27,7 +27,7 @@ SEARCH_MAX: Final = 1000
 
 
 class OpenJob(NamedTuple):
-    stamp: bytes
+    revision: bytes
     entry: Entry
     progress: Progress
 
@@ -52,14 +52,14 @@ class StoredQueue:
         """The queue with this address, which is stored."""
         return cls(data, address, data.get(store_keys.actor_key(address)) or b"")
 
-    def key_of(self, stamp: bytes) -> bytes:
+    def entry_key(self, revision: bytes) -> bytes:
         """That of the entry of a job."""
-        return self.entries_prefix + sort_key(stamp)
+        return self.entries_prefix + sort_key(revision)
 
     def write(self, job: OpenJob, writes: Writes) -> None:
         """Adds the writes that replace the rows of a job."""
         for name, row in zip(_TABLES, (job.entry, astuple(job.progress)), strict=True):
-            writes.keys[self._prefix(name) + sort_key(job.stamp)] = pack([pack(job.stamp), pack(row)])
+            writes.keys[self._prefix(name) + sort_key(job.revision)] = pack([pack(job.revision), pack(row)])
 
     @property
     def entries_prefix(self) -> bytes:
@@ -67,16 +67,16 @@ class StoredQueue:
         return self._prefix("entries")
 
     @staticmethod
-    def stamp_in(row: bytes) -> bytes:
+    def revision_in(row: bytes) -> bytes:
         return cast("bytes", unpack(split_row(row)[0]))
 
     def figures(self, now: int) -> dict[str, Any]:
         """See spec REPLICA-12. `now` is the time of the log in milliseconds."""
         counts, oldest = self._value("counts"), dict(self._oldest())
         pauses = Pauses.of(self._data)
-        since = [store_keys.time_of(place) for place in islice(self._free_places(pauses), 1)]
+        since = [store_keys.time_of(ready_key) for ready_key in islice(self._unpaused_ready_keys(pauses), 1)]
         unattended = [] if counts["running"] else [max(time, self._value("served")) for time in since]
-        failing = [(stamp, each) for stamp, each in oldest.items() if each.problem]
+        failing = [(revision, each) for revision, each in oldest.items() if each.problem]
 
         def age(times: Sequence[int]) -> float:
             return max(0, now - min(times, default=now)) / 1000
@@ -88,38 +88,40 @@ class StoredQueue:
             "failures": self._value("failures"),
             "age": age([*since, *(each.enqueued for each in oldest.values())]),
             "unattended": age(unattended),
-            "failing": age([each.enqueued for stamp, each in failing if not self._is_held(stamp, pauses)]),
+            "failing": age(
+                [each.enqueued for revision, each in failing if not self._is_paused(revision, pauses)]
+            ),
         }
 
-    def _free_places(self, pauses: Pauses) -> Iterator[bytes]:
+    def _unpaused_ready_keys(self, pauses: Pauses) -> Iterator[bytes]:
         """The first places in the line whose jobs are not held."""
-        line, start = self._prefix("line"), self._data.get(line_start_key(self.address))
+        line, start = self._prefix("line"), self._data.get(ready_queue_start_key(self.address))
         rows = self._data.items(line + sort_key(start) if start else line, end_of(line))
-        places = (_decoded(row)[0] for _, row in islice(rows, OLDEST_MAX))
-        return (place for place in places if not self._is_held(place[TIME_BYTES:], pauses))
+        ready_keys = (_decoded(row)[0] for _, row in islice(rows, OLDEST_MAX))
+        return (ready_key for ready_key in ready_keys if not self._is_paused(ready_key[TIME_BYTES:], pauses))
 
-    def _is_held(self, stamp: bytes, pauses: Pauses) -> bool:
-        return bool(pauses) and (job := self.find(stamp)) is not None and pauses.holds(job.entry.actor)
+    def _is_paused(self, revision: bytes, pauses: Pauses) -> bool:
+        return bool(pauses) and (job := self.find(revision)) is not None and pauses.holds(job.entry.actor)
 
     def oldest(self) -> list[OpenJob]:
         """The first jobs that have not ended, in the order in which they were enqueued."""
-        return [job for stamp, _ in self._oldest() if (job := self.find(stamp))]
+        return [job for revision, _ in self._oldest() if (job := self.find(revision))]
 
     def jobs(self) -> Iterator[OpenJob]:
         """All jobs that have not ended."""
-        return (job for stamp, _ in self._rows("progress") if (job := self.find(stamp)))
+        return (job for revision, _ in self._rows("progress") if (job := self.find(revision)))
 
-    def find(self, stamp: bytes, *, include_failed: bool = False) -> OpenJob | None:
+    def find(self, revision: bytes, *, include_failed: bool = False) -> OpenJob | None:
         """Return an open job, or None. `include_failed` also finds failed jobs that await a late report."""
-        entry, progress = (self._data.get(self._prefix(name) + sort_key(stamp)) for name in _TABLES)
+        entry, progress = (self._data.get(self._prefix(name) + sort_key(revision)) for name in _TABLES)
         if entry is None or progress is None:
             return None
-        job = OpenJob(stamp, Entry(*_decoded(entry)[1]), Progress(*_decoded(progress)[1]))
+        job = OpenJob(revision, Entry(*_decoded(entry)[1]), Progress(*_decoded(progress)[1]))
         return None if job.progress.phase == "failed" and not include_failed else job
 
     def _oldest(self) -> Iterator[tuple[bytes, Progress]]:
-        rows = ((stamp, Progress(*row)) for stamp, row in islice(self._rows("progress"), SEARCH_MAX))
-        return islice(((stamp, each) for stamp, each in rows if each.phase != "failed"), OLDEST_MAX)
+        rows = ((revision, Progress(*row)) for revision, row in islice(self._rows("progress"), SEARCH_MAX))
+        return islice(((revision, each) for revision, each in rows if each.phase != "failed"), OLDEST_MAX)
 
     def _value(self, name: str) -> Any:
         return unpack(cast("bytes", self._attributes[name]))
@@ -139,6 +141,6 @@ def _decoded(row: bytes) -> list[Any]:
     return [unpack(part) for part in split_row(row)]
 
 
-def figures_of_jobs(data: SortedMap, now: int) -> dict[str, dict[str, Any]]:
+def job_statistics(data: SortedMap, now: int) -> dict[str, dict[str, Any]]:
     """The figures of each class of jobs, by its name on the wire."""
     return {queue.name: queue.figures(now) for queue in StoredQueue.all_in(data)}

@@ -138,7 +138,7 @@ class Worker:
         self._concurrency = concurrency
         self._stop_timeout = stop_timeout
         self._variables = contextvars.copy_context()
-        self._has_room = asyncio.Event()
+        self._slot_freed = asyncio.Event()
         self._is_stopping = False
         self._is_waiting = False
         """It observes its queue, and no `take` is open."""
@@ -192,15 +192,15 @@ class Worker:
     # --------------------------------------------------------------------------------------------- taking
 
     @property
-    def _room(self) -> int:
+    def _free_slots(self) -> int:
         return max(0, self._concurrency - len(self._handlers) - len(self._unreported))
 
     async def _take_all(self) -> None:
         has_taken = False
         while True:
-            while self._room <= 0:
-                self._has_room.clear()
-                await self._has_room.wait()
+            while self._free_slots <= 0:
+                self._slot_freed.clear()
+                await self._slot_freed.wait()
             outcome: bool | CastyError | None = None if has_taken else await self._wait_for_jobs()
             if outcome is None:
                 taking = self._begin(self._take())
@@ -225,7 +225,7 @@ class Worker:
 
     async def _take(self) -> bool | CastyError:
         """Begins attempts. Returns whether more jobs may wait."""
-        sent_at, room, queue = self._endpoint.loop.time(), self._room, self._address
+        sent_at, room, queue = self._endpoint.loop.time(), self._free_slots, self._address
         try:
             response = await self._client.session.call(queue, job_messages.take(room), None, CALL_SECONDS)
             taken = self._client.reply_in(response, queue, "take")
@@ -239,7 +239,7 @@ class Worker:
 
     async def _attempt(self, queue: str, attempt: Attempt, sent_at: float) -> None:
         loop, variables = self._endpoint.loop, self._variables.copy()
-        if 2 * self._room <= self._concurrency and attempt.stamp in self._handlers.values():
+        if 2 * self._free_slots <= self._concurrency and attempt.revision in self._handlers.values():
             await self._report(
                 queue, attempt, "failed", b"an earlier attempt still runs, and its worker is half full"
             )
@@ -252,13 +252,13 @@ class Worker:
             report = await self._handle(attempt, sent_at)
 
         handler = asyncio.Task(handle(), loop=loop, context=variables)
-        self._handlers[handler] = attempt.stamp
+        self._handlers[handler] = attempt.revision
         try:
             await asyncio.wait([handler])
         finally:
             handler.cancel()
             del self._handlers[handler]
-            self._has_room.set()
+            self._slot_freed.set()
         if report is not None:
             await self._report(queue, attempt, *report)
 
@@ -337,7 +337,7 @@ class Worker:
                 response = await self._client.session.call(queue, message, None, CALL_SECONDS)
                 self._client.reply_in(response, queue, "report")
             except (NotExecutedError, CommitUncertainError):
-                self._unreported.add((attempt.stamp, attempt.serial))
+                self._unreported.add((attempt.revision, attempt.serial))
                 await asyncio.sleep(PAUSE_SECONDS)
             except CastyError as error:
                 if outcome not in ("done", "rejected"):
@@ -351,8 +351,8 @@ class Worker:
                     outcome, data = self._lost(error)
             else:
                 break
-        self._unreported.discard((attempt.stamp, attempt.serial))
-        self._has_room.set()
+        self._unreported.discard((attempt.revision, attempt.serial))
+        self._slot_freed.set()
 
 
 def _is_async(handler: Callable[..., object]) -> bool:

@@ -24,12 +24,12 @@ from casty.replicated.leader.timers import Timers
 from casty.replicated.protocol.lease_messages import PREFIX, renewal
 from casty.replicated.protocol.requests import (
     DISK_FULL,
-    EARLY,
     EXPIRED,
     FAILED,
     NIL,
     OK,
     OPEN,
+    OUT_OF_ORDER,
     OUTDATED,
     OVERLOADED,
     STORE_FULL,
@@ -162,7 +162,7 @@ class Messages:
             caller.respond_soon((number, OUTDATED, b""))
             return True
         if after > session.last and after >= session.first_open:
-            caller.respond_soon((number, EARLY, b""))
+            caller.respond_soon((number, OUT_OF_ORDER, b""))
             return True
         arrived = min(frame.arrived, pipeline.pending.now)  # the clocks may have gone back since then
         if arrived >= self._timers.next_time and self._timers.run_due(address, arrived):

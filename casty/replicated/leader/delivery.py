@@ -27,7 +27,7 @@ from casty.replicated.leader.admission import Priority, priority_of
 from casty.replicated.leader.mixed_versions import Deploys
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver, WriteTooLargeError
 from casty.replicated.protocol.replies import error_text
-from casty.replicated.protocol.requests import FAILED, OK, SET_ASIDE, TIME_LIMIT, Response
+from casty.replicated.protocol.requests import FAILED, OK, POISON_MESSAGE, TIME_LIMIT, Response
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store.keys import ACTORS, Channel, DeadLetterRecord, OutboxMessage, TimerRecord, actor_key
 from casty.replicated.store.state_machine import Writes
@@ -176,7 +176,7 @@ class StoredMessages(PipelineObserver, ABC):
         if self._slow and not self._is_retrying and _kind_of(address, stored) in self._slow:
             return "another message of its type has met the time limit"
         if (crashes := self._crashes).are_known:
-            number = id_of(actor_type_of(address), address, stored.cause)
+            number = id_of(actor_type_of(address), address, stored.causation_id)
             is_committed = pipeline.is_committed(next(iter(consume.keys)))
             if delay := crashes.delay(number, is_committed=is_committed):
                 if not is_committed:
@@ -184,7 +184,12 @@ class StoredMessages(PipelineObserver, ABC):
                 return delay
         try:
             status, data, effects, sent, _, conversions = self._executor.run(
-                pipeline.pending, address, stored.message, stored.context, cause=stored.cause, before=before
+                pipeline.pending,
+                address,
+                stored.message,
+                stored.context,
+                causation_id=stored.causation_id,
+                before=before,
             )
         except UnreadableError as unreadable:
             self._deploys.report(address, stored.message, unreadable, is_repeated=self._is_retrying)
@@ -194,16 +199,16 @@ class StoredMessages(PipelineObserver, ABC):
         error = "" if status == OK else error_text(Response(status, data))
         if status == FAILED and error.startswith(f"{TIME_LIMIT}:"):
             self._slow.add(_kind_of(address, stored))
-            self._slow_attempts[stored.cause] += 1
-            if self._slow_attempts[stored.cause] < SLOW_ATTEMPTS:
+            self._slow_attempts[stored.causation_id] += 1
+            if self._slow_attempts[stored.causation_id] < SLOW_ATTEMPTS:
                 return error
             if conversions:
                 return self._lasting(f"{_CONVERTING}: {error}", consume, address)
         elif self._slow:
             self._slow.discard(_kind_of(address, stored))
         if self._slow_attempts:
-            del self._slow_attempts[stored.cause]
-        if status == FAILED and error.startswith(f"{SET_ASIDE}:") and isinstance(stored, TimerRecord):
+            del self._slow_attempts[stored.causation_id]
+        if status == FAILED and error.startswith(f"{POISON_MESSAGE}:") and isinstance(stored, TimerRecord):
             stored.after(pipeline.pending.now).delete_in(consume)  # one that repeats would end more processes
         if status != OK:
             return self._set_aside(stored, consume, dead_key, error)
@@ -252,7 +257,9 @@ class StoredMessages(PipelineObserver, ABC):
 
     def _dead_letter(self, stored: TimerRecord | OutboxMessage, other_bytes: int, error: bytes) -> bytes:
         """Its text is cut if the message almost fills an entry."""
-        letter = DeadLetterRecord(self._pipeline.pending.now, stored.message, stored.context, stored.cause, "")
+        letter = DeadLetterRecord(
+            self._pipeline.pending.now, stored.message, stored.context, stored.causation_id, ""
+        )
         room = max(0, self._pipeline.bytes_max - other_bytes - len(letter.encode()))
         return letter._replace(error=error[:room].decode(errors="ignore")).encode()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from casty.errors import NotExecutedError
 from casty.network.node import Node
-from casty.replicated.execution.idempotency import First
+from casty.replicated.execution.idempotency import IdempotencyRecord
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
@@ -34,10 +34,10 @@ class Expiry:
         key, writes = due[len(EXPIRY) + TIME_BYTES :], Writes()
         writes.keys[due] = writes.keys[key] = None
         stored = pending.data.get(key) if key.startswith(IDEMPOTENCY) else None
-        if stored is not None and First.decode(stored).expires > pending.now:
+        if stored is not None and IdempotencyRecord.decode(stored).expires > pending.now:
             del writes.keys[key]  # `retire` has deleted the first one, and this key came later
         if key.startswith(CHANGES):
-            change_index.note_forgotten(pending.data, key, writes)
+            change_index.on_tombstone_expired(pending.data, key, writes)
         try:
             pipeline.commit(writes, Priority.CLEANUP)
         except NotExecutedError:

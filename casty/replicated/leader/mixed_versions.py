@@ -27,11 +27,11 @@ from casty.replicated.store.keys import (
     CHANGES,
     IDEMPOTENCY,
     JOBS,
-    KEPT,
     REPEATING,
     ROWS,
     TIMERS,
     TOMBSTONES,
+    UNKNOWN_SUFFIX,
 )
 from casty.replicated.store.pending import PendingState
 from casty.values.application_errors import ERROR_TYPE
@@ -139,7 +139,9 @@ class Deploys:
             data = self._pipeline.pending.data
             for name in sorted(self.retired):
                 key = store_keys.actor_key(name)
-                is_stored = data.get(key) or data.first(key + b"/") or data.get(change_index.switch_key(name))
+                is_stored = (
+                    data.get(key) or data.first(key + b"/") or data.get(change_index.feed_state_key(name))
+                )
                 if is_stored and not self._others_have(name):
                     self._pipeline.change(partial(_delete_actors, name))
 
@@ -147,7 +149,7 @@ class Deploys:
 def _delete_actors(name: str, pending: PendingState) -> None:
     pending.set(store_keys.actor_key(name), None)
     pending.set(store_keys.MIGRATIONS + name.encode(), None)
-    pending.set(change_index.switch_key(name), None)
+    pending.set(change_index.feed_state_key(name), None)
     pending.set(change_index.last_change_key(name), None)
     pending.indexed.discard(name.encode())
     for space in (ACTORS, ROWS, TIMERS, REPEATING, JOBS, IDEMPOTENCY, CHANGES, TOMBSTONES):
@@ -172,7 +174,11 @@ def can_run(schema: Schema, data: SortedMap, address: str, message: bytes | None
     for kind, shape in (schema.types or {}).items():
         lenient = Fields(frozenset(), shape.needed | shape.others) if isinstance(shape, Fields) else shape
         types[kind] = AnyFields() if kind in schema.migrating else lenient
-    known = [value for key, value in (attributes or {}).items() if key.removesuffix(KEPT) in actor.attributes]
+    known = [
+        value
+        for key, value in (attributes or {}).items()
+        if key.removesuffix(UNKNOWN_SUFFIX) in actor.attributes
+    ]
     values = [value for value in (message, row, *known) if isinstance(value, bytes)]
 
     def meaning(name: str) -> str:

@@ -12,7 +12,7 @@ from casty.log.members.schemas import MemberSchemas
 from casty.network.node import Node
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
-from casty.replicated.store.keys import NAMESAKES
+from casty.replicated.store.keys import NAME_COLLISIONS
 from casty.replicated.store.state_machine import Writes
 from casty.values.packing import pack, unpack
 from casty.values.registry import qualname_in
@@ -20,7 +20,7 @@ from casty.values.relocation import Relocations, find_collisions
 
 
 def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
-    stored = data.get(NAMESAKES + qualname.encode())
+    stored = data.get(NAME_COLLISIONS + qualname.encode())
     return [] if stored is None else cast("list[list[str]]", unpack(stored))
 
 
@@ -53,7 +53,7 @@ class Namesakes(PipelineObserver):
             groups = stored_groups(pipeline.pending.data, qualname)
             if not any(set(group) <= set(each) for each in groups):
                 writes = Writes()
-                writes.keys[NAMESAKES + qualname.encode()] = pack([*groups, group])
+                writes.keys[NAME_COLLISIONS + qualname.encode()] = pack([*groups, group])
                 pipeline.commit(writes, Priority.EXEMPT)
                 has_news = True
         if has_news:

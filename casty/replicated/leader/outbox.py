@@ -22,7 +22,7 @@ from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import DEAD, OUTBOX, Channel, OutboxMessage
-from casty.replicated.store.state_machine import STAMP_BYTES, Writes
+from casty.replicated.store.state_machine import REVISION_BYTES, Writes
 
 
 class Outbox(StoredMessages):
@@ -56,7 +56,7 @@ class Outbox(StoredMessages):
     def _find_next(self) -> bool:
         if (key := self._pipeline.pending.data.first(OUTBOX, self._unseen)) is None:
             return False
-        self._unseen = end_of(key[:-STAMP_BYTES])
+        self._unseen = end_of(key[:-REVISION_BYTES])
         channel = Channel.of(key)
         if self._pipeline.pending.pauses.holds(channel.receiver):  # its name may have a million channels
             name, slash, _ = channel.receiver.partition("/")
@@ -110,16 +110,16 @@ class Outbox(StoredMessages):
         consume.keys[key] = None
         if sent.job is None:
             return self._run(channel.receiver, sent, consume, dead_key, None)
-        pending, job_key = self._pipeline.pending, store_keys.job_key(channel.receiver, sent.job.stamp)
+        pending, job_key = self._pipeline.pending, store_keys.job_key(channel.receiver, sent.job.revision)
         is_awaited = pending.data.get(job_key) is not None
         is_taken = is_awaited and bool(sent.message)
         if not is_taken and sent.job.enqueue is not None:  # the key stays, for the result of a second try
-            dead_key = Channel(channel.sender, channel.receiver).prefix(DEAD) + sent.job.stamp
+            dead_key = Channel(channel.sender, channel.receiver).prefix(DEAD) + sent.job.revision
             return self._set_aside(sent._replace(message=sent.job.enqueue), consume, dead_key, sent.job.error)
         if is_awaited:
             consume.keys[job_key] = None
             record = pending.data.get(store_keys.actor_key(channel.receiver))
-            store_keys.note_change(consume, channel.receiver, record, pending.new_stamp())
+            store_keys.bump_revision(consume, channel.receiver, record, pending.new_revision())
         if is_taken:
             return self._run(channel.receiver, sent, consume, dead_key, consume)
         return self._try_commit(consume, priority_of(channel.receiver))

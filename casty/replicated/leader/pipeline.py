@@ -40,7 +40,7 @@ from casty.replicated.scheduling.scheduler import Kind, Scheduler, SliceObserver
 from casty.replicated.store.clock import LogClock
 from casty.replicated.store.keys import Channel
 from casty.replicated.store.pending import PendingState
-from casty.replicated.store.state_machine import BOOKKEEPING_BYTES, Store, Writes, stamps
+from casty.replicated.store.state_machine import BOOKKEEPING_BYTES, Store, Writes, revisions
 
 BATCH_BYTES = 1 << 20
 """A batch ends at this size, so that a follower applies it in a few milliseconds. A larger transaction has its
@@ -125,7 +125,7 @@ class Pipeline(SliceObserver):
         self._observers: list[PipelineObserver] = []
         self._first_index: Index | None = None
         """That of the term which `_stamps` belong to."""
-        self._stamps: Iterator[bytes] = iter(())
+        self._revisions: Iterator[bytes] = iter(())
         self._next = _Waiters()
         self._open = 0
         self._open_limited = 0
@@ -162,7 +162,7 @@ class Pipeline(SliceObserver):
         assert first_index is not None, "this node leads"
         if first_index != self._first_index:
             self._first_index = first_index
-            self._stamps = stamps(first_index)
+            self._revisions = revisions(first_index)
         if self.is_ready or self._open:  # the last open batch calls this again
             return
         if self._host.policy.is_transferring:
@@ -186,7 +186,7 @@ class Pipeline(SliceObserver):
         self._catching_up.add_done_callback(begin)
 
     def _copy_store(self) -> None:
-        self.pending = PendingState(self.store, self._stamps)
+        self.pending = PendingState(self.store, self._revisions)
         self.sessions = Sessions(self.pending, platform.current().random.randbytes)
         self.is_ready = True
         self._scheduler.resume(WRITING)

@@ -152,10 +152,10 @@ class Timers(StoredMessages, SliceObserver):
             return
         address, consume = timer.address, Writes()
         timer.fire_in(consume, pending.now)
-        store_keys.note_change(
-            consume, address, pending.data.get(store_keys.actor_key(address)), pending.new_stamp()
+        store_keys.bump_revision(
+            consume, address, pending.data.get(store_keys.actor_key(address)), pending.new_revision()
         )
-        dead_key = Channel(address, address).prefix(DEAD) + timer.stamp  # one that repeats keeps its latest
+        dead_key = Channel(address, address).prefix(DEAD) + timer.revision  # one that repeats keeps its latest
         if (problem := self._run(address, timer, consume, dead_key, consume)) is not None:
             self._wait(key, problem)
             self._starts[address] = max(self._starts.get(address, b""), key + b"\0")

@@ -44,8 +44,8 @@ class Limits(NamedTuple):
 
     timeout: int
     max_attempts: int | None
-    pause: int
-    pause_max: int
+    retry_delay: int
+    max_retry_delay: int
 
     @classmethod
     def of(cls, kind: type[Job[Any]]) -> Limits:
@@ -57,7 +57,7 @@ class Limits(NamedTuple):
 
         if kind.max_attempts is not None:
             checked_count(f"{kind.__qualname__}.max_attempts", kind.max_attempts, least=1, most=1 << 31)
-        return cls(millis("timeout"), kind.max_attempts, millis("pause"), millis("pause_max"))
+        return cls(millis("timeout"), kind.max_attempts, millis("retry_delay"), millis("max_retry_delay"))
 
 
 class Entry(NamedTuple):
@@ -71,14 +71,14 @@ class Entry(NamedTuple):
     takes_failed: bool
     timeout: int
     max_attempts: int | None
-    pause: int
-    pause_max: int
+    retry_delay: int
+    max_retry_delay: int
 
 
 class Attempt(NamedTuple):
     """A job that a worker has taken."""
 
-    stamp: bytes
+    revision: bytes
     """It names the job in its queue. The id may repeat after a restore."""
     serial: int
     """It names this attempt; also those that were given back have one."""
@@ -114,12 +114,12 @@ def enqueue_in(receiver: str, message: bytes) -> tuple[bytes, Entry] | None:
     return (fields[1], Entry(*fields[2])) if fields[0] == "enqueue" else None
 
 
-def cancel(stamp: bytes) -> bytes:
-    return pack(["cancel", stamp])
+def cancel(revision: bytes) -> bytes:
+    return pack(["cancel", revision])
 
 
-def due(stamp: bytes) -> bytes:
-    return pack(["due", stamp])
+def due(revision: bytes) -> bytes:
+    return pack(["due", revision])
 
 
 def take(count: int) -> bytes:
@@ -127,4 +127,4 @@ def take(count: int) -> bytes:
 
 
 def report(attempt: Attempt, outcome: Outcome, data: bytes) -> bytes:
-    return pack(["report", attempt.stamp, attempt.serial, outcome, data])
+    return pack(["report", attempt.revision, attempt.serial, outcome, data])

@@ -41,7 +41,7 @@ EXPIRED: Final = "expired"
 """The caller has no such session, or no longer. This request has had no effect; an earlier one may have."""
 OUTDATED: Final = "outdated"
 """The client has given up the request, or its reply is forgotten. This request has had no effect."""
-EARLY: Final = "early"
+OUT_OF_ORDER: Final = "early"
 """The request before it is missing. This one has had no effect; the client repeats both."""
 UNCHANGED: Final = "unchanged"
 """The observed actor has not changed for a while."""
@@ -59,7 +59,7 @@ LOST: Final = "$ResultLostError"
 """The types of the failures that are not the actor's own (spec REPLICA-1)."""
 
 TIME_LIMIT: Final = "TimeLimitExceeded"
-SET_ASIDE: Final = "SetAside"
+POISON_MESSAGE: Final = "SetAside"
 """Those of a message that takes too long, and of one that has ended processes (spec REPLICA-17)."""
 
 NIL: Final = pack(None)
@@ -261,7 +261,7 @@ def _bad(field: str, value: object, expected: str) -> ProtocolError:
     return ProtocolError("BAD_PAYLOAD", "SESSION-8", f"{field} holds {shown(value)}; expected {expected}")
 
 
-_STATUSES: Final = frozenset({OK, REJECTED, FAILED, EXPIRED, OUTDATED, EARLY, UNCHANGED})
+_STATUSES: Final = frozenset({OK, REJECTED, FAILED, EXPIRED, OUTDATED, OUT_OF_ORDER, UNCHANGED})
 
 _WEIGHT_MAX: Final = 16 * ITEMS_MAX
 """More than that of a frame with the longest kind of request."""

@@ -181,7 +181,7 @@ class ReplicaService(Service):
             sum(data.count_range(start, stop) for start, stop in _selected(space, request))
             for space in (ACTORS, DEAD)
         )
-        return {"actors": actors, "letters": letters, "until": self._replicas.store.stamp}
+        return {"actors": actors, "letters": letters, "until": self._replicas.store.revision}
 
     async def _change(self, name: str, *, is_retry: bool) -> bool:
         """Sends a dead letter again, or drops it, a waiting message or a timer."""
@@ -195,14 +195,14 @@ class ReplicaService(Service):
         )
 
     async def _find(self, name: str, spaces: tuple[bytes, ...]) -> bytes | None:
-        if (stamp := store_keys.stamp_of(name)) is None:
+        if (revision := store_keys.revision_of(name)) is None:
             return None
         data = self._data.copy()
         data.delete(QUEUE_TIMERS, end_of(QUEUE_TIMERS))  # without its timer, a job would never end
         for space in spaces:
             for keys, _ in data.parts(space, end_of(space)):
                 if found := await self._replicas.scheduler.run(
-                    Kind.QUERIES, partial(_ending_with, keys, stamp)
+                    Kind.QUERIES, partial(_ending_with, keys, revision)
                 ):
                     return found[0]
         return None
@@ -281,5 +281,5 @@ def _selected(space: bytes, request: Message) -> Ranges:
             )
 
 
-def _ending_with(keys: list[bytes], stamp: bytes) -> list[bytes]:
-    return [key for key in keys if key.endswith(stamp)]
+def _ending_with(keys: list[bytes], revision: bytes) -> list[bytes]:
+    return [key for key in keys if key.endswith(revision)]

@@ -201,12 +201,12 @@ class Reads:
         )
 
     def _pass_on(
-        self, frame: OpenFrame, request: ObserveRequest, stamp: bytes, outcome: Response | CastyError
+        self, frame: OpenFrame, request: ObserveRequest, revision: bytes, outcome: Response | CastyError
     ) -> None:
         """Takes an answer for which it is not known what it has read. So the answer is a part of its
         version."""
         if isinstance(outcome, Response):
-            version = _DIGEST + ids.derive(stamp, outcome)
+            version = _DIGEST + ids.derive(revision, outcome)
             self._offer(frame, request, self._share((store_keys.actor_key(request.address),), version, outcome))
         else:
             frame.respond(request.id, outcome)

@@ -15,11 +15,11 @@ from typing import Any, Final, NamedTuple, cast
 
 from casty.base.sorted_map import SortedMap, end_of
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.keys import ACTORS, CHANGES, LAST_CHANGES, SWITCHES, TOMBSTONES
-from casty.replicated.store.state_machine import STAMP_BYTES, TIME_BYTES, Writes
+from casty.replicated.store.keys import ACTORS, CHANGES, FEED_STATES, LAST_CHANGES, TOMBSTONES
+from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES, Writes
 from casty.values.packing import pack, unpack
 
-DELETION_MILLIS: Final = 7 * 86_400_000
+TOMBSTONE_MILLIS: Final = 7 * 86_400_000
 """So long a deletion stays in the index."""
 
 BUILD_KEYS: Final = 200
@@ -30,10 +30,10 @@ DELETED: Final = b"-"
 """The key of the actor follows."""
 
 
-class Switch(NamedTuple):
+class FeedState(NamedTuple):
     """The state of one index."""
 
-    stamp: bytes
+    revision: bytes
     """When it was switched on. A cursor of another index is void."""
     unindexed: bytes | None
     """The actors from this key on are not in the index yet; None if all are."""
@@ -41,13 +41,13 @@ class Switch(NamedTuple):
     """The stamp of the last deletion that has left the index."""
 
     @classmethod
-    def find(cls, data: SortedMap, name: str) -> Switch | None:
-        value = data.get(switch_key(name))
+    def find(cls, data: SortedMap, name: str) -> FeedState | None:
+        value = data.get(feed_state_key(name))
         return None if value is None else cls(*cast("list[Any]", unpack(value)))
 
 
-def switch_key(name: str) -> bytes:
-    return SWITCHES + name.encode()
+def feed_state_key(name: str) -> bytes:
+    return FEED_STATES + name.encode()
 
 
 def last_change_key(name: str) -> bytes:
@@ -57,27 +57,29 @@ def last_change_key(name: str) -> bytes:
 
 def names_in(data: SortedMap) -> set[bytes]:
     """The names that have an index."""
-    return {key[len(SWITCHES) :] for key, _ in data.with_prefix(SWITCHES)}
+    return {key[len(FEED_STATES) :] for key, _ in data.with_prefix(FEED_STATES)}
 
 
-def add_changes(data: SortedMap, names: set[bytes], writes: Writes, now: int, stamps: Iterator[bytes]) -> None:
+def add_changes(
+    data: SortedMap, names: set[bytes], writes: Writes, now: int, revisions: Iterator[bytes]
+) -> None:
     """Adds the writes that move the changed actors of a transaction to the end of their index."""
     for actor, record in [item for item in writes.keys.items() if item[0].startswith(ACTORS)]:
         name, _, key = actor[len(ACTORS) :].partition(b"/")
         if name not in names or ((before := data.get(actor)) is None and record is None):
             continue
         prefix, last = b"%b%b\0" % (CHANGES, name), LAST_CHANGES + name
-        stamp = next(stamps) if record is None else store_keys.version_of(record)
+        revision = next(revisions) if record is None else store_keys.version_of(record)
         if before is not None:
             writes.keys[prefix + store_keys.version_of(before)] = None
-        writes.keys[prefix + stamp] = (DELETED if record is None else EXISTS) + key
-        writes.keys[last] = max(stamp, writes.keys.get(last) or b"")
+        writes.keys[prefix + revision] = (DELETED if record is None else EXISTS) + key
+        writes.keys[last] = max(revision, writes.keys.get(last) or b"")
         if before is None or record is None:
             _remove_tombstone(data, _pointer_key(name, key), prefix, writes)
         if record is None:
-            expires = now + DELETION_MILLIS
-            writes.keys[store_keys.expiry_key(expires, prefix + stamp)] = b""
-            writes.keys[_pointer_key(name, key)] = expires.to_bytes(TIME_BYTES) + stamp
+            expires = now + TOMBSTONE_MILLIS
+            writes.keys[store_keys.expiry_key(expires, prefix + revision)] = b""
+            writes.keys[_pointer_key(name, key)] = expires.to_bytes(TIME_BYTES) + revision
 
 
 def _pointer_key(name: bytes, key: bytes) -> bytes:
@@ -98,33 +100,33 @@ def _remove_tombstone(data: SortedMap, pointer_key: bytes, index_prefix: bytes, 
     writes.keys[pointer_key] = None
 
 
-def build(data: SortedMap, name: str, stamps: Iterator[bytes]) -> Writes:
+def build(data: SortedMap, name: str, revisions: Iterator[bytes]) -> Writes:
     """The next step of switching an index on; no writes if it is complete."""
     writes, alone, prefix = Writes(), store_keys.actor_key(name), store_keys.prefix_of(CHANGES, name)
-    switch = Switch.find(data, name) or Switch(next(stamps), alone + b"/", b"")
-    if switch.unindexed is None:
+    state = FeedState.find(data, name) or FeedState(next(revisions), alone + b"/", b"")
+    if state.unindexed is None:
         return writes
-    actors = list(islice(data.items(switch.unindexed, end_of(alone + b"/")), BUILD_KEYS))
+    actors = list(islice(data.items(state.unindexed, end_of(alone + b"/")), BUILD_KEYS))
     unindexed = actors[-1][0] + b"\0" if len(actors) == BUILD_KEYS else None
     if (record := data.get(alone)) is not None:
         actors.append((alone, record))
     for actor, record in actors:
         writes.keys[prefix + store_keys.version_of(record)] = EXISTS + actor[len(alone) + 1 :]
-    writes.keys[switch_key(name)] = pack(switch._replace(unindexed=unindexed))
+    writes.keys[feed_state_key(name)] = pack(state._replace(unindexed=unindexed))
     return writes
 
 
-def note_forgotten(data: SortedMap, key: bytes, writes: Writes) -> None:
+def on_tombstone_expired(data: SortedMap, key: bytes, writes: Writes) -> None:
     """Add the writes that expire the cursors before the tombstone at `key`, and remove its pointer."""
     name = store_keys.address_in(key)
-    switch = Switch.find(data, name)
+    state = FeedState.find(data, name)
     tombstone = data.get(key)
-    if switch is None or tombstone is None:
+    if state is None or tombstone is None:
         return
-    stamp = key[-STAMP_BYTES:]
-    writes.keys[switch_key(name)] = pack(switch._replace(forgotten=max(switch.forgotten, stamp)))
+    revision = key[-REVISION_BYTES:]
+    writes.keys[feed_state_key(name)] = pack(state._replace(forgotten=max(state.forgotten, revision)))
     pointer_key = _pointer_key(name.encode(), tombstone.removeprefix(DELETED))
     pointer = data.get(pointer_key)
     # If 0.3 wrote this tombstone, the pointer may belong to a newer one.
-    if pointer is not None and pointer.endswith(stamp):
+    if pointer is not None and pointer.endswith(revision):
         writes.keys[pointer_key] = None

@@ -34,7 +34,7 @@ from casty.base.sorted_map import SortedMap, end_of
 from casty.base.text import CONTROL
 from casty.raft.types import Millis
 from casty.replicated.store.ids import derive
-from casty.replicated.store.state_machine import STAMP_BYTES, TIME_BYTES, Writes
+from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES, Writes
 from casty.values.packing import pack, unpack, unpack_small
 
 ACTORS: Final = b"a"
@@ -46,7 +46,7 @@ OUTBOX: Final = b"o"
 DEAD: Final = b"x"
 JOBS: Final = b"j"
 IDEMPOTENCY: Final = b"y"
-SWITCHES: Final = b"f"
+FEED_STATES: Final = b"f"
 CHANGES: Final = b"c"
 LAST_CHANGES: Final = b"l"
 TOMBSTONES: Final = b"g"
@@ -55,12 +55,12 @@ SESSIONS: Final = b"s"
 REPLIES: Final = b"p"
 LAST_TOKEN: Final = b"k"
 PAUSES: Final = b"u"
-LINE_STARTS: Final = b"v"
+READY_QUEUE_STARTS: Final = b"v"
 MIGRATIONS: Final = b"m"
 ERASURE: Final = b"w"
-NAMESAKES: Final = b"n"
+NAME_COLLISIONS: Final = b"n"
 
-KEPT: Final = "?"
+UNKNOWN_SUFFIX: Final = "?"
 """Follows the name of an attribute that the class did not have when the actor was last saved."""
 
 BUILT_IN: Final = ("$jobs", "$lease")
@@ -80,15 +80,15 @@ times."""
 type Attributes = dict[str, bytes | int]
 """The encoded value of each attribute, or the number of its table."""
 
-type Note = tuple[str, Sequence[tuple[bytes, bytes, int]]]
+type TypeMetadata = tuple[str, Sequence[tuple[bytes, bytes, int]]]
 """What an attribute was declared as, and the samples of a table's keys: each encoded, with its `sort_key` and
 its count (spec REPLICA-6)."""
 
-NOTES: Final = ""
+METADATA: Final = ""
 """The record has the notes under this name, which no attribute has."""
 SHAPE: Final = ""
 """The name of the note that holds the `ActorClass.shape` of the class that wrote the record."""
-NO_NOTE: Final[Note] = ("", ())
+NO_METADATA: Final[TypeMetadata] = ("", ())
 
 
 # ------------------------------------------------------------------------------------------------------ actors
@@ -115,23 +115,23 @@ def actor_key(address: str) -> bytes:
 
 def version_of(record: bytes | None) -> bytes:
     """The stamp in the record of an actor; empty if there is no such actor."""
-    return record[:STAMP_BYTES] if record is not None else b""
+    return record[:REVISION_BYTES] if record is not None else b""
 
 
 def attributes_of(record: bytes) -> Attributes:
     return split_record(record)[0]
 
 
-def split_record(record: bytes) -> tuple[Attributes, dict[str, Note]]:
+def split_record(record: bytes) -> tuple[Attributes, dict[str, TypeMetadata]]:
     """The attributes, and the notes by their names without `KEPT`."""
-    fields: dict[str, Any] = unpack_small(record[STAMP_BYTES:])
-    return fields, fields.pop(NOTES) if NOTES in fields else {}
+    fields: dict[str, Any] = unpack_small(record[REVISION_BYTES:])
+    return fields, fields.pop(METADATA) if METADATA in fields else {}
 
 
 def looks_renamed(stored: Collection[str], attributes: Collection[str]) -> bool:
     """Whether the stored names lack one of the class, and have another one that no version has kept before."""
-    has_other = any(name not in attributes and not name.endswith(KEPT) for name in stored)
-    return has_other and any(name not in stored and name + KEPT not in stored for name in attributes)
+    has_other = any(name not in attributes and not name.endswith(UNKNOWN_SUFFIX) for name in stored)
+    return has_other and any(name not in stored and name + UNKNOWN_SUFFIX not in stored for name in attributes)
 
 
 def prefix_of(space: bytes, address: str) -> bytes:
@@ -161,8 +161,8 @@ def delete_actor(writes: Writes, address: str, data: SortedMap) -> None:
         writes.keys[due_key(key)] = None
 
 
-def job_key(address: str, stamp: bytes) -> bytes:
-    return prefix_of(JOBS, address) + stamp
+def job_key(address: str, revision: bytes) -> bytes:
+    return prefix_of(JOBS, address) + revision
 
 
 def idempotency_key(address: str, key: str) -> bytes:
@@ -184,10 +184,10 @@ def address_in(key: bytes) -> str:
 
 def id_of(key: bytes) -> str:
     """The stamp at the end of a key, for people."""
-    return f"{int.from_bytes(key[-STAMP_BYTES:-8])}.{int.from_bytes(key[-8:])}"
+    return f"{int.from_bytes(key[-REVISION_BYTES:-8])}.{int.from_bytes(key[-8:])}"
 
 
-def stamp_of(name: str) -> bytes | None:
+def revision_of(name: str) -> bytes | None:
     """The stamp for what `id_of` returns; None for any other text."""
     try:
         index, number = map(int, name.split("."))
@@ -209,7 +209,7 @@ ONCE: Final = "o"
 EVERY: Final = "e"
 IDLE: Final = "i"
 
-_ORDER_BYTES: Final = TIME_BYTES + STAMP_BYTES
+_ORDER_BYTES: Final = TIME_BYTES + REVISION_BYTES
 DUE_ADDRESS_START: Final = len(DUE) + _ORDER_BYTES
 
 
@@ -218,7 +218,7 @@ class TimerRecord(NamedTuple):
 
     address: str
     time: Millis
-    stamp: bytes
+    revision: bytes
     """It stays the same when the time changes."""
     message: bytes
     context: bytes | None
@@ -229,30 +229,30 @@ class TimerRecord(NamedTuple):
 
     @classmethod
     def decode(cls, key: bytes, value: bytes) -> TimerRecord:
-        return cls(address_in(key), due_time(key), key[-STAMP_BYTES:], *cast("list[Any]", unpack(value)))
+        return cls(address_in(key), due_time(key), key[-REVISION_BYTES:], *cast("list[Any]", unpack(value)))
 
     @classmethod
     def find(cls, handle: bytes, get: Callable[[bytes], bytes | None]) -> TimerRecord | None:
         """The timer with this `handle`, or with this `key`; None if it is over."""
         key = handle
         if handle.startswith(REPEATING):
-            key = prefix_of(TIMERS, address_in(handle)) + (get(handle) or b"") + handle[-STAMP_BYTES:]
+            key = prefix_of(TIMERS, address_in(handle)) + (get(handle) or b"") + handle[-REVISION_BYTES:]
         value = get(key)
         return None if value is None else cls.decode(key, value)
 
     @property
     def key(self) -> bytes:
-        return prefix_of(TIMERS, self.address) + self.time.to_bytes(TIME_BYTES) + self.stamp
+        return prefix_of(TIMERS, self.address) + self.time.to_bytes(TIME_BYTES) + self.revision
 
     @property
     def handle(self) -> bytes:
         """A key that stays the same until the timer is over."""
         if self.kind == ONCE:
             return self.key
-        return prefix_of(REPEATING, self.address) + self.kind.encode() + self.stamp
+        return prefix_of(REPEATING, self.address) + self.kind.encode() + self.revision
 
     @property
-    def cause(self) -> bytes:
+    def causation_id(self) -> bytes:
         """The id of its next message."""
         return self.id if self.kind == ONCE else derive(self.id, self.time)
 
@@ -308,10 +308,10 @@ def timer_key(due: bytes) -> bytes:
     return TIMERS + due[1 + _ORDER_BYTES :] + b"\0" + due[1 : 1 + _ORDER_BYTES]
 
 
-def note_change(writes: Writes, address: str, record: bytes | None, stamp: bytes) -> None:
+def bump_revision(writes: Writes, address: str, record: bytes | None, revision: bytes) -> None:
     """Gives an actor a new stamp, because one of its timers or jobs has changed without a message."""
     if record is not None:
-        writes.keys[actor_key(address)] = stamp + record[STAMP_BYTES:]
+        writes.keys[actor_key(address)] = revision + record[REVISION_BYTES:]
 
 
 # -------------------------------------------------------------------------------------------------- the outbox
@@ -336,7 +336,7 @@ class Channel(NamedTuple):
 class JobEnd(NamedTuple):
     """What the `Done` or `Failed` of a job needs if its actor does not take it."""
 
-    stamp: bytes
+    revision: bytes
     enqueue: bytes | None
     """After a failure: the message that gives the job to its queue again. It becomes a dead letter."""
     error: str
@@ -349,7 +349,7 @@ class OutboxMessage(NamedTuple):
     message: bytes
     context: bytes | None
     """The context variables of its sender."""
-    cause: bytes
+    causation_id: bytes
     job: JobEnd | None = None
     """The message is then empty if the class of the actor has not taken it."""
 
@@ -358,8 +358,8 @@ class OutboxMessage(NamedTuple):
 
     @classmethod
     def decode(cls, value: bytes) -> OutboxMessage:
-        message, context, cause, job = cast("list[Any]", unpack(value[TIME_BYTES:]))
-        return cls(time_of(value), message, context, cause, job and JobEnd(*job))
+        message, context, causation_id, job = cast("list[Any]", unpack(value[TIME_BYTES:]))
+        return cls(time_of(value), message, context, causation_id, job and JobEnd(*job))
 
 
 class DeadLetterRecord(NamedTuple):
@@ -368,7 +368,7 @@ class DeadLetterRecord(NamedTuple):
     time: Millis
     message: bytes
     context: bytes | None
-    cause: bytes
+    causation_id: bytes
     error: str
 
     def encode(self) -> bytes:

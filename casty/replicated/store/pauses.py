@@ -64,13 +64,13 @@ def pause_key(name: str) -> bytes:
     return PAUSES + name.encode()
 
 
-def batch_of_restore(stamp: bytes, time: Millis) -> Batch | None:
+def batch_of_restore(revision: bytes, time: Millis) -> Batch | None:
     """The first batch of a restored cluster, whose store has this stamp and time (spec REPAIR-3).
 
     None if the store is empty, or if that batch is already its last one.
     """
-    if not stamp or stamp.endswith(_LAST_NUMBER):
+    if not revision or revision.endswith(_LAST_NUMBER):
         return None
     writes = Writes()
     writes.keys[pause_key(ALL)] = BY_RESTORE.encode()
-    return Batch(stamp, stamp[: -len(_LAST_NUMBER)] + _LAST_NUMBER, time, writes)
+    return Batch(revision, revision[: -len(_LAST_NUMBER)] + _LAST_NUMBER, time, writes)

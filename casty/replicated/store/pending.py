@@ -32,7 +32,7 @@ class View:
         self.began = Millis(0)
         """When the leader has begun to run transactions."""
 
-    def new_stamp(self) -> bytes:
+    def new_revision(self) -> bytes:
         """Return the next stamp. Only a writable view has any."""
         raise RuntimeError("a read-only view cannot issue a stamp; check `is_read_only` first")
 
@@ -40,19 +40,19 @@ class View:
 class PendingState(View):
     """A copy of the store, and the writes that are in no batch yet."""
 
-    __slots__ = ("_previous", "_writes", "indexed", "pauses", "size", "stamps")
+    __slots__ = ("_previous", "_writes", "indexed", "pauses", "revisions", "size")
 
     is_read_only = False
 
-    def __init__(self, store: Store, stamps: Iterator[bytes]) -> None:
+    def __init__(self, store: Store, revisions: Iterator[bytes]) -> None:
         super().__init__(store.data.copy(), store.time)
-        self.stamps = stamps
+        self.revisions = revisions
         self.size = 0
         """The most bytes that the next batch takes."""
         self.indexed = change_index.names_in(store.data)
         """The names that have a feed of changes."""
         self.pauses = Pauses.of(store.data)
-        self._previous = store.stamp
+        self._previous = store.revision
         self._writes = Writes()
 
     def advance(self, now: Millis, commit_index: Index) -> None:
@@ -65,13 +65,13 @@ class PendingState(View):
         """Call it after a write has changed them."""
         self.pauses = Pauses.of(self.data)
 
-    def new_stamp(self) -> bytes:
-        return next(self.stamps)
+    def new_revision(self) -> bytes:
+        return next(self.revisions)
 
     def complete(self, writes: Writes) -> int:
         """Adds what the feeds of changes need to the writes of a transaction. Returns their size."""
         if self.indexed:
-            change_index.add_changes(self.data, self.indexed, writes, self.now, self.stamps)
+            change_index.add_changes(self.data, self.indexed, writes, self.now, self.revisions)
         return writes.size()
 
     def reserve(self, size: int) -> None:
@@ -111,8 +111,8 @@ class PendingState(View):
 
     def take_batch(self) -> Batch:
         """All writes since the last call."""
-        batch = Batch(self._previous, self.new_stamp(), self.now, self._writes)
-        self._previous = batch.stamp
+        batch = Batch(self._previous, self.new_revision(), self.now, self._writes)
+        self._previous = batch.revision
         self._writes = Writes()
         self.size = 0
         return batch

@@ -22,7 +22,7 @@ from casty.log.entries import MARK
 from casty.raft.types import Index, Millis
 from casty.values.packing import broken_rule, has_form, pack, pack_values, read_values, unpack
 
-STAMP_BYTES: Final = 16
+REVISION_BYTES: Final = 16
 TIME_BYTES: Final = 8
 
 WRITE_BYTES: Final = 11
@@ -35,13 +35,13 @@ BOOKKEEPING_BYTES: Final = 1024
 """What a batch needs besides one transaction and its reply: its head, and the record of a session."""
 
 
-def stamps(first_index: Index) -> Iterator[bytes]:
+def revisions(first_index: Index) -> Iterator[bytes]:
     """All stamps of the leader whose term begins with this entry (spec REPLICA-4).
 
     The entry is committed before the first stamp is used, so no other leader has the same ones. Indexes also
     rise through a restore.
     """
-    return map(int.to_bytes, count((first_index << 64) + 1), repeat(STAMP_BYTES))
+    return map(int.to_bytes, count((first_index << 64) + 1), repeat(REVISION_BYTES))
 
 
 class Writes:
@@ -90,12 +90,12 @@ class Batch(NamedTuple):
 
     previous: bytes
     """The stamp of the batch before it; empty for the first one."""
-    stamp: bytes
+    revision: bytes
     time: Millis
     writes: Writes
 
     def encode(self) -> bytes:
-        return MARK + pack((self.previous, self.stamp, self.time, self.writes.ranges, self.writes.keys))
+        return MARK + pack((self.previous, self.revision, self.time, self.writes.ranges, self.writes.keys))
 
     @classmethod
     def decode(cls, data: bytes) -> Batch:
@@ -105,13 +105,13 @@ class Batch(NamedTuple):
         except Exception as error:
             raise ValueError(f"the batch is no msgpack value: {broken_rule(error)[1]}") from None
         if has_form(fields, _BATCH):
-            previous, stamp, time, ranges, keys = fields
-            has_stamps = len(previous) in (0, STAMP_BYTES) and len(stamp) == STAMP_BYTES
-            if has_stamps and 0 <= time < 1 << 63 and all(map(_is_range, ranges)) and _are_keys(keys):
+            previous, revision, time, ranges, keys = fields
+            has_revisions = len(previous) in (0, REVISION_BYTES) and len(revision) == REVISION_BYTES
+            if has_revisions and 0 <= time < 1 << 63 and all(map(_is_range, ranges)) and _are_keys(keys):
                 writes = Writes()
                 writes.ranges += map(tuple[bytes, bytes], ranges)
                 writes.keys = keys
-                return cls(previous, stamp, time, writes)
+                return cls(previous, revision, time, writes)
         raise ValueError(f"the batch is {shown(fields)}; expected two stamps, a time, ranges and keys")
 
 
@@ -133,7 +133,7 @@ class Store:
 
     def __init__(self) -> None:
         self.data = SortedMap()
-        self.stamp: bytes = b""
+        self.revision: bytes = b""
         """That of the last batch that has taken effect; empty if there was none."""
         self.time = Millis(0)
         """The highest time of those batches (spec REQUEST-3)."""
@@ -146,10 +146,10 @@ class Store:
     def apply(self, data: bytes, decoded: Batch | None = None) -> bool:
         """See `BatchStore`."""
         batch = decoded or Batch.decode(data)
-        if batch.previous != self.stamp:
+        if batch.previous != self.revision:
             return False
         batch.writes.apply_to(self.data)
-        self.stamp = batch.stamp
+        self.revision = batch.revision
         self.time = max(self.time, batch.time)
         for changed in self._subscribers:
             changed(batch.writes)
@@ -157,9 +157,9 @@ class Store:
 
     def snapshot(self) -> Iterator[bytes] | None:
         """See `BatchStore`, and spec REPLICA-5."""
-        if not self.stamp:
+        if not self.revision:
             return None
-        head = pack_values([self.stamp, self.time.to_bytes(TIME_BYTES)])
+        head = pack_values([self.revision, self.time.to_bytes(TIME_BYTES)])
         return chain([head], _chunks(self.data.copy()))
 
     def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
@@ -175,9 +175,9 @@ class Store:
             last = keys[-1]
         return partial(self._replace, data, *_checked_head(head))
 
-    def _replace(self, data: SortedMap, stamp: bytes, time: Millis) -> None:
+    def _replace(self, data: SortedMap, revision: bytes, time: Millis) -> None:
         self.data = data
-        self.stamp = stamp
+        self.revision = revision
         self.time = time
         for changed in self._subscribers:
             changed(None)
@@ -199,10 +199,10 @@ def head_of(chunks: Iterator[bytes]) -> tuple[bytes, Millis]:
 
 
 def _checked_head(head: list[bytes]) -> tuple[bytes, Millis]:
-    if head and list(map(len, head)) != [STAMP_BYTES, TIME_BYTES]:
+    if head and list(map(len, head)) != [REVISION_BYTES, TIME_BYTES]:
         raise ValueError(f"the state of the store begins with {shown(head)}; expected a stamp and a time")
-    stamp, time = head or (b"", b"")
-    return stamp, Millis(int.from_bytes(time))
+    revision, time = head or (b"", b"")
+    return revision, Millis(int.from_bytes(time))
 
 
 def _pairs(chunks: Iterator[bytes]) -> Iterator[list[bytes]]:

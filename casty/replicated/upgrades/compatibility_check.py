@@ -108,7 +108,7 @@ class StoreCheck(MeshObserver):
         """The start of the stamps of a leader that has this code."""
         self._task: asyncio.Task[None] | None = None
         self._next_time = 0.0
-        self._stamp = b""
+        self._revision = b""
         """That of the store which the last pass has read."""
         host.mesh.subscribe(self)
         host.cluster.on_leader(self.tick)
@@ -180,14 +180,14 @@ class StoreCheck(MeshObserver):
     # -------------------------------------------------------------------------------------------- the passes
 
     def _note_writes(self, writes: Writes | None) -> None:
-        if self._store.stamp[:8] == self._trusted and writes is not None:
+        if self._store.revision[:8] == self._trusted and writes is not None:
             return
         if self._schema is None or self._needs_all:
             return
         if writes is None:
             self._needs_all = True
         elif self._is_in_term() and (self._host.proposals.leads or self._has_same_code(self._leader)):
-            self._trusted = self._store.stamp[:8]
+            self._trusted = self._store.revision[:8]
         else:
             for key, value in writes.keys.items():
                 if value is not None and key[:1] in KINDS:
@@ -222,7 +222,7 @@ class StoreCheck(MeshObserver):
     def _is_due(self) -> bool:
         """Findings of an unchanged store are read seldom. The program may have admitted a type meanwhile."""
         late = self._node.loop.time() - self._next_time
-        may_differ = self._store.stamp != self._stamp or late >= PAUSE_SECONDS_MAX
+        may_differ = self._store.revision != self._revision or late >= PAUSE_SECONDS_MAX
         return self._needs_all or (late >= 0 and may_differ and bool(self._written or self._findings.keys))
 
     async def _run(self) -> None:
@@ -251,7 +251,7 @@ class StoreCheck(MeshObserver):
         schema = self._schema
         began, written, self._written = time(), self._written, SortedMap()
         self._reads_all, self._needs_all = self._needs_all, False
-        view, self._stamp = View(self._store.data.copy(), self._store.time), self._store.stamp
+        view, self._revision = View(self._store.data.copy(), self._store.time), self._store.revision
         findings = Findings(self._reader)
         again = findings.read_keys(view, self._findings.keys.items(b"", b"\xff"))
         new = findings.read_keys(view, written.items(b"", b"\xff"), all_rows=False)

@@ -31,8 +31,8 @@ from casty.replicated.execution.actor_class import ActorClass
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.actor_state import ActorState
 from casty.replicated.execution.context import ActorContext
-from casty.replicated.execution.executor import Executor, LateError
-from casty.replicated.execution.idempotency import First
+from casty.replicated.execution.executor import Executor, InspectionTimeoutError
+from casty.replicated.execution.idempotency import IdempotencyRecord
 from casty.replicated.execution.invocation import Invocation
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.jobs.queue_view import StoredQueue
@@ -53,7 +53,7 @@ from casty.replicated.store.keys import (
     TimerRecord,
 )
 from casty.replicated.store.pending import View
-from casty.replicated.store.state_machine import STAMP_BYTES, Writes
+from casty.replicated.store.state_machine import REVISION_BYTES, Writes
 from casty.replicated.upgrades.fingerprints import ChangedClasses, Fingerprints
 from casty.values.packing import pack, unpack
 from casty.values.stored_errors import require_error_classes
@@ -192,8 +192,8 @@ class StoreReader:
             return Subject(name, KINDS[space], address, store_keys.actor_key(address) if space == ROWS else key)
         if name == job_messages.NAME and space == ROWS:
             queue = StoredQueue.at(data, address)
-            job = queue.find(queue.stamp_in(value))
-            return job and Subject(job_class, JOBS, job.entry.actor, queue.key_of(job.stamp))
+            job = queue.find(queue.revision_in(value))
+            return job and Subject(job_class, JOBS, job.entry.actor, queue.entry_key(job.revision))
         if name == job_messages.NAME and space in (OUTBOX, DEAD):
             enqueued = job_messages.enqueue_in(address, _sent(key, value).message)
             return enqueued and Subject(job_class, JOBS, enqueued[1].actor, key)
@@ -216,7 +216,7 @@ class StoreReader:
         self._notes[_RUNNING] = number
         try:
             return self._executor.inspect(view, actor, lambda invocation: self._read(invocation, subject, at))
-        except LateError as error:
+        except InspectionTimeoutError as error:
             if self._late != at:  # the machine may have paused
                 self._late = at
                 return at, Writes()
@@ -263,7 +263,7 @@ class StoreReader:
             timer = TimerRecord.decode(key, value)
             return timer._replace(message=self._message(invocation, timer.message)).encode()
         if key.startswith(IDEMPOTENCY):
-            first = First.decode(value)
+            first = IdempotencyRecord.decode(value)
             if first.is_erased:
                 return value
             message = self._message(invocation, first.message, is_stored=False)  # a client has encoded it
@@ -272,13 +272,13 @@ class StoreReader:
         end = sent.job if isinstance(sent, OutboxMessage) else None
         if receiver.startswith(QUEUES):
             sent = sent._replace(message=self._enqueue(invocation, sent.message))
-        elif end is None or (sent.message and _is_awaited(invocation, end.stamp)):
+        elif end is None or (sent.message and _is_awaited(invocation, end.revision)):
             sent = sent._replace(message=self._message(invocation, sent.message))
         if isinstance(sent, OutboxMessage) and end is not None and end.enqueue is not None:
             sent = sent._replace(job=end._replace(enqueue=self._enqueue(invocation, end.enqueue)))
         return sent.encode()
 
-    def _reply(self, invocation: Invocation, first: First) -> bytes:
+    def _reply(self, invocation: Invocation, first: IdempotencyRecord) -> bytes:
         """An error that cannot be read is no fault, because its asker then gets its text."""
 
         def again(stored: bytes) -> bytes:
@@ -295,15 +295,15 @@ class StoreReader:
         return first.data
 
     def _enqueue(self, invocation: Invocation, message: bytes) -> bytes:
-        stamp, entry = cast("tuple[bytes, Entry]", job_messages.enqueue_in(QUEUES, message))
-        return job_messages.enqueue((stamp, self._entry(invocation, stamp, entry)))
+        revision, entry = cast("tuple[bytes, Entry]", job_messages.enqueue_in(QUEUES, message))
+        return job_messages.enqueue((revision, self._entry(invocation, revision, entry)))
 
     def _read_open_job(self, invocation: Invocation, key: bytes) -> None:
         queue = StoredQueue.at(invocation.data, store_keys.address_in(key))
-        job = queue.find(queue.stamp_in(invocation.data.get(key) or b""))
+        job = queue.find(queue.revision_in(invocation.data.get(key) or b""))
         assert job is not None, "it is a subject"
-        entry, progress = self._entry(invocation, job.stamp, job.entry), job.progress
-        if invocation.name in self._registry.classes and _is_awaited(invocation, job.stamp):
+        entry, progress = self._entry(invocation, job.revision, job.entry), job.progress
+        if invocation.name in self._registry.classes and _is_awaited(invocation, job.revision):
             result, error = (
                 outcome and self._again(invocation, outcome, self._states.decode)
                 for outcome in (progress.result, progress.error)
@@ -312,7 +312,7 @@ class StoreReader:
         if (changed := job._replace(entry=entry, progress=progress)) != job:
             queue.write(changed, invocation.writes)
 
-    def _entry(self, invocation: Invocation, stamp: bytes, entry: Entry) -> Entry:
+    def _entry(self, invocation: Invocation, revision: bytes, entry: Entry) -> Entry:
         """Jobs outlive their actor, also a retired one."""
 
         def decode(stored: bytes) -> object:
@@ -320,7 +320,7 @@ class StoreReader:
             if Job not in type(job).__mro__:
                 raise TypeError(f"{type(job).__qualname__} is no Job in this version")
             actor_class = self._registry.classes.get(invocation.name)
-            if actor_class is not None and _is_awaited(invocation, stamp):
+            if actor_class is not None and _is_awaited(invocation, revision):
                 for kind, is_sent in ((Done, entry.takes_done), (Failed, entry.takes_failed)):
                     if is_sent and not actor_class.takes(kind, job):
                         message = f"{kind.__name__}[{type(job).__qualname__}]"
@@ -354,8 +354,8 @@ def _read_actor(invocation: Invocation, actor_class: ActorClass, at: bytes) -> b
     if invocation.transaction.unreadable is not None:
         raise invocation.transaction.unreadable
     attributes = state.encode(actor)
-    if not invocation.is_read_only and (invocation.writes or attributes != record[STAMP_BYTES:]):
-        invocation.writes.keys[invocation.actor_key] = invocation.view.new_stamp() + attributes
+    if not invocation.is_read_only and (invocation.writes or attributes != record[REVISION_BYTES:]):
+        invocation.writes.keys[invocation.actor_key] = invocation.view.new_revision() + attributes
     return rest
 
 
@@ -363,9 +363,9 @@ def _sent(key: bytes, value: bytes) -> OutboxMessage | DeadLetterRecord:
     return OutboxMessage.decode(value) if key.startswith(OUTBOX) else DeadLetterRecord.decode(value)
 
 
-def _is_awaited(invocation: Invocation, stamp: bytes) -> bool:
+def _is_awaited(invocation: Invocation, revision: bytes) -> bool:
     """Whether the actor will get the result of this job."""
-    return invocation.data.get(store_keys.job_key(invocation.address, stamp)) is not None
+    return invocation.data.get(store_keys.job_key(invocation.address, revision)) is not None
 
 
 def _end_of_step(data: SortedMap, start: bytes, rows: bytes, loaded: int) -> bytes | None:

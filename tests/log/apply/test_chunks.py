@@ -124,7 +124,7 @@ def test_the_header_gets_the_size_of_the_store_last(
         saved = storage.read_chunk(snapshot, 0, snapshot.size)
     assert (snapshot.size, snapshot.checksum) == (len(saved), crc32(saved))
     restored, state = states_in(saved)
-    assert (restored.stamp, state) == (store.stamp, b"the state of the callback")
+    assert (restored.revision, state) == (store.revision, b"the state of the callback")
 
 
 async def test_a_failure_while_the_chunks_are_made_is_the_outcome_of_the_snapshot(tmp_path: Path) -> None:

@@ -243,7 +243,7 @@ async def test_the_caller_of_a_skipped_command_gets_an_error(data: bytes) -> Non
         with pytest.raises(ApplyError, match="entry 1 is committed, but was skipped, as skip_entries says"):
             await within(outcome)
         assert await within(after)
-        assert (seen, b.map.stamp, b.applier.last_applied, b.fatal) == (["after"], b"", 2, [])
+        assert (seen, b.map.revision, b.applier.last_applied, b.fatal) == (["after"], b"", 2, [])
 
 
 async def test_a_batch_that_cannot_be_read_ends_raft_and_names_the_skip() -> None:
@@ -252,7 +252,7 @@ async def test_a_batch_that_cannot_be_read_ends_raft_and_names_the_skip() -> Non
     async with bench() as b:
         b.commit(1, entry, batch(0, 2))
         assert f"--skip-entries {name_of(Index(1), entry)}" in str(b.fatal[0])
-        assert (b.map.stamp, b.applier.in_store.value) == (b"", 0)
+        assert (b.map.revision, b.applier.in_store.value) == (b"", 0)
 
 
 @pytest.mark.parametrize(

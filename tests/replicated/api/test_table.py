@@ -20,7 +20,7 @@ from casty.base import sorted_map
 from casty.base.sorted_map import SortedMap
 from casty.replicated.api.table import open_table, state_of
 from casty.replicated.api.table_state import Rows, TableState
-from casty.replicated.store.keys import NO_NOTE, split_record
+from casty.replicated.store.keys import NO_METADATA, split_record
 from casty.replicated.store.state_machine import Writes
 from casty.values.packing import pack, unpack
 from tests.replicated.inside import stored
@@ -153,7 +153,7 @@ async def test_a_table_is_a_sorted_dict_across_messages_and_savepoints(world: Wo
         assert await world.ask(f"it/{at}", do(lambda self, ctx: self.rows == models[int(ctx.key)]))
         assert (stored(leader, b"rit/%d" % at), len(rows)) == (rows, len(model))
         (record,) = stored(leader, b"ait/%d" % at).values()
-        counts = [count for *_, count in split_record(record)[1].get("rows", NO_NOTE)[1]]
+        counts = [count for *_, count in split_record(record)[1].get("rows", NO_METADATA)[1]]
         expected = sum(type(key) is Seat for key in model), sum(key[1] is Level.ONE for key in model)
         assert sorted(counts) == sorted(filter(None, expected))
 

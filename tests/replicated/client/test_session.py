@@ -281,8 +281,8 @@ async def test_a_message_that_was_given_up_delays_no_other(cluster: Cluster, cli
     ref, leader = client.ref("it", Scripted), await cluster.leader()
     await ref.ask(note("first"))
     cut(cluster, "test", leader)
-    stamp = do(lambda self, ctx: ctx.time)
-    calls = [ref.ask(note(number), timeout=0.1) if number % 2 else ref.ask(stamp) for number in range(20)]
+    revision = do(lambda self, ctx: ctx.time)
+    calls = [ref.ask(note(number), timeout=0.1) if number % 2 else ref.ask(revision) for number in range(20)]
     outcomes = asyncio.gather(*calls, return_exceptions=True)
     await asyncio.sleep(0.2)
     await cluster.kill(leader)

@@ -125,7 +125,7 @@ def test_a_map_knows_its_size() -> None:
 
 def test_a_snapshot_copies_large_values_one_by_one() -> None:
     store, restored = Store(), Store()
-    store.stamp = bytes(16)
+    store.revision = bytes(16)
     for key in range(10):
         store.data.set(bytes([key]), bytes(CHUNK_BYTES // 2))
     chunks = list(store.snapshot() or ())

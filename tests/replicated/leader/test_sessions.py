@@ -12,10 +12,10 @@ from casty import Client, DistributedActorSystem
 from casty.raft.types import Index, Millis
 from casty.replicated.leader import sessions
 from casty.replicated.leader.sessions import IDLE_MILLIS, REPLIES_MAX, Sessions
-from casty.replicated.protocol.requests import CLOSE, EARLY, EXPIRED, OK, OUTDATED, Response
+from casty.replicated.protocol.requests import CLOSE, EXPIRED, OK, OUT_OF_ORDER, OUTDATED, Response
 from casty.replicated.store.keys import REPLIES, SESSIONS
 from casty.replicated.store.pending import PendingState
-from casty.replicated.store.state_machine import Store, stamps
+from casty.replicated.store.state_machine import Store, revisions
 from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.replicated.inside import RawClient, cut, stored
@@ -43,7 +43,7 @@ class Model:
         if serial <= self.last:
             return {self.replies.get(serial, Response(OUTDATED))}
         if after > self.last and after >= self.first_open:
-            return {Response(EARLY)}
+            return {Response(OUT_OF_ORDER)}
         self.replies[serial] = Response(OK, pack(len(self.replies) + 1))
         return {self.replies[serial]}
 
@@ -79,7 +79,7 @@ async def test_the_leader_decides_as_the_model_does(cluster: Cluster, seed: int)
         for session, model in models.items():
             assert await client.ref(f"it/{session.hex()}", Scripted).ask(COUNT) == len(model.replies)
             assert bool(stored(cluster.systems["n1"], REPLIES + session)) != model.is_closed
-    assert statuses == {OK, EARLY, OUTDATED, EXPIRED}
+    assert statuses == {OK, OUT_OF_ORDER, OUTDATED, EXPIRED}
 
 
 class Table:
@@ -88,12 +88,12 @@ class Table:
     def __init__(self) -> None:
         self.store = Store()
         self._random = Random(0)
-        self._stamps = stamps(Index(1))
+        self._revisions = revisions(Index(1))
         self.elect()
 
     def elect(self) -> None:
         """Begins again from the store, as a new leader does."""
-        self.pending = PendingState(self.store, self._stamps)
+        self.pending = PendingState(self.store, self._revisions)
         self.sessions = Sessions(self.pending, self._random.randbytes)
 
     def tick(self) -> None:

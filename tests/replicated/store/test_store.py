@@ -10,11 +10,11 @@ from casty.base import sorted_map
 from casty.log.entries import MARK
 from casty.raft.types import Index, Millis
 from casty.replicated.store.pending import PendingState
-from casty.replicated.store.state_machine import Batch, Store, Writes, stamps
+from casty.replicated.store.state_machine import Batch, Store, Writes, revisions
 from casty.values.packing import pack
 from tests.support import for_each, seeds
 
-STAMP = bytes(15) + b"\1"
+REVISION = bytes(15) + b"\1"
 OF_USERS = b"arto"
 
 type Model = dict[bytes, bytes]
@@ -60,7 +60,7 @@ def restored(store: Store) -> Store:
 def test_the_batches_lead_the_store_to_the_pending_state(seed: int) -> None:
     """REPLICA-3, REPLICA-5, REPLICA-8: however the transactions are cut into batches, and through snapshots."""
     random, store, model = Random(seed), Store(), dict[bytes, bytes]()
-    pending = PendingState(store, stamps(Index(1)))
+    pending = PendingState(store, revisions(Index(1)))
     for _ in range(60):
         applied = model
         pending.advance(Millis(random.randint(1, 1000)), Index(0))
@@ -76,8 +76,8 @@ def test_the_batches_lead_the_store_to_the_pending_state(seed: int) -> None:
         assert store.apply(batch.encode())
         assert not store.apply(batch.encode())
         store = restored(store) if random.random() < 0.2 else store
-        assert (content(store), store.stamp, store.time) == (model, batch.stamp, batch.time)
-    parts = [store.stamp, store.time.to_bytes(8), *(part for item in sorted(model.items()) for part in item)]
+        assert (content(store), store.revision, store.time) == (model, batch.revision, batch.time)
+    parts = [store.revision, store.time.to_bytes(8), *(part for item in sorted(model.items()) for part in item)]
     assert b"".join(store.snapshot() or ()) == b"".join(map(pack, parts))
 
 
@@ -85,7 +85,7 @@ def test_the_batches_lead_the_store_to_the_pending_state(seed: int) -> None:
 def test_growth_is_the_net_bytes_of_users_data(seed: int) -> None:
     """[ACTOR-72], REQUEST-9."""
     random, model = Random(seed), dict[bytes, bytes]()
-    pending = PendingState(Store(), stamps(Index(1)))
+    pending = PendingState(Store(), revisions(Index(1)))
     for _ in range(300):
         writes = random_writes(random)
         growth = users_bytes(after(model, writes)) - users_bytes(model)
@@ -97,7 +97,7 @@ def test_growth_is_the_net_bytes_of_users_data(seed: int) -> None:
 
 def test_a_batch_after_a_lost_one_changes_nothing() -> None:
     """REPLICA-3, REPLICA-4: nor does a batch of an earlier pending state, even if that had the same content."""
-    store, numbers = Store(), stamps(Index(1))
+    store, numbers = Store(), revisions(Index(1))
 
     def batch_of(pending: PendingState, key: bytes, time: int) -> bytes:
         pending.advance(Millis(time), Index(0))
@@ -111,14 +111,14 @@ def test_a_batch_after_a_lost_one_changes_nothing() -> None:
     assert store.apply(batch_of(PendingState(store, numbers), b"a", 5))
     assert not store.apply(later)
     assert not store.apply(lost)
-    assert store.apply(Batch(store.stamp, next(numbers), Millis(1), Writes()).encode())
+    assert store.apply(Batch(store.revision, next(numbers), Millis(1), Writes()).encode())
     assert (content(store), store.time) == ({b"a": b""}, 5)
 
 
 def test_a_snapshot_has_the_state_of_its_call() -> None:
     """REPLICA-5: it is written while later batches are applied."""
     store = Store()
-    pending = PendingState(store, stamps(Index(1)))
+    pending = PendingState(store, revisions(Index(1)))
     pending.set(b"a", b"old")
     store.apply(pending.take_batch().encode())
     expected, chunks = list(store.snapshot() or ()), store.snapshot()
@@ -129,32 +129,32 @@ def test_a_snapshot_has_the_state_of_its_call() -> None:
 
 WRONG_BATCHES: list[object] = [
     None,
-    [b"", STAMP, 1, []],
-    [b"x", STAMP, 1, [], {}],
+    [b"", REVISION, 1, []],
+    [b"x", REVISION, 1, [], {}],
     [b"", b"", 1, [], {}],
-    [b"", STAMP, -1, [], {}],
-    [b"", STAMP, 1 << 63, [], {}],
-    [b"", STAMP, True, [], {}],
-    [b"", STAMP, 1, [[b"a", b"a"]], {}],
-    [b"", STAMP, 1, [[b"a"]], {}],
-    [b"", STAMP, 1, [], {b"": b""}],
-    [b"", STAMP, 1, [], {"a": b""}],
-    [b"", STAMP, 1, [], {b"a": 1}],
+    [b"", REVISION, -1, [], {}],
+    [b"", REVISION, 1 << 63, [], {}],
+    [b"", REVISION, True, [], {}],
+    [b"", REVISION, 1, [[b"a", b"a"]], {}],
+    [b"", REVISION, 1, [[b"a"]], {}],
+    [b"", REVISION, 1, [], {b"": b""}],
+    [b"", REVISION, 1, [], {"a": b""}],
+    [b"", REVISION, 1, [], {b"a": 1}],
 ]
 
 
-@for_each("data", [b"", b"\x95", pack([b"", STAMP, 1, [], {}]) + b"\0", *map(pack, WRONG_BATCHES)])
+@for_each("data", [b"", b"\x95", pack([b"", REVISION, 1, [], {}]) + b"\0", *map(pack, WRONG_BATCHES)])
 def test_a_batch_of_another_form_is_unreadable(data: bytes) -> None:
     """REPLICA-2."""
     with pytest.raises(ValueError, match="the batch is"):
         Store().apply(MARK + data)
 
 
-HEAD: list[object] = [STAMP, bytes(8)]
+HEAD: list[object] = [REVISION, bytes(8)]
 WRONG_STATES: list[list[object]] = [
-    [STAMP],
+    [REVISION],
     [b"x", bytes(8)],
-    [STAMP, b"x"],
+    [REVISION, b"x"],
     [*HEAD, b"b", b"", b"a", b""],
     [*HEAD, b"a", b"", b"a", b""],
     [*HEAD, b"", b""],

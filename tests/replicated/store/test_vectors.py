@@ -30,7 +30,7 @@ from casty.replicated.api.table_keys import sort_key
 from casty.replicated.protocol.requests import RequestFrame, decode_answers
 from casty.replicated.store import ids as store_ids
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.state_machine import STAMP_BYTES, Batch, Store, Writes
+from casty.replicated.store.state_machine import REVISION_BYTES, Batch, Store, Writes
 from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.replicated.inside import engine_of, stored
@@ -157,7 +157,10 @@ def test_each_time_of_a_timer_is_another_cause() -> None:
     """JOB-2."""
     row = BY_ID["IDS-CHAIN"]["ids"][-1]
     id, time = plain(row["parts"])
-    assert store_keys.TimerRecord("order/7", Millis(time), b"", b"", None, "e", 1, id).cause.hex() == row["id"]
+    assert (
+        store_keys.TimerRecord("order/7", Millis(time), b"", b"", None, "e", 1, id).causation_id.hex()
+        == row["id"]
+    )
 
 
 @dataclass(frozen=True)
@@ -239,7 +242,7 @@ async def test_a_leader_notes_the_samples_of_keys(cluster: Cluster) -> None:
     expected = Member(bytes.fromhex(BY_ID["STORE-NOTES"]["snapshot"])).store.data
     assert stored(cluster.systems["n1"], b"r") == dict(expected.with_prefix(b"r"))
     record = stored(cluster.systems["n1"], b"a")[b"ahall"]
-    assert record[STAMP_BYTES:] == dict(expected.with_prefix(b"a"))[b"ahall"][STAMP_BYTES:]
+    assert record[REVISION_BYTES:] == dict(expected.with_prefix(b"a"))[b"ahall"][REVISION_BYTES:]
 
 
 @pytest.mark.parametrize("vector", having("keys", "valid"), ids=id_of)

@@ -21,7 +21,7 @@ from casty import (
     ResultLostError,
     Table,
 )
-from casty.replicated.store.keys import NAMESAKES
+from casty.replicated.store.keys import NAME_COLLISIONS
 from casty.testing.cluster import Setup
 from tests.replicated.inside import followers, stored
 from tests.replicated.scripts import World
@@ -134,7 +134,7 @@ async def test_a_leader_that_gets_its_first_class_stores_its_namesakes_at_once(w
         await system.ref("shelf").ask(1)
 
     await world.cluster.run_on(leader := await world.cluster.leader(), declare_and_ask)
-    assert NAMESAKES + b"Parcel" in stored(world.cluster.systems[leader], NAMESAKES)
+    assert NAME_COLLISIONS + b"Parcel" in stored(world.cluster.systems[leader], NAME_COLLISIONS)
 
 
 async def test_a_leader_stores_namesakes_that_it_gets_later(world: World) -> None:
@@ -142,14 +142,14 @@ async def test_a_leader_stores_namesakes_that_it_gets_later(world: World) -> Non
     await start(world, version("a:Parcel"))
     system = world.cluster.systems[leader := await world.cluster.leader()]
     await asyncio.sleep(5)
-    assert NAMESAKES + b"Parcel" not in stored(system, NAMESAKES)
+    assert NAME_COLLISIONS + b"Parcel" not in stored(system, NAME_COLLISIONS)
 
     async def load(system: DistributedActorSystem) -> None:
         register(system, version("b:Parcel"))
 
     await world.cluster.run_on(leader, load)
     await asyncio.sleep(2)
-    assert NAMESAKES + b"Parcel" in stored(system, NAMESAKES)
+    assert NAME_COLLISIONS + b"Parcel" in stored(system, NAME_COLLISIONS)
 
 
 @pytest.mark.extended

@@ -95,8 +95,8 @@ class Charge(Job[float]):
     """For the order that its result becomes."""
     timeout: ClassVar[float] = 0.9
     max_attempts: ClassVar[int | None] = 2
-    pause: ClassVar[float] = 0.2
-    pause_max: ClassVar[float] = 0.5
+    retry_delay: ClassVar[float] = 0.2
+    max_retry_delay: ClassVar[float] = 0.5
 
 
 @dataclass(frozen=True)

@@ -227,7 +227,7 @@ def require_settled(world: World) -> None:
                 "a healthy cluster serves", node.host, partial(tellers.query, account=account, timeout=2.0)
             )
     world.until(
-        "members apply all batches", lambda: len({each.stamp for each in stores}) == 1, "some are behind"
+        "members apply all batches", lambda: len({each.revision for each in stores}) == 1, "some are behind"
     )
     if len({b"".join(store.snapshot() or ()) for store in stores}) > 1:
         world.fail("members have equal states", "their snapshots of the replicated actors differ")

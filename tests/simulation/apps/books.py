@@ -51,7 +51,7 @@ class Books:
         self.jobs = Jobs(history)
         self.proposed: dict[bytes, list[Run]] = {}
         """The runs of each batch that a leader has made, by its stamp."""
-        self.stamps: list[bytes] = [b""]
+        self.revisions: list[bytes] = [b""]
         """Of the batches that took effect, in order."""
         self.sessions: set[bytes] = set()
         """Those that are open in the latest store. After a restore it lacks the older ones."""
@@ -83,22 +83,22 @@ class Books:
         """The runs whose answers are stored, by account and idempotency key."""
         self.jobs.clear()
 
-    def note_batch(self, stamp: bytes, writes: Writes, member: str) -> None:
+    def note_batch(self, revision: bytes, writes: Writes, member: str) -> None:
         """Each member reports each batch that takes effect, also again after a restart."""
-        if stamp <= self.stamps[-1]:
-            if self.stamps[bisect_left(self.stamps, stamp)] != stamp:
-                self._history.violate("all members have one log", f"only {member} applies {stamp.hex()}")
+        if revision <= self.revisions[-1]:
+            if self.revisions[bisect_left(self.revisions, revision)] != revision:
+                self._history.violate("all members have one log", f"only {member} applies {revision.hex()}")
             return
-        self.stamps.append(stamp)
+        self.revisions.append(revision)
         for key, value in writes.keys.items():
             if key.startswith(SESSIONS):
                 (self.sessions.discard if value is None else self.sessions.add)(key.removeprefix(SESSIONS))
         if (token := writes.keys.get(LAST_TOKEN)) is not None:
-            self._tokens[stamp] = int.from_bytes(token)
-        index = int.from_bytes(stamp)
+            self._tokens[revision] = int.from_bytes(token)
+        index = int.from_bytes(revision)
         if PAUSES in writes.keys:
             self._is_paused = writes.keys[PAUSES] is not None
-        for place, run in enumerate(self.proposed[stamp]):
+        for place, run in enumerate(self.proposed[revision]):
             if self._is_paused and (run.result is not None or isinstance(run.order, Notice)):
                 self._history.violate("a pause holds timers, sent messages and results", str(run))
             if isinstance(source := run.order.source, int):
@@ -108,13 +108,13 @@ class Books:
             self.effects[index, place] = run
             self._enter(run)
 
-    def go_back(self, stamp: bytes) -> None:
+    def go_back(self, revision: bytes) -> None:
         """Takes back the effects after this batch."""
-        index = int.from_bytes(stamp)
+        index = int.from_bytes(revision)
         self._history.go_back(index)
         self.effects = {at: run for at, run in self.effects.items() if at[0] <= index}
-        self.stamps = [each for each in self.stamps if each <= stamp]
-        self._tokens = {at: token for at, token in self._tokens.items() if at <= stamp}
+        self.revisions = [each for each in self.revisions if each <= revision]
+        self._tokens = {at: token for at, token in self._tokens.items() if at <= revision}
         self.sessions.clear()
         self.restores += 1
         self._clear()

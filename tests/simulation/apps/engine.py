@@ -69,7 +69,7 @@ class Engine(PipelineObserver):
     def _note_batch(self, writes: Writes | None) -> None:
         self._futile = 0
         if writes is not None and not self._node.is_stranger:
-            self._world.books.note_batch(self._store.stamp, writes, self._node.name)
+            self._world.books.note_batch(self._store.revision, writes, self._node.name)
             if any(key.startswith(CHANGES) for key in writes.keys):
                 self._check_feeds()
 
@@ -142,11 +142,11 @@ class Engine(PipelineObserver):
             self._world.violate("a client keeps to its cluster", f"another cluster has run {runs[0]}")
         if self._node.is_stranger:
             return
-        self._world.books.proposed[batch.stamp] = runs
-        while self._open and self._open[0] <= self._store.stamp:
+        self._world.books.proposed[batch.revision] = runs
+        while self._open and self._open[0] <= self._store.revision:
             self._open.popleft()
         if runs:
-            self._open.append(batch.stamp)
+            self._open.append(batch.revision)
         if len(self._open) > OPEN_BATCHES_MAX + 1:  # the last transaction may not have fitted its batch
             self._world.violate("the open batches have a limit", f"{self._node.name} has {len(self._open)}")
 

@@ -11,7 +11,7 @@ from itertools import count, cycle, islice
 
 from casty import ActorFailedError, Client, StoreFullError
 from casty.replicated.leader.delivery import SLOW_ATTEMPTS
-from casty.replicated.protocol.requests import SET_ASIDE, TIME_LIMIT
+from casty.replicated.protocol.requests import POISON_MESSAGE, TIME_LIMIT
 from casty.replicated.store import keys as store_keys
 from tests.replicated.inside import store_of
 from tests.simulation.apps import health, load
@@ -103,7 +103,7 @@ def _require_outcome(
 def _dead_letters(world: World, name: str) -> list[str]:
     """The types of their errors."""
     stores = [store_of(node.started) for node in world.running(world.members)]
-    letters = max(stores, key=lambda store: store.stamp).data.with_prefix(
+    letters = max(stores, key=lambda store: store.revision).data.with_prefix(
         store_keys.prefix_of(store_keys.DEAD, name)
     )
     return [store_keys.DeadLetterRecord.decode(letter).error.partition(":")[0] for _, letter in letters]
@@ -130,7 +130,7 @@ def crashes(world: World) -> None:
     world.healthy_since = math.inf
     before, restarts_after = world.counts["crashes in a message"], world.restarts_after
     world.restarts_after = partial(world.rng.uniform, 0.1, world.rng.choice((0.1, 3.0)))
-    with _attack(world, "crash", world.rng.choice(WAYS), 1, SET_ASIDE):
+    with _attack(world, "crash", world.rng.choice(WAYS), 1, POISON_MESSAGE):
         began = world.clock.now
         world.until("a message that ends processes is set aside", lambda: world.has_set_aside, "no log says so")
         health.require_service(world)

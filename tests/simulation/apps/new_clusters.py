@@ -40,17 +40,17 @@ def restore(world: World) -> None:
     if backup is None:
         world.fail("a healed cluster can be backed up", world.trace[-1])
     snapshot, data = backup
-    stamp = _stamp_in(data)
+    revision = _revision_in(data)
     world.commands.read(needed, snapshot.last_included_index, "the backup")
-    world.history.read(needed_batch, int.from_bytes(stamp), "the backup")
+    world.history.read(needed_batch, int.from_bytes(revision), "the backup")
     is_paused, log = log_of_restore(snapshot, lambda offset, size: data[offset : offset + size])
-    world.books.proposed |= {Batch.decode(entry.data).stamp: [] for entry in log}
+    world.books.proposed |= {Batch.decode(entry.data).revision: [] for entry in log}
     world.restart(world.clients[0])  # so that it has a session that the backup lacks
     for is_sibling in (False, True)[: world.rng.choice((1, 1, 2))]:
         repeat_orders()
         world.wait(world.rng.uniform(0, 3))
         _lose_all_members(world)
-        world.go_back(snapshot.last_included_index, stamp)
+        world.go_back(snapshot.last_included_index, revision)
         _begin_again(world, world.rng.choice(world.members), (snapshot.last_included_term, snapshot, data, log))
         if is_paused:
             world.wait(world.rng.uniform(0, 2))
@@ -67,7 +67,7 @@ async def _resume(node: Node) -> None:
     await ask(node.started, {"op": "resume", "name": ""}, 5.0)
 
 
-def _stamp_in(data: bytes) -> bytes:
+def _revision_in(data: bytes) -> bytes:
     """That of the store in the data of a snapshot."""
 
     def read(offset: int, size: int) -> bytes:
@@ -75,7 +75,7 @@ def _stamp_in(data: bytes) -> bytes:
 
     store = Store()
     store.load(read_chunks(read, *read_contents(read, len(data)).store))()
-    return store.stamp
+    return store.revision
 
 
 async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
@@ -103,9 +103,11 @@ def recover(world: World) -> None:
     base = base_after(snapshot).index
     terms = {index: at.term for index, (at, _) in world.positions.items()}
     kept = [index for index, entry in enumerate(log, base + 1) if terms.get(index) == entry.term]
-    stamps = {Batch.decode(entry.data).stamp for entry in log if is_batch(entry)} & set(world.books.stamps)
+    revisions = {Batch.decode(entry.data).revision for entry in log if is_batch(entry)} & set(
+        world.books.revisions
+    )
     # The rest of this log was not committed, and may take effect now.
-    world.go_back(max(kept, default=base), max(stamps, default=_stamp_in(data)))
+    world.go_back(max(kept, default=base), max(revisions, default=_revision_in(data)))
     _begin_again(world, host, remains)
 
 

@@ -325,11 +325,11 @@ class World(Computers[Node]):
         if (first := self.positions.setdefault(at.index, (at, count))) != (at, count):
             self.violate("members have equal states", f"{node.name} has {at, count}, and another one {first}")
 
-    def go_back(self, index: int, stamp: bytes) -> None:
+    def go_back(self, index: int, revision: bytes) -> None:
         """All members have ended. A new cluster begins with the commands up to this index, and the batches up
         to this stamp."""
         self.commands.go_back(index)
-        self.books.go_back(stamp)
+        self.books.go_back(revision)
         self.positions = {at: position for at, position in self.positions.items() if at <= index}
         self.forgets_until = math.inf
         self.lost_leases += [lease for _, lease in self.holders.values() if lease.token > self.books.last_token]

@@ -15,7 +15,7 @@ from casty import DistributedActorSystem
 async def serve(system: DistributedActorSystem) -> AsyncIterator[Callable[[], dict[str, Any]]]:
     """Runs the node. An order without a webhook ends within the run, and so does a job that fails often."""
     shop.DELIVERY_TIME = timedelta(seconds=20)
-    shop.Call.pause_max = 2.0
+    shop.Call.max_retry_delay = 2.0
     shop.setup(system)
     async with system:
         yield dict

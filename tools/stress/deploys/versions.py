@@ -144,6 +144,6 @@ SHOP: Final = (
     .after("from typing import", *IMPORTS)
     .edit("max_attempts = 4", "")
     .edit("type Outcome", "# ---- Unions\n\ntype Outcome")
-    .after("timeout = 5", "pause = pause_max = 0.5")
+    .after("timeout = 5", "retry_delay = max_retry_delay = 0.5")
 )
 """The example, with the imports that edits need. Its jobs never give up, so they can wait during a deploy."""
