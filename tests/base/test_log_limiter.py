@@ -84,7 +84,7 @@ async def test_a_seed_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixtu
             assert len(lines(caplog, f"{listener.address} cannot be reached: ")) == 1
             await listener.listen()
             peer = await listener.greeted()
-            await until(lambda: routes_of(a).dialled)
+            await until(lambda: routes_of(a).dialed)
             await listener.deafen()
             peer.close()
             await until(lambda: len(lines(caplog, f"{listener.address} cannot be reached: ")) == 2)
@@ -170,7 +170,7 @@ async def test_actors_with_the_same_name_are_logged_once(caplog: pytest.LogCaptu
     async with client(node_id="a") as a, client(a, node_id="b") as b, client(a, node_id="c") as c:
         for each in (a, b):
             await each.spawn(Echo, name="echo")
-        await until(lambda: len(routes_of(c).dialled) == 2)
+        await until(lambda: len(routes_of(c).dialed) == 2)
         for _ in range(3):
             await c.lookup("echo")
     assert len(lines(caplog, "several nodes have an actor named 'echo': a, b")) == 1

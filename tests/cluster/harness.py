@@ -95,7 +95,7 @@ async def pair(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, Di
 
 def dialled(here: DistributedActorSystem, there: str, lane: str = "actor") -> Connection:
     """The connection that one node dialled to the other."""
-    return routes_of(here).dialled[NodeId(there), lane]
+    return routes_of(here).dialed[NodeId(there), lane]
 
 
 def accepted(here: DistributedActorSystem, there: str, lane: str = "actor") -> Connection:
@@ -125,7 +125,7 @@ async def meshed(*nodes: DistributedActorSystem) -> None:
     def reached(here: DistributedActorSystem) -> set[str]:
         return {
             who
-            for (who, lane), connection in routes_of(here).dialled.items()
+            for (who, lane), connection in routes_of(here).dialed.items()
             if lane == "actor" and connection.is_open
         }
 

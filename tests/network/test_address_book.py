@@ -61,10 +61,10 @@ def test_a_node_that_says_hello_is_dialled_at_once() -> None:
         now = known.next_due() or 0.0
     known.due(now)
     known.failed(Dial(ONE, "actor"), now)
-    known.greet(A, ONE, member=True, now=now + 1)
+    known.record_hello(A, ONE, member=True, now=now + 1)
     assert Dial(ONE, "actor") in known.due(now + 1)
     known.failed(Dial(ONE, "actor"), now + 1)
-    known.greet(A, ONE, member=True, now=now + 2)
+    known.record_hello(A, ONE, member=True, now=now + 2)
     assert Dial(ONE, "actor") not in known.due(now + 2)  # not each time: these two do not get on
     assert Dial(ONE, "actor") in known.due(now + 7)
 
@@ -72,7 +72,7 @@ def test_a_node_that_says_hello_is_dialled_at_once() -> None:
 def test_a_node_that_others_follow_is_dialled_at_once() -> None:
     """PEER-2, PEER-15: otherwise a client finds the new leader only after a long pause."""
     known = book(ONE)
-    known.greet(A, ONE, member=True, now=0.0)
+    known.record_hello(A, ONE, member=True, now=0.0)
     now = 0.0
     for _ in range(12):
         for dial in known.due(now):
@@ -104,11 +104,11 @@ def test_a_long_connection_resets_the_pause() -> None:
 def test_members_dial_members_on_both_lanes_and_others_on_one() -> None:
     """PEER-6: only members have a raft lane."""
     known = book(member=True)
-    known.greet(A, ONE, member=True, now=0.0)
-    known.greet(B, TWO, member=False, now=0.0)
+    known.record_hello(A, ONE, member=True, now=0.0)
+    known.record_hello(B, TWO, member=False, now=0.0)
     assert known.due(0.0) == [Dial(ONE, "actor"), Dial(ONE, "raft"), Dial(TWO, "actor")]
     outside = book()
-    outside.greet(A, ONE, member=True, now=0.0)
+    outside.record_hello(A, ONE, member=True, now=0.0)
     assert outside.due(0.0) == [Dial(ONE, "actor")]
 
 
@@ -118,17 +118,17 @@ def test_the_address_in_a_nodes_own_hello_has_priority() -> None:
     known.learn(A, ONE, 0.0)
     known.learn(A, TWO, 0.0)
     assert known.known() == [(A, TWO)]
-    known.greet(A, THREE, member=False, now=0.0)
+    known.record_hello(A, THREE, member=False, now=0.0)
     known.learn(A, ONE, 0.0)
     assert known.known() == [(A, THREE)]
-    known.greet(A, Address("0.0.0.0", 5), member=False, now=0.0)
+    known.record_hello(A, Address("0.0.0.0", 5), member=False, now=0.0)
     assert known.known() == [(A, THREE)]
 
 
 def test_a_connected_node_that_cannot_be_dialled_is_remembered() -> None:
     """PEER-13."""
     known = book()
-    known.greet(A, ONE, member=False, now=0.0)
+    known.record_hello(A, ONE, member=False, now=0.0)
     for now in range(0, 2 * int(FORGET_PEER_AFTER), 100):
         known.record_contact(A, now)
         known.due(now)
@@ -142,11 +142,11 @@ def test_a_member_is_dialled_while_another_process_has_its_node_id() -> None:
     """PEER-18: "where it was last connected, in the lane raft", until it is connected again."""
     known = book(member=True)
     member, other = server(A), server(A, store=2)
-    known.greet(A, ONE, member=True, now=0.0)
+    known.record_hello(A, ONE, member=True, now=0.0)
     known.arrived(member)
     known.keep([member])
     known.departed(member, 1.0)
-    known.greet(A, TWO, member=True, now=1.0)
+    known.record_hello(A, TWO, member=True, now=1.0)
     known.arrived(other)
     for lane in ("actor", "raft"):
         known.opened(A, Dial(TWO, lane), 1.0)
@@ -162,7 +162,7 @@ def test_a_member_that_was_connected_for_a_moment_is_dialled_there() -> None:
     known = book(member=True)
     member, other = server(A), server(A, store=2)
     for process, address in ((member, ONE), (other, TWO)):
-        known.greet(A, address, member=True, now=0.0)
+        known.record_hello(A, address, member=True, now=0.0)
         known.arrived(process)
         known.departed(member, 0.1)
     for lane in ("actor", "raft"):
@@ -174,7 +174,7 @@ def test_a_member_that_was_connected_for_a_moment_is_dialled_there() -> None:
 def test_a_member_is_dialled_where_a_peer_list_has_it_while_another_process_has_its_node_id() -> None:
     """PEER-18: "or where a PEER_LIST has its node id"; this node was never connected with the member."""
     known = book(member=True)
-    known.greet(A, TWO, member=True, now=0.0)
+    known.record_hello(A, TWO, member=True, now=0.0)
     known.arrived(server(A, store=2))
     for lane in ("actor", "raft"):
         known.opened(A, Dial(TWO, lane), 0.0)
@@ -190,7 +190,7 @@ def test_the_places_of_many_servers_do_not_displace_those_of_members() -> None:
     known = book(member=True)
     known.keep([server(A)])
     for number in range(PEERS_MAX + 10):
-        known.greet(A, ONE if number == 0 else TWO, member=True, now=0.0)
+        known.record_hello(A, ONE if number == 0 else TWO, member=True, now=0.0)
         one = ServerId(A, StoreId(number.to_bytes(16)))
         known.arrived(one if number else server(A))
         known.departed(one if number else server(A), 0.0)
@@ -203,7 +203,7 @@ def test_nodes_that_said_hello_are_dialled_before_those_from_peer_lists() -> Non
     known = book(ONE)
     for number in range(100):
         known.learn(NodeId(f"invented-{number}"), Address("nowhere", number + 1), 0.0)
-    known.greet(B, TWO, member=False, now=0.0)
+    known.record_hello(B, TWO, member=False, now=0.0)
     known.learn(C, THREE, 0.0)
     known.keep([server(C)])
     first = known.due(0.0)
@@ -233,7 +233,7 @@ def test_an_address_with_an_open_connection_is_not_dialled_again() -> None:
     dial = known.due(0.0)[0]
     known.learn(B, ONE, 0.0)
     known.opened(A, dial, 0.0)
-    known.greet(A, ONE, member=False, now=0.0)
+    known.record_hello(A, ONE, member=False, now=0.0)
     assert known.due(1.0) == []
     assert known.next_due() is None
     known.learn(C, ONE, 1.0)
@@ -265,7 +265,7 @@ def test_peers_and_attempts_are_bounded() -> None:
     assert known.due(0.0) == []
     assert known.next_due() is None
     for number in range(2 * PEERS_MAX):
-        known.greet(NodeId(f"g{number}"), Address("third", number + 1), member=False, now=0.0)
+        known.record_hello(NodeId(f"g{number}"), Address("third", number + 1), member=False, now=0.0)
     assert len(known.known()) == PEERS_MAX
     assert A in dict(known.known())
     for number in range(6 * PEERS_MAX):
@@ -278,8 +278,8 @@ def test_peers_and_attempts_are_bounded() -> None:
 def test_an_unreachable_node_is_forgotten_unless_it_is_a_seed_or_member() -> None:
     """PEER-2: after ten minutes without a connection."""
     known = book(ONE)
-    known.greet(A, TWO, member=True, now=0.0)
-    known.greet(B, THREE, member=True, now=0.0)
+    known.record_hello(A, TWO, member=True, now=0.0)
+    known.record_hello(B, THREE, member=True, now=0.0)
     known.keep([server(A)])
     dial = Dial(THREE, "actor")
     known.opened(B, dial, 5.0)
@@ -295,7 +295,7 @@ def test_an_unreachable_node_is_forgotten_unless_it_is_a_seed_or_member() -> Non
 def test_a_client_that_has_gone_is_forgotten_soon() -> None:
     """PEER-2: nodes would otherwise dial each command of an operator for ten minutes."""
     known = book()
-    known.greet(A, ONE, member=False, now=0.0)
+    known.record_hello(A, ONE, member=False, now=0.0)
     known.learn(B, TWO, 0.0)
     known.due(FORGET_CLIENT_AFTER)
     assert set(dict(known.known())) == {A, B}
@@ -306,7 +306,7 @@ def test_a_client_that_has_gone_is_forgotten_soon() -> None:
 def test_a_node_with_one_open_lane_is_reachable() -> None:
     """PEER-2: its other lane is dialled again."""
     known = book(member=True)
-    known.greet(A, ONE, member=True, now=0.0)
+    known.record_hello(A, ONE, member=True, now=0.0)
     actor, raft = known.due(0.0)
     known.opened(A, actor, 0.0)
     known.opened(A, raft, 0.0)

@@ -112,7 +112,7 @@ async def test_two_names_for_one_node_give_one_connection() -> None:
             await until(lambda: address_book_of(b).next_due() is None)
             await a.spawn(Echo, name="echo")
             assert await b.ref("echo", node="a").ask(1) == 1
-            assert len(routes_of(b).dialled) == 1
+            assert len(routes_of(b).dialed) == 1
             await until(lambda: len(routes_of(a).accepted) == 1)
 
 

@@ -102,7 +102,7 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
 
         async with await asyncio.start_server(forward, "127.0.0.1", port):
             ref, sent = a.ref("keeper", node="b"), 0
-            while ("b", "actor") not in routes_of(a).dialled or sent < 100:
+            while ("b", "actor") not in routes_of(a).dialed or sent < 100:
                 await ref.send(sent)
                 sent += 1
                 await asyncio.sleep(0)

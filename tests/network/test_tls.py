@@ -216,7 +216,7 @@ async def test_the_name_of_the_host_can_be_checked(ca: Authority) -> None:
         strict = TLS(mine.cert, mine.key, mine.ca, check_hostname=True)
         async with client(a, node_id="b", tls=strict) as b:
             await fails_to_dial(b)
-            assert not routes_of(b).dialled
+            assert not routes_of(b).dialed
 
 
 async def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:

@@ -115,7 +115,7 @@ async def test_a_node_lost_in_the_middle_of_a_lookup_counts_as_a_no() -> None:
     """Rule 31."""
     async with Listener() as listener, client(listener.address, node_id="b") as b:
         peer = await listener.greeted("slow")
-        await until(lambda: ("slow", "actor") in routes_of(b).dialled)
+        await until(lambda: ("slow", "actor") in routes_of(b).dialed)
         looking = asyncio.create_task(b.lookup("x", timeout=20))
         assert (await peer.next()).type == p.LOOKUP_REQ
         await listener.deafen()

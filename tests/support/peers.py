@@ -247,7 +247,7 @@ async def dialling(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem
     """Node "a" with these options, which has dialled "peer" at the listener."""
     async with Listener() as listener, client(listener.address, node_id="a", **options) as a:
         peer = await listener.greeted()
-        await until(lambda: ("peer", "actor") in routes_of(a).dialled)
+        await until(lambda: ("peer", "actor") in routes_of(a).dialed)
         yield a, peer, listener
 
 

@@ -36,7 +36,7 @@ async def test_a_leader_does_not_add_a_server_that_has_joined_another_cluster() 
         cluster(1, node_id="theirs") as (theirs,),
         node(ours, node_id="new", join_only=True) as new,
     ):
-        await until(lambda: ("new", "raft") in routes_of(ours).dialled)
+        await until(lambda: ("new", "raft") in routes_of(ours).dialed)
         before = raft_host_of(ours).cluster.configuration
         mesh_of(new).learn([("theirs", str(theirs.listen))])
         mesh_of(theirs).learn([("new", str(new.listen))])

@@ -55,12 +55,12 @@ async def test_two_processes_of_one_id_do_not_displace_each_other(
     ):
         await within(n3.wait_ready())
         await meshed(n1, n2, n3)
-        routes = [*routes_of(n3).accepted.values(), *routes_of(n3).dialled.values()]
+        routes = [*routes_of(n3).accepted.values(), *routes_of(n3).dialed.values()]
         assert {connection.node_id for connection in routes} == {"n1", "n2"}
         attempts = address_book_of(learner)._attempts.values()
         await until(lambda: max((each.failures for each in attempts), default=0) >= 4, "four refusals")
         assert not routes_of(learner).accepted
-        assert not routes_of(learner).dialled
+        assert not routes_of(learner).dialed
         assert all(connection.is_open for connection in routes)
 
 
