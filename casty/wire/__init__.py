@@ -1,6 +1,6 @@
-"""The wire format: `frames` splits a byte stream into frames, and `messages` decodes a frame into a message.
+"""The wire format: `frames` splits a byte stream into frames, and `messages` decodes them into messages.
 
-Nothing here does I/O. `casty.base._protocol` has the numbers and tables of the specification.
+This package performs no I/O. The specification's constants and tables are in `casty.base._protocol`.
 """
 
 from typing import Final
@@ -8,4 +8,4 @@ from typing import Final
 from casty.base import _protocol
 
 VERSION: Final = _protocol.PROTOCOL_VERSION
-"""The version of the protocol. Every hello contains it."""
+"""The protocol version, which nodes exchange in the handshake."""

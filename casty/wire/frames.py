@@ -1,8 +1,8 @@
-"""Encodes frames (`encode_frame`) and splits a byte stream into frames (`FrameDecoder`).
+"""Encode frames, and split a byte stream into frames.
 
-A frame is a type, a name and a payload, with their lengths. `FrameDecoder.receive_data` takes bytes as they
-arrive, and `next_frame` returns one frame at a time. So a valid frame before an invalid one is still delivered,
-and the size limit can change between two frames.
+A frame consists of a type, a length-prefixed name and a length-prefixed payload. Feed incoming bytes to
+`FrameDecoder.receive_data`, then call `next_frame` repeatedly. Because frames are parsed one at a time, those
+that precede an invalid frame are still delivered, and the size limit can change between frames.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from casty.errors import MessageTooLargeError, ProtocolError
 _HEAD: Final = Struct("!BH")
 _LENGTH: Final = Struct("!I")
 _OVERHEAD: Final = 7
-"""The bytes of a frame in addition to name and payload."""
+"""Bytes used by a frame's type and its two length fields."""
 _NAME_BYTES_MAX: Final = 0xFFFF
 _FORMAT_BYTES_MAX: Final = 0xFFFF_FFFF
-"""The payload of a frame of this size fits its length field."""
+"""The largest size that the 32-bit payload length field can represent."""
 
 
 class Frame(NamedTuple):
-    """One frame. The type determines the meaning of name and payload. Unknown types are allowed here."""
+    """A protocol frame. Its type, which is not validated here, determines what the name and payload mean."""
 
     type: int
     name: str
@@ -32,9 +32,10 @@ class Frame(NamedTuple):
 
 
 def encode_frame(type: int, name: str, payload: bytes, frame_bytes_max: int = _FORMAT_BYTES_MAX) -> bytes:
-    """The bytes of one frame (FRAME-1). Raises `MessageTooLargeError` if they or the name are too many."""
+    """Encode one frame (FRAME-1). Raise `MessageTooLargeError` if the frame or its name is too long."""
     name_bytes = name.encode()
-    name_length, length = len(name_bytes), len(payload)
+    name_length = len(name_bytes)
+    length = len(payload)
     size = _OVERHEAD + name_length + length
     if name_length > _NAME_BYTES_MAX:
         raise MessageTooLargeError(
@@ -47,30 +48,30 @@ def encode_frame(type: int, name: str, payload: bytes, frame_bytes_max: int = _F
 
 
 class FrameDecoder:
-    """Splits a stream of bytes into frames. After an error it ignores further bytes and raises that error
-    again.
+    """An incremental parser that splits a byte stream into frames.
 
-    `frame_bytes_max` includes header and name, and may change between two calls. Memory is allocated only for
-    bytes that have arrived, not for announced lengths.
+    `frame_bytes_max` limits the whole frame, including its header and name, and may be changed between calls.
+    Memory is allocated only for bytes actually received, never for a declared length. After an error, the
+    decoder discards further input and keeps raising that error.
     """
 
     __slots__ = ("_buffer", "_error", "_needed", "_start", "frame_bytes_max", "has_more")
 
     def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX) -> None:
         self.frame_bytes_max = frame_bytes_max
-        # The bytes of one read while it contains complete frames, so that only payloads are copied. A bytearray
-        # while a frame is incomplete, because it grows in place, also with many small reads.
+        # Normally the bytes object from the last read, so that only payloads are copied. A frame that spans
+        # reads switches this to a bytearray, which grows cheaply even with many small reads.
         self._buffer: bytes | bytearray = b""
         self._start = 0  # where the next frame begins in the buffer; 0 in a bytearray
-        # Bytes of that frame that must arrive before it is worth another look. More than this only until a
-        # frame in a bytearray is complete.
+        # Don't parse again until this many bytes of the next frame have arrived. This exceeds the header
+        # size only while we wait for the rest of a partial frame.
         self._needed = _HEAD.size
         self._error: ProtocolError | None = None
         self.has_more = False
-        """After `next_frame` has returned a frame: whether bytes of the next one have arrived."""
+        """Whether any bytes remained buffered when `next_frame` last returned a frame."""
 
     def receive_data(self, data: Buffer) -> None:
-        """Adds bytes from the stream. `next_frame` raises the errors in them."""
+        """Buffer incoming bytes. They are not validated until `next_frame` is called."""
         if self._error is not None:
             return
         buffer = self._buffer
@@ -85,9 +86,12 @@ class FrameDecoder:
             self._start = 0
 
     def next_frame(self) -> Frame | None:
-        """The next complete frame, or None before it has arrived. After a `ProtocolError`, every call raises
-        it."""
-        buffer, start = self._buffer, self._start
+        """Return the next complete frame, or None if more data is needed.
+
+        Raises `ProtocolError` for an invalid frame, and again on every later call.
+        """
+        buffer = self._buffer
+        start = self._start
         size = len(buffer)
         if size - start < self._needed:
             if self._error is not None:
@@ -118,14 +122,13 @@ class FrameDecoder:
 
     @property
     def buffered_bytes(self) -> int:
-        """The bytes that have arrived, and that no returned frame has had."""
+        """The number of bytes received but not yet returned in a frame."""
         return len(self._buffer) - self._start
 
     def receive_eof(self) -> str | None:
-        """Describes an incomplete frame at the end of the stream: "stream ended after 3 of 11 bytes"; else
-        None.
+        """Describe the truncated frame at the end of the stream, or return None if the stream ended cleanly.
 
-        Call it after `next_frame` has returned None.
+        Call this only after `next_frame` has returned None.
         """
         buffer = self._buffer[self._start : self._start + _HEAD.size + _NAME_BYTES_MAX + 4]
         arrived = self.buffered_bytes
@@ -140,13 +143,13 @@ class FrameDecoder:
         return f"stream ended after {arrived:,} of {size:,} bytes"
 
     def _wait_for(self, needed: int) -> None:
-        """Waits for `needed` bytes of the frame. Raises if this exceeds the limit."""
+        """Defer parsing until `needed` bytes have arrived. Raise `ProtocolError` if that exceeds the limit."""
         if needed > self.frame_bytes_max:
             raise self._too_large(f"at least {needed:,} bytes")
         self._needed = needed
 
     def _take_assembled(self, buffer: bytearray, name: str, payload_start: int, end: int) -> Frame:
-        """Returns a frame that arrived in pieces. The rest of the bytes goes into a new buffer."""
+        """Extract a frame that spanned several reads, and move the remaining bytes to a new buffer."""
         with memoryview(buffer) as view:
             frame = Frame(view[0], name, bytes(view[payload_start:end]))
             self._buffer = bytes(view[end:])

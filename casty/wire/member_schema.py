@@ -1,4 +1,4 @@
-"""`Schema` says which commands a member can read: its state machines, types and classes (spec PEER-16)."""
+"""The schema that a member advertises so that others know which log commands it can read (spec PEER-16)."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from casty.values.packing import is_array, is_map, pack, unpack
 from casty.values.records import LOOSE, UNSET, record_fields
 
 BYTES_MAX: Final = 1 << 18
-"""A schema that would be longer is sent without its types (spec PEER-16)."""
+"""Maximum size of an encoded schema. A larger schema is sent without its types (spec PEER-16)."""
 
 CALLBACK: Final = ""
 STORE: Final = "$store4"
 """The names of the two state machines that a member can have."""
 
 MACHINES_V0_2: Final = frozenset({"$leases", "$replicas"})
-"""The members of that version tell these. Their commands have headers, which look like unreadable batches."""
+"""State machines advertised by Casty 0.2, whose command headers look like corrupt batches to later versions."""
 
 STORE_V0_3: Final = "$store"
 """The name of the store in Casty 0.3, which cannot read the requests and records of later versions."""
 
 _TYPED: Final = (p.EXT_DATACLASS, p.EXT_ENUM, p.EXT_MEMBER)
-"""The extension values whose bodies begin with the name of a type."""
+"""Codes of the msgpack extensions whose body starts with a type name."""
 
 
 class Fields(NamedTuple):
-    """The fields of a dataclass."""
+    """The required and optional field names of a dataclass, as advertised by a member."""
 
     needed: frozenset[str]
-    """A command without one of them cannot be read."""
+    """The fields that a command must contain to be readable."""
     others: frozenset[str]
 
     def unmarked(self, fields: Mapping[Any, Any]) -> dict[str, object]:
-        """The fields of a command, without the optional ones that this class does not have (spec COMMIT-8)."""
+        """Return a command's fields, minus metadata and optional fields this class lacks (spec COMMIT-8)."""
         plain = {
             name: value
             for name, value in fields.items()
@@ -49,36 +49,44 @@ class Fields(NamedTuple):
         return plain | {name: unpack(fields[name + OPTIONAL]) for name in sorted(known)}
 
     def problem(self, fields: Any) -> str | None:
-        """Why these fields of a command cannot be read; None if they can."""
+        """Return the reason why the member cannot decode a dataclass with these fields, or None."""
         if not is_map(fields):
             return "no such dataclass"
-        if unknown := fields.keys() - self.needed - self.others:
+        unknown = fields.keys() - self.needed - self.others
+        if unknown:
             return f"no field {_listed(unknown)}"
         missing = self.needed - fields.keys()
-        return f"the command has no field {_listed(missing)}" if missing else None
+        if missing:
+            return f"the command has no field {_listed(missing)}"
+        return None
 
 
 class Values(NamedTuple):
-    """The values of an enum, as far as they are integers or strs."""
+    """The integer and string values of an enum, as advertised by a member."""
 
     values: frozenset[int | str]
 
     def problem(self, value: object) -> str | None:
-        """Why this value in a command cannot be read; None if it can."""
+        """Return the reason why the member cannot decode this enum value, or None."""
         is_known = type(value) not in (int, str) or value in self.values
-        return None if is_known else f"no value {shown(value)}"
+        if is_known:
+            return None
+        return f"no value {shown(value)}"
 
 
 class Bits(NamedTuple):
-    """The bits that the flags of an enum have together."""
+    """The bitwise OR of all values of a `Flag` enum, as advertised by a member."""
 
     bits: int
 
     def problem(self, value: Any) -> str | None:
-        """Why this combination in a command cannot be read; None if it can."""
+        """Return the reason why the member cannot decode this combination of flags, or None."""
         if type(value) is not int:
             return "no such flags"
-        return f"no flag {value & ~self.bits}" if value & ~self.bits else None
+        unknown = value & ~self.bits
+        if unknown:
+            return f"no flag {unknown}"
+        return None
 
 
 class Names(NamedTuple):
@@ -87,16 +95,19 @@ class Names(NamedTuple):
     names: frozenset[str]
 
     def problem(self, name: object) -> str | None:
-        """Why this member or these flags cannot be read; None if they can."""
-        unknown = {each for each in (name if is_array(name) else [name]) if type(each) is str} - self.names
-        return f"no member {_listed(unknown)}" if unknown else None
+        """Return the reason why this enum member name or list of flag names cannot be decoded, or None."""
+        names = name if is_array(name) else [name]
+        unknown = {each for each in names if type(each) is str} - self.names
+        if unknown:
+            return f"no member {_listed(unknown)}"
+        return None
 
 
 class AnyFields(NamedTuple):
-    """The fields of a dataclass that converts other ones in `migrate`."""
+    """Describes a dataclass with a `migrate` hook, which is assumed to accept any fields."""
 
     def problem(self, fields: object) -> str | None:
-        """Nothing is known to be missing."""
+        """Return None, because the `migrate` hook may be able to convert any fields."""
         return None
 
 
@@ -104,44 +115,47 @@ type Shape = Fields | Values | Bits
 
 
 class ClassSchema(NamedTuple):
-    """A class of replicated actors."""
+    """The description of a replicated actor class in a member's schema."""
 
     name: str
     messages: frozenset[str] | None
-    """The names of the types that it takes; None for any."""
+    """The wire names of the message types that the actor accepts, or None if it accepts any type."""
     attributes: frozenset[str]
     migrates: bool
 
     def packable(self) -> list[object]:
-        """The class as a schema holds it."""
+        """Convert this description to a list that msgpack can encode."""
         messages = None if self.messages is None else sorted(self.messages)
         return [self.name, messages, sorted(self.attributes), self.migrates]
 
     @classmethod
     def of(cls, packed: Any) -> ClassSchema:
-        """The class in a schema. Raises TypeError or ValueError."""
+        """Parse the output of `packable`. Raise `TypeError` or `ValueError` if it is malformed."""
         name, messages, attributes, migrates = packed
         taken = None if messages is None else frozenset(map(str, messages))
         return cls(str(name), taken, frozenset(map(str, attributes)), bool(migrates))
 
 
 class Schema(NamedTuple):
-    """The commands that one member can read."""
+    """A member's state machines, types and actor classes, which determine the log commands it can read."""
 
     machines: frozenset[str]
-    """The names of its state machines."""
+    """The names of the member's state machines."""
     types: Mapping[str, Shape] | None
-    """The dataclasses and enums by name; None if the member does not say."""
+    """Dataclasses and enums by wire name, or None if the member did not advertise them."""
     classes: Mapping[str, ClassSchema] = MappingProxyType({})
-    """The classes of replicated actors, by the name of their actors."""
+    """Replicated actor classes, by actor type."""
     migrating: frozenset[str] = frozenset()
-    """The dataclasses that have `migrate`; empty without classes."""
+    """The dataclasses that define `migrate`. Empty if the node has no replicated actor classes."""
     members: Mapping[str, frozenset[str]] = MappingProxyType({})
-    """The names of the members of each enum; empty without classes."""
+    """The member names of each enum. Empty if the node has no replicated actor classes."""
 
     @property
     def has_state(self) -> bool:
-        """Whether it has a state of the user. If not, it keeps the values for an apply callback."""
+        """Whether the member has replicated actors or an apply callback.
+
+        A member with neither retains committed values in case a callback is set later.
+        """
         return bool(self.classes) or CALLBACK in self.machines
 
     @classmethod
@@ -151,7 +165,7 @@ class Schema(NamedTuple):
         types: Mapping[str, type],
         classes: Mapping[str, ClassSchema] | None = None,
     ) -> Schema:
-        """The schema of a node with these state machines, types and classes."""
+        """Build the schema of a node from its state machines, types and replicated actor classes."""
         migrating = frozenset(name for name, kind in types.items() if classes and has_migrate(kind))
         shapes = {name: _shape_of(kind) for name, kind in types.items()}
         members = {
@@ -162,7 +176,7 @@ class Schema(NamedTuple):
         return cls(frozenset(machines), shapes, classes or {}, migrating, members)
 
     def encode(self) -> bytes:
-        """The schema as other members get it (spec PEER-16)."""
+        """Serialize the schema for other members, omitting the types if it is too large (spec PEER-16)."""
         machines = sorted(self.machines)
         classes = {name: actor.packable() for name, actor in sorted(self.classes.items())}
         members = {name: sorted(names) for name, names in sorted(self.members.items())}
@@ -172,17 +186,17 @@ class Schema(NamedTuple):
             data = pack([machines, types, *more])
             if len(data) <= BYTES_MAX:
                 return data
-        members.clear()
+        members.clear()  # `more` holds this dict, so the enum names are dropped along with the types
         return pack([machines, None, *more])
 
     @classmethod
     def decode(cls, data: bytes) -> Schema:
-        """The schema that another member has sent. Raises ValueError if it is invalid."""
+        """Parse a schema received from another member. Raise `ValueError` if it is invalid."""
         if len(data) > BYTES_MAX:
-            msg = f"the data has {len(data):,} bytes; the limit is {BYTES_MAX:,}"
+            msg = f"the schema has {len(data):,} bytes; the limit is {BYTES_MAX:,}"
             raise ValueError(msg)
         try:
-            content: Any = unpack(data)  # every other form raises one of these errors
+            content: Any = unpack(data)  # any malformed structure raises one of the errors caught below
             machines, types, *more = content
             classes, migrating, members = more or (dict[str, Any](), list[str](), dict[str, Any]())
             shapes = None if types is None else {str(name): _shape(kind) for name, kind in types.items()}
@@ -190,7 +204,7 @@ class Schema(NamedTuple):
             names = {str(name): frozenset(map(str, each)) for name, each in members.items()}
             return cls(frozenset(map(str, machines)), shapes, actors, frozenset(map(str, migrating)), names)
         except (TypeError, ValueError, AttributeError) as error:
-            msg = f"the data is no list of state machines and types: {error}"
+            msg = f"the schema is not a list of state machines and types: {error}"
             raise ValueError(msg) from None
 
 
@@ -209,20 +223,24 @@ def _shape_of(cls: Any) -> Shape:
 
 
 def _packable(shape: Shape) -> object:
-    return shape.bits if isinstance(shape, Bits) else [sorted(part, key=repr) for part in shape]
+    if isinstance(shape, Bits):
+        return shape.bits
+    return [sorted(part, key=repr) for part in shape]
 
 
 def _shape(packed: Any) -> Shape:
     if type(packed) is int:
         return Bits(packed)
     first, *rest = map(frozenset[Any], packed)
-    if rest and not all(isinstance(name, str) for name in first.union(*rest)):
-        raise TypeError("the name of a field is a str")
-    return Fields(first, *rest) if rest else Values(first)
+    if not rest:
+        return Values(first)
+    if not all(isinstance(name, str) for name in first.union(*rest)):
+        raise TypeError("field names must be strings")
+    return Fields(first, *rest)
 
 
 def type_name_of(message: bytes) -> str | None:
-    """The name of a message's type; None for the built-in types that are extension values."""
+    """Return the wire name of an encoded message's type, or None for built-in extensions such as tuples."""
     value = unpack(message)
     if not isinstance(value, tuple):
         return f"builtins:{type(value).__qualname__}"
@@ -240,9 +258,10 @@ def first_unreadable(
     members: Mapping[str, frozenset[str]] = MappingProxyType({}),
     meaning: Callable[[str], str] = str,
 ) -> tuple[str, str] | None:
-    """The first type in a command that a member with these types cannot read, and why; None if it can.
+    """Return (type name, reason) for the first value in `command` that a member cannot decode, or None.
 
-    `members` are those of `Schema`. `meaning` gives the name that a type has there.
+    `types` and `members` come from that member's `Schema`. `meaning` translates a wire name to the name that
+    the member uses, in case the class has moved.
     """
     values: list[Any] = [unpack(command)]
     while values:
@@ -255,13 +274,17 @@ def first_unreadable(
             code, body = cast("tuple[int, bytes]", value)
             content: Any = None if code in p.EXT_RAW else unpack(body)
             if code in _TYPED:
-                name, content = meaning(content[0]), content[1]
+                name = meaning(content[0])
+                content = content[1]
                 shape: Shape | AnyFields | Names | None = types.get(name)
                 if code == p.EXT_MEMBER:
                     shape = Names(members[name]) if name in members else None
                 if isinstance(shape, Fields) and is_map(content):
                     content = shape.unmarked(content)
-                if why := shape.problem(content) if shape is not None else "no such type":
+                if shape is None:
+                    return name, "no such type"
+                why = shape.problem(content)
+                if why:
                     return name, why
             values.append(content)
     return None

@@ -1,7 +1,7 @@
-"""The messages between nodes, and `MessageCodec`, which encodes them as frames and decodes them.
+"""The messages that nodes exchange, and their conversion to and from frames.
 
-Raft's messages are defined in `casty.raft.messages`, all others here. The name of a frame is a field of the
-message, except in Raft's messages: there it is the sender, which the connection knows already.
+Raft messages are defined in `casty.raft.messages`, and all others here. A frame's name becomes a field of the
+decoded message, except for Raft messages, where it only repeats the sender's node id.
 """
 
 from __future__ import annotations
@@ -47,51 +47,51 @@ NODE_NAMED = frozenset(
 
 
 class Undecodable(NamedTuple):
-    """Replaces a user value that arrived completely but cannot be decoded on this node."""
+    """Placeholder for an application value that arrived intact but cannot be decoded on this node."""
 
     error: SerializationError
 
 
 REQUESTS_VERSION: Final = 4
-"""That of the frames REQUESTS and RESPONSES. Casty 0.2 had other ones, and tells no version."""
+"""Format version of REQUESTS and RESPONSES frames. Casty 0.2 used another format and advertises no version."""
 
 
 class Hello(NamedTuple):
-    """Identifies a node. It is the first frame in each direction (HELLO-1)."""
+    """The handshake message that identifies a node. It is the first frame in each direction (HELLO-1)."""
 
     node_id: NodeId
     cluster: str
     store_id: StoreId
     boot_id: bytes
     lane: str
-    """What the dialling node will send on this connection: raft, actor or all. The acceptor repeats it."""
+    """The traffic that this connection carries: "raft", "actor" or "all". The accepting node echoes it."""
     address: str
-    """Where others can dial the node: host:port or [v6]:port."""
+    """The node's advertised address: host:port or [v6]:port."""
     expected_size: int
     cluster_id: ClusterId | None = None
-    """None until the node's log or snapshot contains it."""
+    """The cluster id, or None until it appears in the node's log or snapshot."""
     member: bool = True
     version: int = p.PROTOCOL_VERSION
     revision: int | None = None
-    """The revision of the node's data directory (HELLO-10); None without a directory."""
+    """The node's storage revision (HELLO-10), or None if it has no data directory."""
     boots: tuple[Boot, ...] = ()
-    """The latest boots of the directory, newest first; may be empty. At most `boots_max` count."""
+    """Recent startups from this data directory, newest first. Only the first `boots_max` are used."""
     ancestors: bytes = b""
-    """The joined ids of the clusters that the node's cluster was restored or recovered from (RESTORE-1)."""
+    """The concatenated ids of the clusters that this cluster was restored or recovered from (RESTORE-1)."""
     volatile: bool = False
     """The member keeps its log only in memory (CLIENT-2)."""
     client_of: ClusterId | None = None
-    """The cluster of a node that is no member (CLIENT-1)."""
+    """The id of the cluster that a non-member node is attached to (CLIENT-1)."""
     clock: int | None = None
     """The member's clock, in milliseconds since 1970 (PEER-21)."""
     frame_max: int | None = None
-    """The member's limit for frames in bytes, if it is lower than the usual one."""
+    """The member's maximum frame size in bytes, if it is lower than the default."""
     light: bool = False
-    """The connection is that of a light client. The node that accepts it repeats this (CLIENT-3)."""
+    """Whether this is a client connection made by `casty.connect`. The accepting node echoes it (CLIENT-3)."""
     requests: int | None = None
-    """With `light`: the version of the frames REQUESTS and RESPONSES."""
+    """On client connections, the format version of REQUESTS and RESPONSES frames."""
     crashes: bytes = b""
-    """The messages during which processes of the member have ended (REPLICA-17)."""
+    """Identifies the messages that the member was handling when its process crashed (REPLICA-17)."""
 
 
 class Peer(NamedTuple):
@@ -102,37 +102,38 @@ class Peer(NamedTuple):
 
 
 class Peers(NamedTuple):
-    """The nodes that a node knows. Only the first `peers_max` are read. They are not checked here."""
+    """Gossip with a node's status and known peers. Only the first `peers_max` peers are read, unvalidated."""
 
     node_id: NodeId
     peers: tuple[Peer, ...]
     revision: int | None = None
-    """The current revision of the node's data directory (PEER-11)."""
+    """The node's current storage revision (PEER-11)."""
     cluster_id: ClusterId | None = None
-    """The node's cluster, if it has learned that after its hello (FORM-7)."""
+    """The node's cluster id, if it learned the id after the handshake (FORM-7)."""
     leader: NodeId | None = None
     """The leader, as far as the node knows (PEER-15)."""
     commands: bytes | None = None
-    """The commands that the node can read (PEER-16)."""
+    """The node's encoded `Schema`, which describes the log commands it can read (PEER-16)."""
     leaving: bool | None = None
     """True if the node is shutting down (PEER-17)."""
     client_of: ClusterId | None = None
-    """As in the hello, if the node has learned it later."""
+    """The id of a non-member node's cluster, if it learned the id after the handshake."""
     clock: int | None = None
+    """The member's clock, in milliseconds since 1970 (PEER-21)."""
     impaired: bool | None = None
-    """The member's clock, and whether it is impaired (PEER-21)."""
+    """True if the member cannot apply the log (PEER-21)."""
     room: int | None = None
-    """The free bytes of the member's disk beyond its reserve (REQUEST-9)."""
+    """The member's free disk space in bytes, excluding its reserve (REQUEST-9)."""
     shortfall: int | None = None
-    """The bytes that its reserve lacks, if the room is 0."""
+    """The number of bytes missing from the member's disk reserve, when `room` is 0."""
     margin: int | None = None
-    """The bytes of its reserve that are not for the next snapshot."""
+    """The part of the disk reserve that is not earmarked for the next snapshot, in bytes."""
     max_store_size: int | None = None
-    """The bytes of memory that the member's store may take (REQUEST-10)."""
+    """The memory limit of the member's store, in bytes (REQUEST-10)."""
     unready: bool | None = None
-    """True if the member does not know that its code can read the store (CHECK-2)."""
+    """True if the member has not confirmed that its application version can read the store (CHECK-2)."""
     code: int | None = None
-    """A number for the member's program (CHECK-1)."""
+    """The fingerprint of the member's application version (CHECK-1)."""
 
 
 class LookupRequest(NamedTuple):
@@ -147,33 +148,33 @@ class LookupResponse(NamedTuple):
     id: int
     found: bool
     actor_class: str | None = None
-    """`module:qualname` of its class, if it was found."""
+    """The `module:qualname` of the actor's class, if the actor was found."""
     replicated: bool | None = None
-    """Whether it is a replicated actor, which every member has (REPLICA-13)."""
+    """Whether the actor is replicated, and therefore reachable through every member (REPLICA-13)."""
 
 
 class ActorMessage(NamedTuple):
-    """A message for an actor, without a reply."""
+    """A fire-and-forget message for an actor."""
 
     actor: str
     message: object
 
 
 class SenderContext(NamedTuple):
-    """What travels with the next message of the connection (MSG-13)."""
+    """Context variables propagated with the next message on the connection (MSG-13)."""
 
     values: bytes
-    """A map from names to user values."""
+    """An encoded map from variable names to values."""
 
 
 class Requests(NamedTuple):
-    """Requests of a client for replicated actors (SESSION-8)."""
+    """A batch of client requests to replicated actors (SESSION-8)."""
 
     requests: bytes
 
 
 class Responses(NamedTuple):
-    """The outcomes of such requests."""
+    """A batch of responses from replicated actors to a client."""
 
     responses: bytes
 
@@ -184,7 +185,7 @@ class AskRequest(NamedTuple):
     actor: str
     id: int
     timeout_ms: int | None
-    """How long the asker still waits; None means without a limit."""
+    """The caller's remaining timeout in milliseconds, or None to wait indefinitely."""
     message: object
 
 
@@ -201,14 +202,14 @@ class AskResponse(NamedTuple):
 
 
 class Ping(NamedTuple):
-    """Checks a connection. The answer repeats the id with `pong` true (PEER-8)."""
+    """A connection liveness probe. The reply echoes `id` with `pong` set (PEER-8)."""
 
     id: int
     pong: bool
 
 
 class ErrorFrame(NamedTuple):
-    """Describes an error in a frame, for people who read logs. Never answered (ERROR-1)."""
+    """Reports a protocol error to the peer, for logging. It is never answered (ERROR-1)."""
 
     code: str
     rule: str
@@ -245,7 +246,7 @@ class MessageCodec:
         self.frame_bytes_max = frame_bytes_max
 
     def encode(self, message: NodeMessage) -> bytes:
-        """The message's frame. Raises `SerializationError` or `MessageTooLargeError`, the sender's fault."""
+        """Encode a message as a frame. Raise `SerializationError` or `MessageTooLargeError` on failure."""
         match message:
             case Requests():
                 return self._frame(p.REQUESTS, "", pack({"requests": message.requests}))
@@ -284,35 +285,35 @@ class MessageCodec:
     def _frame(self, type: int, name: str, payload: bytes) -> bytes:
         return encode_frame(type, name, payload, self.frame_bytes_max)
 
-    # Almost all frames of most nodes are asks and replies. So these two need neither an `AskRequest` or
-    # `AskResponse` nor a call of `_frame`.
+    # Asks and replies dominate most traffic, so these fast paths avoid building a message object and
+    # calling `_frame`.
 
     def encode_ask(self, actor: str, id: int, timeout_ms: int | None, message: object) -> bytes:
-        """Like `encode` for an `AskRequest`."""
+        """Encode an ASK_REQ frame without building an `AskRequest`."""
         fields = {"id": id, "timeout_ms": timeout_ms, "message": message}
         if timeout_ms is None:
             del fields["timeout_ms"]
         return encode_frame(p.ASK_REQ, actor, self.values.encode(message, fields), self.frame_bytes_max)
 
     def encode_reply(self, id: int, value: object) -> bytes:
-        """Like `encode` for an `AskResponse` with a value."""
+        """Encode a successful ASK_RES frame without building an `AskResponse`."""
         payload = self.values.encode(value, {"id": id, "value": value})
         return encode_frame(p.ASK_RES, "", payload, self.frame_bytes_max)
 
     def encode_raft(self, sender: str, message: RaftMessage) -> bytes:
-        """The frame of a Raft message from the node `sender`. Raises `MessageTooLargeError`."""
+        """Encode a Raft message from the node `sender` as a frame, or raise `MessageTooLargeError`."""
         kind, payload = encode_raft(message)
         return encode_frame(kind, sender, payload, self.frame_bytes_max)
 
     def encode_error(self, fault: ProtocolError) -> bytes:
-        """The ERROR frame that reports a peer's fault to it."""
+        """Encode the ERROR frame that tells a peer about its protocol violation."""
         return self.encode(ErrorFrame(fault.code, fault.rule, fault.text))
 
     def decode(self, frame: Frame) -> WireMessage:
-        """The message in a frame. For the first frame of a connection, use `decode_hello`.
+        """Decode a frame into a message. For the first frame of a connection, use `decode_hello`.
 
-        A user value that cannot be decoded becomes `Undecodable`, so that the ask can be answered with an
-        error. Raises `ProtocolError`: BAD_PAYLOAD, or UNKNOWN_FRAME_TYPE for a type that is not in the table.
+        An application value that cannot be decoded becomes `Undecodable`, so that the caller can still be
+        sent an error. Raises `ProtocolError` with the code BAD_PAYLOAD or UNKNOWN_FRAME_TYPE.
         """
         kind, name, data = frame
         match kind:
@@ -345,19 +346,25 @@ class MessageCodec:
             case _:
                 message = decode_raft(kind, data)
         if message is None:
-            raise ProtocolError("UNKNOWN_FRAME_TYPE", "FRAME-6", f"frame type {kind} is not in the table")
+            raise ProtocolError(
+                "UNKNOWN_FRAME_TYPE", "FRAME-6", f"frame type {kind} is not defined by the protocol"
+            )
         return message
 
     def ask_id(self, frame: Frame) -> int | None:
-        """The id of an ASK_REQ or ASK_RES that is not decoded; None if the id cannot be read."""
-        data = packed_field(frame.payload, "id") if frame.type in (p.ASK_REQ, p.ASK_RES) else None
-        id = self._value(data) if data is not None and len(data) <= _U64_BYTES_MAX else None
+        """Extract the id of an ASK_REQ or ASK_RES frame without decoding the rest. Return None on failure."""
+        if frame.type not in (p.ASK_REQ, p.ASK_RES):
+            return None
+        data = packed_field(frame.payload, "id")
+        if data is None or len(data) > _U64_BYTES_MAX:
+            return None
+        id = self._value(data)
         return id if is_u64(id) else None
 
     def decode_hello(self, frame: Frame) -> Hello:
-        """The hello in the first frame of a connection. After a `ProtocolError`, the connection must be closed.
+        """Decode a connection's handshake frame. On `ProtocolError`, the caller must close the connection.
 
-        The version is checked first, because a hello of another version may have other fields.
+        The protocol version is checked first, because other versions may have different fields.
         """
         kind, name, data = frame
         if kind != p.PEER_LIST:
@@ -366,9 +373,8 @@ class MessageCodec:
         payload = unpacked("PEER_LIST.hello", data)
         _check_version(payload)
         fields = _HELLO.values_of(payload, data)
-        version, cluster, cluster_id, store_id, boot_id, lane, address, size, member, revision, boots = fields[
-            :11
-        ]
+        version, cluster, cluster_id, store_id, boot_id = fields[:5]
+        lane, address, size, member, revision, boots = fields[5:11]
         ancestors, volatile, client_of, clock, frame_max, light, requests, crashes = fields[11:]
         if not is_node_id(name):
             raise bad_payload("HELLO-5", f"the hello's frame name is {shown(name)}; expected {NODE_ID_FORM}")
@@ -407,8 +413,8 @@ class MessageCodec:
             check_whole("ACTOR_MSG", data)  # raises if the payload is not valid msgpack
         return message
 
-    # Fast paths: almost all asks and replies have exactly the fields that these comparisons check. The slower
-    # tables handle all others, and explain errors.
+    # Almost all asks and replies have exactly the fields that these fast paths check for. Anything else
+    # falls back to the slower, table-driven `Shape`, which also produces the error messages.
 
     def _ask_request(self, actor: str, data: bytes) -> AskRequest:
         fields: Any
@@ -417,7 +423,8 @@ class MessageCodec:
         except SerializationError:
             fields = self._fields_one_by_one("ASK_REQ", "message", data)
         if fields.__class__ is dict and len(fields) == 3 and "message" in fields:
-            id, timeout = fields.get("id"), fields.get("timeout_ms")
+            id = fields.get("id")
+            timeout = fields.get("timeout_ms")
             if type(id) is int and type(timeout) is int and 0 <= id <= U64_MAX and 0 <= timeout <= p.NUMBER_MAX:
                 request: AskRequest = _new(AskRequest, (actor, id, timeout, fields["message"]))
                 return request
@@ -439,8 +446,8 @@ class MessageCodec:
             raise bad_payload("PAYLOAD-2", "ASK_RES must have value or code, and not both")
         return response
 
-    def _fields_one_by_one(self, name: str, users: str, data: bytes) -> object:
-        """The fields of a payload. The field `users` has a user value, which may be `Undecodable`."""
+    def _fields_one_by_one(self, name: str, value_field: str, data: bytes) -> object:
+        """Decode each payload field separately, so that a bad `value_field` just becomes `Undecodable`."""
         check_whole(name, data)
         if not is_packed_map(data):
             raise bad_payload("PAYLOAD-1", f"{name} is not a map; expected a map of fields")
@@ -449,7 +456,10 @@ class MessageCodec:
             key = self._value(key_data)
             if type(key) is not str:
                 raise bad_payload("PAYLOAD-1", f"{name} has the key {shown(key)}; expected strs")
-            fields[key] = self._value(value_data) if key == users else unpacked(name, value_data)
+            if key == value_field:
+                fields[key] = self._value(value_data)
+            else:
+                fields[key] = unpacked(name, value_data)
         return fields
 
 
@@ -468,7 +478,7 @@ _PING: Final = Shape("PING")
 
 
 def _present(**fields: object) -> dict[str, object]:
-    """The fields that are not None."""
+    """Return the keyword arguments whose value is not None."""
     return {name: value for name, value in fields.items() if value is not None}
 
 
@@ -501,7 +511,7 @@ def _hello_payload(hello: Hello) -> bytes:
 def _check_version(payload: object) -> None:
     version = payload.get("version") if is_map(payload) else None
     if type(version) is int and version >= 0 and version != p.PROTOCOL_VERSION:
-        text = f"the hello is of version {version} of the protocol; its receiver speaks {p.PROTOCOL_VERSION}"
+        text = f"the hello uses protocol version {version}, but its receiver speaks {p.PROTOCOL_VERSION}"
         raise ProtocolError("VERSION_MISMATCH", "HELLO-4", text)
 
 

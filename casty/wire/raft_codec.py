@@ -1,7 +1,7 @@
-"""Encodes Raft's messages as payloads (`encode_raft`) and decodes them (`decode_raft`).
+"""Convert Raft messages to and from frame payloads.
 
-Decoding checks everything that needs no state: the types of the fields, the member list, and the order of the
-terms and entries. `casty.raft` compares the message with its log.
+Decoding performs all stateless validation: field types, the member list, and the order of terms and entries.
+Checks against the local log are left to `casty.raft`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from casty.wire.schema import (
 
 
 def encode_raft(message: Message) -> tuple[int, bytes]:
-    """The frame's type and payload."""
+    """Return the frame type and payload for a Raft message."""
     match message:
         case AppendEntriesRequest():
             return p.APPEND_ENTRIES_REQ, _append_entries_payload(message)
@@ -67,9 +67,9 @@ def encode_raft(message: Message) -> tuple[int, bytes]:
 
 
 def decode_raft(kind: int, data: bytes) -> Message | None:
-    """The message in a payload; None if the frame type does not belong to Raft.
+    """Decode a Raft message, or return None if `kind` is not a Raft frame type.
 
-    Raises `ProtocolError` BAD_PAYLOAD.
+    Raises `ProtocolError` with the code BAD_PAYLOAD if the payload is invalid.
     """
     match kind:
         case p.APPEND_ENTRIES_REQ:
@@ -111,7 +111,7 @@ _INSTALL_SNAPSHOT_RES: Final = Shape("INSTALL_SNAPSHOT_RES")
 _TIMEOUT_NOW: Final = Shape("TIMEOUT_NOW")
 
 
-# AppendEntries carries most of the data, so its entries are decoded by columns, with functions written in C.
+# AppendEntries carries most of the data, so its entries are processed column by column to keep the loops in C.
 
 _KINDS: Final[Mapping[str, EntryKind]] = MappingProxyType({kind.value: kind for kind in EntryKind})
 _ENTRY: Final = itemgetter("term", "kind", "data")
@@ -138,6 +138,7 @@ def _append_entries(data: bytes) -> AppendEntriesRequest:
         raise bad_payload("APPEND-9", text)
     if rows:
         terms, kinds, datas = _columns(rows, data)
+        # Usually all entries are commands from the current term, and both checks can be skipped.
         if not prev_log_index or prev_log_term != term or terms.count(term) < len(terms):
             _check_order(terms, kinds, prev_log_index, prev_log_term, term)
         if kinds.count("command") < len(kinds):
@@ -147,7 +148,7 @@ def _append_entries(data: bytes) -> AppendEntriesRequest:
 
 
 def _columns(rows: list[Any], data: bytes) -> tuple[tuple[Term, ...], tuple[str, ...], tuple[bytes, ...]]:
-    """The terms, kinds and data of the entries. Raises `ProtocolError` if one is invalid."""
+    """Split log entries into columns of terms, kinds and data. Raise `ProtocolError` for an invalid entry."""
     try:
         terms, kinds, datas = zip(*map(_ENTRY, rows), strict=True)
         if not (
@@ -162,18 +163,19 @@ def _columns(rows: list[Any], data: bytes) -> tuple[tuple[Term, ...], tuple[str,
         raise next(_faults(rows)) from None
     if sum(map(len, rows)) > len(p.STRUCTS["entry"]) * len(rows):
         if not all(type(key) is str for row in rows for key in row):
-            raise bad_payload("PAYLOAD-1", "APPEND_ENTRIES_REQ.entries: a key that is not a str")
+            raise bad_payload("PAYLOAD-1", "APPEND_ENTRIES_REQ.entries has a key that is not a str")
         check_depth("APPEND_ENTRIES_REQ", data)
     return terms, kinds, datas
 
 
 def _faults(rows: list[Any]) -> Iterator[ProtocolError]:
-    """All faults of the entries. Slow, so it is used only after `_columns` has found one."""
+    """Yield an error for each defect in the log entries. This slow path runs only after validation fails."""
     for at, row in enumerate(rows):
         place = f"APPEND_ENTRIES_REQ.entries[{at}]"
         if not is_map(row):
             yield bad_payload("PAYLOAD-2", f"{place} is {shown(row)}; expected a map of an entry's fields")
-        for field in p.STRUCTS["entry"] if is_map(row) else ():
+            continue
+        for field in p.STRUCTS["entry"]:
             if field.name not in row:
                 yield bad_payload("PAYLOAD-2", f"{place}.{field.name} is missing")
             elif not acceptor(field)(row[field.name]):
@@ -183,7 +185,7 @@ def _faults(rows: list[Any]) -> Iterator[ProtocolError]:
 def _check_order(
     terms: tuple[Term, ...], kinds: tuple[str, ...], prev_log_index: int, prev_log_term: int, term: int
 ) -> None:
-    """Raises `ProtocolError` if the entries cannot follow each other in any log."""
+    """Raise `ProtocolError` if no valid Raft log could contain this sequence of entries."""
     in_order = [prev_log_term, *terms, term]
     if in_order != sorted(in_order):
         at = next(at for at, (one, other) in enumerate(pairwise(in_order)) if one > other)
@@ -196,20 +198,20 @@ def _check_order(
 
 
 def _check_contents(kinds: tuple[str, ...], datas: tuple[bytes, ...], *, has_first: bool) -> None:
-    """Raises `ProtocolError` for an invalid configuration, or a no-op with data."""
+    """Raise `ProtocolError` for an invalid configuration entry, or a no-op entry that carries data."""
     for at, (kind, data) in enumerate(zip(kinds, datas, strict=True)):
         if kind == "members":
             place = f"APPEND_ENTRIES_REQ.entries[{at}].data"
             _, _, *others = _configuration(place, data)
             if has_first and at == 0 and any(others):
-                raise bad_payload("FORM-8", f"{place} of entry 1 has other servers than voters; expected none")
+                raise bad_payload("FORM-8", f"{place} of entry 1 has non-voting servers; expected only voters")
         elif kind == "noop" and data:
             text = f"APPEND_ENTRIES_REQ.entries[{at}] is a noop with {len(data):,} bytes of data; expected none"
             raise bad_payload("FORM-8", text)
 
 
 def _configuration(place: str, data: bytes) -> Configuration:
-    """The configuration in the data. Raises `ProtocolError` if there is none."""
+    """Decode a cluster configuration, or raise a `ProtocolError` that names the field `place`."""
     check_whole(place, data)
     try:
         configuration = decode_configuration(data)
@@ -310,7 +312,7 @@ def _chunk_response_payload(message: InstallSnapshotResponse) -> bytes:
 
 
 def _members(place: str, rows: list[Any]) -> Members:
-    """The servers of a member list. There must be 1 to `members_max`, sorted by distinct node ids."""
+    """Parse a member list, which must hold 1 to `members_max` servers with unique, sorted node ids."""
     store_field = p.STRUCTS["server"][1]
     for at, row in enumerate(rows):
         if not is_array(row) or len(row) != 2:

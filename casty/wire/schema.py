@@ -1,4 +1,4 @@
-"""Decodes payloads with fields by the tables of the specification (`Shape`). Errors name the broken rule."""
+"""Validate frame payloads against the specification's field tables. Errors cite the violated rule."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _SMALL_MAX: Final = (1 << 32) - 1
 
 
 class Shape:
-    """The fields of one kind of payload."""
+    """Decodes and validates one kind of frame payload, using its field table from the specification."""
 
     __slots__ = ("_fields", "_name", "_readers")
 
@@ -30,14 +30,14 @@ class Shape:
         )
 
     def read(self, data: bytes) -> list[Any]:
-        """The values of the fields in the order of the specification; None for a missing optional field.
+        """Decode a payload into its field values, in specification order. Absent optional fields are None.
 
-        Raises `ProtocolError` BAD_PAYLOAD. The caller must check the elements of lists.
+        Raises `ProtocolError` with the code BAD_PAYLOAD. The caller must validate the elements of lists.
         """
         return self.values_of(unpacked(self._name, data), data)
 
     def values_of(self, payload: object, data: bytes) -> list[Any]:
-        """Like `read`, for a payload that is already unpacked."""
+        """Validate a payload that was already unpacked from `data`, and return its field values in order."""
         if not is_map(payload):
             raise bad_payload("PAYLOAD-1", f"{self._name} is {shown(payload)}; expected a map of fields")
         values: list[Any] = []
@@ -46,7 +46,7 @@ class Shape:
             value = payload.get(name, _ABSENT)
             if value is _ABSENT and optional:
                 values.append(None)
-            # Most values are small numbers. A call for each would take twice the time.
+            # Most values are small integers, and checking them inline halves the decoding time.
             elif (is_number and type(value) is int and 0 <= value <= _SMALL_MAX) or accepts(value):
                 values.append(value)
                 unknown -= 1
@@ -63,7 +63,7 @@ class Shape:
         return mistyped(f"{self._name}.{name}", value, field)
 
     def _check_unknown(self, payload: Mapping[object, object], data: bytes) -> None:
-        """Unknown fields are ignored, but their names must be strs, and their nesting is limited."""
+        """Check that unknown fields, which are otherwise ignored, have string names and limited nesting."""
         for key in payload:
             if type(key) is not str:
                 raise bad_payload("PAYLOAD-1", f"{self._name} has the key {shown(key)}; expected strs")
@@ -71,7 +71,7 @@ class Shape:
 
 
 def unpacked(name: str, data: bytes) -> object:
-    """The value of the payload, with undecoded extension values. Raises `ProtocolError` BAD_PAYLOAD."""
+    """Unpack a payload, leaving extension values undecoded. Raise `ProtocolError` if it is malformed."""
     try:
         return unpack(data)
     except Exception as error:
@@ -79,7 +79,7 @@ def unpacked(name: str, data: bytes) -> object:
 
 
 def check_whole(name: str, data: bytes) -> None:
-    """Raises `ProtocolError` BAD_PAYLOAD unless the payload is one valid value without too many levels."""
+    """Raise `ProtocolError` unless the payload is exactly one msgpack value within the nesting limit."""
     try:
         check_msgpack(data)
     except Exception as error:
@@ -88,7 +88,7 @@ def check_whole(name: str, data: bytes) -> None:
 
 
 def check_depth(name: str, data: bytes) -> None:
-    """Raises `ProtocolError` for too many levels of nesting, which only unknown fields can have."""
+    """Raise `ProtocolError` if the payload exceeds the nesting limit."""
     try:
         check_value(data)
     except NestingError as error:
@@ -107,17 +107,20 @@ def bad_payload(rule: str, text: str) -> ProtocolError:
 
 
 def mistyped(place: str, value: object, field: Field) -> ProtocolError:
-    """The error for a value that `acceptor(field)` rejects."""
+    """Create the error for a payload field whose value has the wrong type or is out of range."""
     if field.choices:
-        expected, rule = f"one of {', '.join(field.choices)}", "PAYLOAD-2"
+        expected = f"one of {', '.join(field.choices)}"
+        rule = "PAYLOAD-2"
     else:
         expected, rule = _EXPECTED.get(field.kind, ("an array", "PAYLOAD-2"))
-    length = f" of {len(value)} bytes" if type(value) is bytes and field.kind == "bin16" else ""
+    length = ""
+    if type(value) is bytes and field.kind == "bin16":
+        length = f" of {len(value)} bytes"
     return bad_payload(rule, f"{place} is {shown(value)}{length}; expected {expected}")
 
 
 def acceptor(field: Field) -> Callable[[Any], bool]:
-    """A function that tells whether a value has the field's type. It does not check the elements of a list."""
+    """Return a predicate that checks a value against the field's type. List elements are not checked."""
     if field.choices:
         choices = frozenset(field.choices)
         return lambda value: type(value) is str and value in choices
