@@ -1,4 +1,5 @@
-"""Users' values as bytes. `value_codec` encodes and decodes them, and `types` knows which types are admitted.
+"""Serialization of application values.
 
-Nothing here does I/O.
+Start with `value_codec`, which encodes and decodes values, and `registry`, which decides which classes a node
+accepts. This package performs no I/O.
 """

@@ -1,4 +1,4 @@
-"""An `ApplicationError` as a value: its class, its text, its arguments and its attributes (spec VALUE-9)."""
+"""Serialize an `ApplicationError` as its class name, message, arguments and attributes (spec VALUE-9)."""
 
 from __future__ import annotations
 
@@ -14,18 +14,20 @@ from casty.values.record_codecs import ConvertedCodec
 ERROR_TYPE: Final = "casty:Error"
 
 FALLBACK_TEXT_MAX: Final = 2_000
-"""Characters that `text_only` keeps. A response holds the text three times and must fit any frame."""
+"""Maximum characters kept by `text_only`. A response repeats the text three times and must fit any frame."""
 
 _FORM: Final = [(str, str, list, dict)]
 ORIGINAL: Final = "$original"
-"""The attribute in which an error of an unknown class keeps its value, so it is saved unchanged."""
+"""Attribute that preserves the wire value of an error of an unknown class, so it can be saved unchanged."""
 
 
 def error_codec(
     name_of: Callable[[type], str], class_named: Callable[[str], type[ApplicationError] | None]
 ) -> ConvertedCodec:
-    """The codec of all application errors. The two functions convert between a class and its name on the
-    wire."""
+    """Create the codec shared by all application errors.
+
+    `name_of` maps an error class to its wire name, and `class_named` does the reverse.
+    """
 
     def encode(error: ApplicationError) -> object:
         if ORIGINAL in vars(error):
@@ -35,9 +37,10 @@ def error_codec(
 
     def decode(value: Any) -> ApplicationError:
         if not has_form(value, _FORM):
-            raise ValueError(f"it is {shown(value)}; expected a type, a text, arguments and attributes")
+            raise ValueError(f"got {shown(value)}; expected a type, a text, arguments and attributes")
         name, text, arguments, attributes = value
-        if (kind := class_named(name)) is None:
+        kind = class_named(name)
+        if kind is None:
             general = ApplicationError(text)
             vars(general)[ORIGINAL] = value
             return general
@@ -48,19 +51,19 @@ def error_codec(
             if key in slots:
                 object.__setattr__(error, key, attribute)
             else:
-                vars(error)[key] = attribute  # so that no property runs
+                vars(error)[key] = attribute  # bypass property setters
         return error
 
     return ConvertedCodec(ApplicationError, ERROR_TYPE, encode, decode)
 
 
 def text_only(error: ApplicationError) -> ApplicationError:
-    """Returns the base-class error that replaces one that cannot be serialized or is too large (ACTOR-77)."""
+    """Return a plain `ApplicationError` to replace one that is unserializable or too large (ACTOR-77)."""
     return ApplicationError(packable(text_of(error))[:FALLBACK_TEXT_MAX])
 
 
 def text_only_warning(source: str, error: ApplicationError, problem: BaseException) -> str:
-    """Returns the log line that explains why the error raised by `source` was replaced with `text_only`."""
+    """Return the log line that explains why the error raised by `source` was replaced with `text_only`."""
     return (
         f"{source} raised {type(error).__qualname__}, which cannot be sent and arrives as a plain "
         f"ApplicationError: {text_of(problem)}; give it only arguments and attributes that fit in a message"
@@ -68,7 +71,7 @@ def text_only_warning(source: str, error: ApplicationError, problem: BaseExcepti
 
 
 def describe_encoded_error(data: bytes) -> str:
-    """The type and the text of an encoded error. It needs none of the classes."""
+    """Format an encoded error as "Type: message", without needing its class."""
     try:
         _, fields = cast("list[Any]", unpack(cast("Any", unpack(data)).data))
         name, text, _, _ = fields["value"]
@@ -78,7 +81,7 @@ def describe_encoded_error(data: bytes) -> str:
 
 
 def error_classes(kind: type[ApplicationError] = ApplicationError) -> Iterator[type[ApplicationError]]:
-    """All that are loaded."""
+    """Yield `kind` and all of its subclasses that have been imported."""
     yield kind
     for subclass in kind.__subclasses__():
         yield from error_classes(subclass)

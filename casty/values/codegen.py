@@ -1,7 +1,7 @@
-"""Builds the encoder and the decoder of one record class, as `dataclasses` builds its methods.
+"""Generate a specialized encoder and decoder for each record class, as `dataclasses` generates methods.
 
-What follows from the class and the mode is decided here, once. The functions have a few lines for each field.
-For a stored dataclass with the one field `memo: str = ""`, the encoder is:
+Decisions that depend only on the class and the codec mode are made once, here, rather than for every value.
+For a stored dataclass whose only field is `memo: str = ""`, the generated encoder is:
 
     def encode(value, level):
         [v0] = values_of(value)
@@ -22,8 +22,8 @@ For a stored dataclass with the one field `memo: str = ""`, the encoder is:
             level.check_values((v0,))
         return extension(1, body)
 
-No text of a user is a part of the source. Names, defaults and checks are globals of the function, with the
-number of their field. So a field may have any name.
+User-supplied text never appears in the generated source. Field names, defaults and type checks are passed in
+as numbered globals, so any field name is safe.
 """
 
 from __future__ import annotations
@@ -43,13 +43,17 @@ from casty.values.records import LOOSE, UNSET
 from casty.values.stored_errors import violations_in
 
 type Decode = Callable[[dict[Any, Any]], object]
-"""Creates an instance from the fields on the wire. It may change the dict."""
+"""A function that builds an instance from decoded fields. It may modify the dict."""
 
 
 def record_encoder(
     codec: DataclassCodec, known: Container[type], *, marks: bool, stored: bool
 ) -> Callable[[Any, Any], Extension]:
-    """The `Encode` of the class. Values of the `known` types need no check by the record that has them."""
+    """Generate the function that encodes instances of a record class.
+
+    Field values whose type is in `known` skip the round-trip check. With `marks`, fields that equal their
+    default are marked optional. With `stored`, fields that violate their annotation are recorded.
+    """
     checks = field_checks(codec) if stored else {}
     defaults = codec.constants if marks else {}
     lines = _encoder_lines(codec, checks, defaults, stored=stored)
@@ -104,7 +108,8 @@ def _field_lines(at: int, *, has_hint: bool, has_default: bool) -> Iterator[str]
     if has_hint:
         yield f"if {_mismatch_test(at)}:"
         yield f"    loose.append(key{at})"
-    if has_default:  # its value is packed, so a reader that lacks the field need not know its type (COMMIT-8)
+    if has_default:
+        # Pack the value separately, so that a reader without this field need not know its type (COMMIT-8).
         is_default = f"type(v{at}) is type(default{at}) and v{at} == default{at}"
         yield f"if {is_default} and len(data := level.pack(v{at})) <= {p.OPTIONAL_BYTES_MAX}:"
         yield f"    fields[marked{at}] = data"
@@ -116,23 +121,25 @@ def _field_lines(at: int, *, has_hint: bool, has_default: bool) -> Iterator[str]
 
 def record_decoder(
     codec: DataclassCodec,
-    fit: Decode,
+    fallback: Decode,
     unmarked: Callable[[str, object], object] | None,
     *,
     stored: bool,
     exact: bool,
 ) -> Decode:
-    """The decoder of the class. It passes the fields to `fit` if they have other names or types.
+    """Generate the function that decodes instances of a record class.
 
-    `unmarked` decodes the value of a marked field. It is None if the mode has no marks.
+    The function calls `fallback` if the field names or types do not match the class. `unmarked` decodes a
+    field stored at its default, and is None in modes that do not mark such fields.
     """
-    if codec.name == ERROR_TYPE:  # the class of an error is in its value
-        return fit
-    if any(key.endswith(OPTIONAL) or key in (LOOSE, UNSET) for key in codec.keys):  # these are read as marks
-        return fit
+    if codec.name == ERROR_TYPE:  # all errors share one codec, so the class is not known yet
+        return fallback
+    if any(key.endswith(OPTIONAL) or key in (LOOSE, UNSET) for key in codec.keys):  # these look like metadata
+        return fallback
     checks = field_checks(codec) if stored else {}
     lines = _decoder_lines(codec, checks, codec.constants if unmarked else (), stored=stored)
-    scope = _scope(codec, checks) | {"cls": codec.cls, "fit": fit, "unmarked": unmarked, "exact": exact}
+    scope = _scope(codec, checks)
+    scope |= {"cls": codec.cls, "fallback": fallback, "unmarked": unmarked, "exact": exact}
     scope["init"] = getattr(codec.cls, "__init__")  # noqa: B009 (type checkers refuse the attribute)
     return _function("decode", "fields", lines, scope)
 
@@ -146,16 +153,16 @@ def _decoder_lines(
             yield f"if marked{at} in fields:"
             yield f"    fields[key{at}] = unmarked(marked{at}, fields.pop(marked{at}))"
     yield f"if len(fields) != {len(codec.keys)}{' + (UNSET in fields)' if is_pydantic else ''}:"
-    yield "    return fit(fields)"
+    yield "    return fallback(fields)"
     if codec.keys:
         yield "try:"
         yield from (f"    v{at} = fields[key{at}]" for at in range(len(codec.keys)))
         yield "except KeyError:"
-        yield "    return fit(fields)"
+        yield "    return fallback(fields)"
     for at, key in enumerate(codec.keys):
         if key in checks:
             yield f"if {_mismatch_test(at)}:"
-            yield "    return fit(fields)"
+            yield "    return fallback(fields)"
     if codec.round_trips and not is_pydantic:
         yield "try:"
         if _is_positional(codec):  # a test may replace the constructor later
@@ -175,7 +182,7 @@ def _decoder_lines(
 
 
 def _is_positional(codec: DataclassCodec) -> bool:
-    """Whether the generated constructor takes the fields in their order. That is faster than by name."""
+    """Return whether the constructor takes the fields positionally, which is faster than by keyword."""
     if isinstance(codec, NamedTupleCodec):
         return True
     cls: Any = codec.cls
@@ -196,7 +203,7 @@ def _indented(lines: Iterable[str]) -> Iterator[str]:
 
 
 def _scope(codec: DataclassCodec, checks: Mapping[str, Check]) -> dict[str, Any]:
-    """The globals that encoders and decoders have in common."""
+    """Return the globals shared by generated encoders and decoders."""
     scope: dict[str, Any] = {"codec": codec, "names": codec.names}
     scope |= {"ABSENT": ABSENT, "LOOSE": LOOSE, "UNSET": UNSET}
     scope |= {"extension": extension, "violations_in": violations_in, "construction_error": construction_error}
@@ -209,12 +216,16 @@ def _scope(codec: DataclassCodec, checks: Mapping[str, Check]) -> dict[str, Any]
 
 def _function(name: str, parameters: str, lines: Iterable[str], scope: dict[str, Any]) -> Callable[..., Any]:
     module = _compiled("\n".join([f"def {name}({parameters}):", *_indented(lines)]))
-    # The interpreter adapts a code object to the globals and types that it meets, so each function has a copy.
+    # CPython specializes bytecode for the globals and types it sees, so give each function its own copy.
     [code] = (constant for constant in module.co_consts if isinstance(constant, CodeType))
     return FunctionType(code.replace(), scope)
 
 
 @functools.lru_cache(1024)
 def _compiled(source: str) -> CodeType:
-    """Classes of one shape have the same source, and `copy_value` builds its functions for each call."""
+    """Compile generated source code.
+
+    Caching pays off because similar classes share their source, and `copy_value` regenerates it on every
+    call.
+    """
     return compile(source, "<casty codec>", "exec")

@@ -1,7 +1,7 @@
-"""`DataclassCodec` and `EnumCodec`: turn an instance of one class into plain values and back.
+"""Convert dataclass instances and enum members to plain values and back.
 
-Sender and receiver of a message may have different versions of a class, so unknown and missing fields are
-allowed. A command must mean the same on all members, so its fields must be exactly those of the class
+The sender and receiver of a message may have different versions of a class, so messages tolerate unknown and
+missing fields. Log commands are checked strictly, because every member must decode them to the same value
 (COMMIT-6).
 """
 
@@ -28,17 +28,17 @@ from casty.values.packing import is_array
 from casty.values.records import UNSET, is_record, record_fields
 
 OPTIONAL: Final = "?"
-"""Follows the name of a field that has its default, in a command (COMMIT-8)."""
+"""Suffix that marks a field stored at its default, which a reader without that field may skip (COMMIT-8)."""
 ABSENT: Final = object()
-"""Stands for a field that has no value."""
+"""Sentinel for a field that is not set."""
 
 _BUILTINS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset, deque)
 _CONSTANT_FACTORIES: Final = frozenset({*_BUILTINS, bool, Counter})
-"""Default factories with the same result on every node and at any time."""
+"""Default factories that always return the same value on every node."""
 
 
 class DataclassCodec:
-    """The codec of one dataclass. Fields are sent with their names."""
+    """Converts instances of one dataclass to and from a mapping of field names to values."""
 
     __slots__ = (
         "_defaults",
@@ -55,7 +55,7 @@ class DataclassCodec:
     )
 
     def __init__(self, cls: type, name: str) -> None:
-        """Raises `SerializationError` if instances of the class cannot be created from their fields."""
+        """Inspect `cls`, raising `SerializationError` if its instances cannot be rebuilt from their fields."""
         fields = record_fields(cls)
         self.cls: Callable[..., object] = cls
         self.name = name
@@ -65,16 +65,16 @@ class DataclassCodec:
         self.names = frozenset(self.keys)
         self.at_init = frozenset(field.name for field in fields if field.init)
         self.values_of = _getter(self.keys) if self.at_init == self.names else self._values_if_set
-        """Returns the values of the fields. One that the constructor does not need may be `ABSENT`."""
+        """Returns an instance's field values. A field with `init=False` may be `ABSENT`."""
         self.required = tuple(field.name for field in fields if field.init and _has_no_default(field))
         self._defaults = tuple(field for field in fields if not _has_no_default(field))
         self._varying = tuple(field.name for field in fields if field.init and has_varying_default(field))
         self.constants = constant_defaults(cls)
         self.round_trips = self._inspect(cls)
-        """Whether decoding surely returns an equal instance. If not, each value is tried before it is sent."""
+        """Whether decoding always returns an equal instance. If not, values are test-decoded before sending."""
 
     def _inspect(self, cls: Any) -> bool:
-        """The value of `round_trips`. Raises `SerializationError` if no instance can be created."""
+        """Return whether instances always round-trip. Raise `SerializationError` if none can be built."""
         _reject_unbuildable(cls, self.at_init)
         return self.at_init == self.names and _round_trips(cls, self.names)
 
@@ -82,23 +82,24 @@ class DataclassCodec:
         return tuple(getattr(value, k) if k in self.at_init else getattr(value, k, ABSENT) for k in self.keys)
 
     def fields_of(self, value: object) -> dict[str, object]:
-        """The fields that are set, by name. Raises `SerializationError` if the constructor needs another."""
+        """Return the fields that are set. Raise `SerializationError` if a constructor field is missing."""
         try:
             values = self.values_of(value)
         except AttributeError:
-            if asked := [key for key in self.keys if key in self.at_init and not hasattr(value, key)]:
-                raise SerializationError(f"{self.name} has no value for its field {asked[0]!r}") from None
+            missing = [key for key in self.keys if key in self.at_init and not hasattr(value, key)]
+            if missing:
+                raise SerializationError(f"{self.name} has no value for its field {missing[0]!r}") from None
             raise
         return {key: field for key, field in zip(self.keys, values, strict=True) if field is not ABSENT}
 
     def build(self, fields: dict[str, Any], *, exact: bool = False) -> object:
-        """An instance with these fields. Unknown fields are ignored; missing ones get their defaults.
+        """Build an instance, ignoring unknown fields and using defaults for missing ones.
 
-        The constructor and `__post_init__` run. Then fields that the constructor does not accept are set.
+        The constructor and `__post_init__` run first; fields with `init=False` are assigned afterwards.
 
-        With `exact`, for commands, unknown fields are an error, and so are missing ones whose default differs
-        each time. The fields then get exactly the values of the appended command, even if the constructor
-        changes them: it may use the clock or settings, which differ between members.
+        Log commands use `exact`, which rejects unknown fields and missing fields without a constant default.
+        It also overrides any values that the constructor assigns to the given fields, because the constructor
+        may depend on a clock or settings that differ between members.
         """
         try:
             if exact and not self.round_trips:
@@ -110,13 +111,14 @@ class DataclassCodec:
             return self._construct(fields)
         except (SerializationError, KeyboardInterrupt):
             raise
-        except BaseException as error:  # no exception of a user class may end the node, not even SystemExit
+        except BaseException as error:  # user code must not stop the node, even with SystemExit
             raise construction_error(self.name, error) from error
 
     def restore(self, fields: dict[str, Any]) -> object:
-        """An instance with exactly these values, whatever the constructor does. Missing fields get any default.
+        """Rebuild a stored instance, undoing any changes that the constructor makes to the given fields.
 
-        The caller has checked the names. Raises `SerializationError` if the instance cannot be created.
+        Missing fields get their defaults, constant or not. The caller must have validated the field names.
+        Raises `SerializationError` if the instance cannot be created.
         """
         try:
             if self.round_trips:
@@ -133,11 +135,13 @@ class DataclassCodec:
             raise construction_error(self.name, error) from error
 
     def reject_other_attributes(self, value: object) -> None:
-        """Raises `SerializationError` for an attribute that is no field, unless `restore` gives it back."""
+        """Raise `SerializationError` if `value` has a non-field attribute that `restore` would not recreate."""
         attributes = vars(value)
-        again = self.restore({key: deep_copy(field) for key, field in self.fields_of(value).items()})
+        rebuilt = self.restore({key: deep_copy(field) for key, field in self.fields_of(value).items()})
         for key in sorted(attributes.keys() - self.names - {"__orig_class__"}):
-            here, there = attributes[key], getattr(again, key, ABSENT)
+            here = attributes[key]
+            there = getattr(rebuilt, key, ABSENT)
+            # Objects that compare by identity, such as locks, never equal their recreated counterpart.
             has_identity = (
                 type(here) is type(there) and type(here).__eq__ is object.__eq__ and not isinstance(here, Enum)
             )
@@ -146,7 +150,7 @@ class DataclassCodec:
                 raise SerializationError(f"the attribute {key!r} of {self.name} would be lost: make it a field")
 
     def mark_unset(self, value: Any, unset: object) -> None:
-        """Records in a new instance which fields the sender has not set. Only pydantic models keep that."""
+        """Record which fields the sender did not set explicitly. Only pydantic models track this."""
 
     def _check(self, fields: dict[Any, Any], *, exact: bool) -> None:
         fields.pop(UNSET, None)
@@ -154,14 +158,19 @@ class DataclassCodec:
             raise SerializationError(f"{self.name} has a field whose name is not a str")
         if exact:
             self._reject_other_fields(fields)
-        if missing := [key for key in self.required if key not in fields]:
-            text = f"{self.name} lacks its field {missing[0]!r}, which has no default"
-            shapes = f"; the command has {listed(fields)}, and this node {listed(self.keys)}" if exact else ""
-            raise SerializationError(text + shapes)
+        missing = [key for key in self.required if key not in fields]
+        if missing:
+            text = f"{self.name} is missing the field {missing[0]!r}, which has no default"
+            if exact:
+                text += f"; the command has {listed(fields)}, and this node {listed(self.keys)}"
+            raise SerializationError(text)
 
     def _build_again(self, fields: dict[Any, Any]) -> object:
-        """The instance exactly as it was appended. If the constructor now rejects these fields, the instance is
-        created without it, because a command that was applied once must be applied again after a restart."""
+        """Rebuild an instance with exactly the field values that were encoded.
+
+        The constructor is bypassed if it now rejects these values, because a command that was applied once
+        must still apply after a restart.
+        """
         try:
             value = self._construct(fields)
         except KeyboardInterrupt:
@@ -178,8 +187,10 @@ class DataclassCodec:
         cls: Any = self.cls
         value: object = cls.__new__(cls)
         for field in self._defaults:
-            made = field.default_factory
-            object.__setattr__(value, field.name, field.default if made is dataclasses.MISSING else made())
+            default = field.default
+            if field.default_factory is not dataclasses.MISSING:
+                default = field.default_factory()
+            object.__setattr__(value, field.name, default)
         return value
 
     def _construct(self, fields: dict[str, Any]) -> object:
@@ -190,8 +201,10 @@ class DataclassCodec:
         return value
 
     def _reject_other_fields(self, fields: dict[str, Any]) -> None:
-        """Rejects fields that would make the states of members differ for ever: a field that some members do
-        not know, or a default that is different on each member. Constant defaults are allowed."""
+        """Reject unknown fields, and missing fields whose default is not constant.
+
+        Either could make the state of the cluster's members diverge permanently.
+        """
         unknown = [key for key in fields if key not in self.names]
         made = [key for key in self._varying if key not in fields]
         if unknown or made:
@@ -203,7 +216,7 @@ class DataclassCodec:
 
 
 class EnumCodec:
-    """The codec of one enum. A member is sent as its value, or for replicated actors as its name (VALUE-10)."""
+    """Converts members of one enum to and from their values, or names for replicated actors (VALUE-10)."""
 
     __slots__ = ("_by_name", "_is_flag", "_members", "cls", "name")
 
@@ -220,12 +233,12 @@ class EnumCodec:
         return value
 
     def round_trips(self, member: object) -> bool:
-        """Whether the value surely leads back to this member."""
+        """Return whether looking up the member's value is guaranteed to return the same member."""
         value = self.value_of(member)
         return type(value) in (int, str) and self._members.get(value) is member
 
     def member(self, value: object) -> object:
-        """The member with this value. Raises `SerializationError` if there is none."""
+        """Return the enum member with this value, or raise `SerializationError`."""
         try:
             return self.cls(value)
         except KeyboardInterrupt:
@@ -237,7 +250,7 @@ class EnumCodec:
             ) from error
 
     def name_of(self, member: Any) -> str | list[str | int] | None:
-        """The name of a member, or the names of flags. None for a member that `_missing_` has created."""
+        """Return a member's name, a list of names for a `Flag`, or None if `_missing_` created the member."""
         if self._is_flag and isinstance(member._value_, int):
             names, rest = self._split(member._value_)
             return [*names, rest] if rest else [*names]
@@ -245,9 +258,13 @@ class EnumCodec:
         return name if self._by_name.get(name) is member else None
 
     def _split(self, value: int) -> tuple[list[str], int]:
-        """The names of these bits, and the bits without one. A combination counts only if it adds a bit."""
+        """Split a `Flag` value into flag names and leftover unnamed bits.
+
+        A named combination of flags is included only if it covers a bit that is not yet accounted for.
+        """
         flags = {flag._name_: flag._value_ for flag in self._by_name.values() if isinstance(flag._value_, int)}
-        names, rest = list[str](), value
+        names: list[str] = []
+        rest = value
         for name, bits in sorted(flags.items(), key=lambda flag: (flag[1] < 0, flag[1].bit_count(), flag[0])):
             if bits & value == bits and bits & rest:
                 names.append(name)
@@ -255,22 +272,26 @@ class EnumCodec:
         return sorted(names), rest
 
     def member_named(self, name: object) -> object:
-        """The reverse of `name_of`. Raises `SerializationError`.
+        """Return the enum member for a name or list of flag names, or raise `SerializationError`.
 
-        `_missing_` gets no unknown name. Its substitute would be saved, and the stored member would be lost.
+        Unknown names are not passed to `_missing_`, because its substitute would overwrite the stored member
+        on the next save.
         """
         if not is_array(name):
             return self._named(name)
         if not self._is_flag:
             return self._named(name[0] if len(name) == 1 else name)
-        value = rest = name.pop() if name and type(name[-1]) is int else 0
+        rest = 0
+        if name and type(name[-1]) is int:  # bits that had no name when the value was written
+            rest = name.pop()
+        value = rest
         for each in name:
             value |= self._named(each)._value_
         flags = self.member(value)
         if self._split(value)[1] != rest or self.value_of(flags) != value:
             raise SerializationError(
                 f"the bits {rest:#b} of {self.name} had no name, and mean something else in this version: "
-                "give the new flags other bits"
+                "assign different bits to the new flags"
             )
         return flags
 
@@ -284,32 +305,35 @@ class EnumCodec:
 
 
 def deep_copy(value: object) -> object:
-    """A copy for code that may change it in place; the value itself if it cannot be copied."""
+    """Return a deep copy of `value`, or `value` itself if it cannot be copied."""
     try:
         return deepcopy(value)
-    except Exception:  # a registered class need not allow it
+    except Exception:  # classes with a custom encoder need not support copying
         return value
 
 
 def construction_error(name: str, error: BaseException) -> SerializationError:
-    """The error for an exception of a user's class."""
+    """Wrap an exception raised by a user's constructor in a `SerializationError`."""
     return SerializationError(f"{name} could not be created: {type(error).__name__}: {clipped(text_of(error))}")
 
 
 def listed(names: Iterable[object]) -> str:
-    """The names of fields, for an error text."""
+    """Format names as a comma-separated list for an error message."""
     return clipped(", ".join(map(shown, names))) or "nothing"
 
 
 def is_sendable_class(cls: object) -> TypeGuard[type]:
-    """Whether it is a record or an enum. Reads only its type, because it may be a proxy that loads code."""
+    """Return whether `cls` is a dataclass, named tuple, pydantic model or enum.
+
+    This avoids `isinstance`, because `cls` may be a lazy proxy that imports code on attribute access.
+    """
     kind = type(cls)
     found: Any = cls
     return issubclass(kind, EnumType) or (issubclass(kind, type) and is_record(found))
 
 
 def constant_defaults(cls: Any) -> dict[str, object]:
-    """The defaults that are the same on every node, always. A command may lack these fields (COMMIT-6)."""
+    """Return the field defaults that never vary. A log command may omit these fields (COMMIT-6)."""
     return {
         field.name: field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
         for field in record_fields(cls)
@@ -331,14 +355,14 @@ def _has_no_default(field: dataclasses.Field[Any]) -> bool:
 
 
 def has_varying_default(field: dataclasses.Field[Any]) -> bool:
-    """Whether the field's default may differ between nodes or over time."""
+    """Return whether the field's default may differ between nodes or over time."""
     factory = field.default_factory
     made = typing.get_origin(factory) or factory
     return factory is not dataclasses.MISSING and made not in _CONSTANT_FACTORIES
 
 
 def _round_trips(cls: Any, keys: frozenset[str]) -> bool:
-    """Whether only code generated by `dataclass` creates instances, and sets and reads their fields."""
+    """Return whether a dataclass runs no user code when it is constructed or its fields are accessed."""
     return (
         type(cls) in (type, ABCMeta)
         and has_generated(cls, "__init__")
@@ -350,7 +374,7 @@ def _round_trips(cls: Any, keys: frozenset[str]) -> bool:
 
 
 def has_plain_attributes(cls: Any, keys: Iterable[str]) -> bool:
-    """Whether no code of the class runs to allocate an instance, or to read these attributes."""
+    """Return whether allocating an instance and reading the attributes in `keys` runs no user code."""
     return (
         cls.__new__ is object.__new__
         and cls.__getattribute__ is object.__getattribute__
@@ -359,7 +383,7 @@ def has_plain_attributes(cls: Any, keys: Iterable[str]) -> bool:
 
 
 def _parameters(method: FunctionType) -> frozenset[str]:
-    """The names of a method's parameters, without `self`."""
+    """Return a method's parameter names, excluding `self`."""
     code = method.__code__
     return frozenset(code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount])
 
@@ -373,7 +397,8 @@ def _is_computed(cls: type, key: str) -> bool:
 def _reject_unbuildable(cls: Any, at_init: frozenset[str]) -> None:
     if issubclass(cls, _BUILTINS):
         raise SerializationError(
-            f"{cls.__qualname__} is a dataclass that inherits from a built-in type; its content would be lost"
+            f"{cls.__qualname__} is a dataclass that inherits from a built-in type; its content would be lost. "
+            "Store the content in a field instead"
         )
     for parameter in inspect.signature(cls).parameters.values():
         if (
@@ -383,5 +408,5 @@ def _reject_unbuildable(cls: Any, at_init: frozenset[str]) -> None:
         ):
             raise SerializationError(
                 f"{cls.__qualname__} cannot be created from its fields: its constructor needs "
-                f"{parameter.name!r}, which is not a field"
+                f"{parameter.name!r}, which is not a field; make it a field or give it a default"
             )

@@ -1,4 +1,4 @@
-"""`ValueDecoder`: decodes user values from msgpack bytes, with all checks of the specification."""
+"""Decode application values from msgpack, validating them as the specification requires."""
 
 from __future__ import annotations
 
@@ -30,10 +30,17 @@ from casty.values.stored_errors import build_error
 
 
 class ValueDecoder:
-    """Decodes values. `find` returns the codec of a class by its name on the wire.
+    """Decodes application values from msgpack. `ValueCodec` configures it according to a `CodecMode`.
 
-    `exact` and `has_marks` are for commands, and `stored` and `relocations` are for replicated actors; see
-    `CodecMode`. `encode` is that of `build_stored`, and `is_request` that of `build_error`.
+    Args:
+        find: Returns the codec for a class's wire name.
+        make_ref: Creates an actor ref from a node id and an address.
+        exact: Apply the strict field checks for log commands.
+        has_marks: Recognize fields that were stored at their default (COMMIT-8).
+        stored: Migrate values written by another version of a replicated actor.
+        relocations: Finds classes that have moved to another module.
+        encode: If given, used to verify that migrations are deterministic.
+        is_request: Values come from a client or worker, whose error classes may be unknown here.
     """
 
     def __init__(
@@ -57,9 +64,9 @@ class ValueDecoder:
         self._encode = encode
         self._is_request = is_request
         self._hook = self._decode_extension
-        """Bound once, because each value needs it."""
+        """Cached to avoid creating a bound method for every value."""
         self._records: dict[str, tuple[DataclassCodec, Decode]] = {}
-        """The decoder of each class that was met, by its name. The name gets another codec after a reload."""
+        """Generated decoders by wire name, each with its codec so that a module reload can be detected."""
         self._decoders: Mapping[int, Callable[[Any], object]] = {
             **DECODERS,
             p.EXT_DATACLASS: self._decode_dataclass,
@@ -69,13 +76,16 @@ class ValueDecoder:
         }
 
     def decode(self, data: bytes) -> object:
-        """The value. Raises `UnknownTypeError` for a type that `find` rejects, else `SerializationError`."""
+        """Decode one value from msgpack.
+
+        Raises `UnknownTypeError` if a class is not accepted, and `SerializationError` for any other failure.
+        """
         try:
-            # Most values are small. For them, this does the same as the rest in half the time.
+            # Fast path: most values are too short to exceed the nesting limit. This halves their cost.
             if len(data) <= p.DEPTH_MAX and not (0xFF in data and TIMESTAMP.search(data)):
                 try:
                     return unpack_small(data, ext_hook=self._hook)
-                except ValueError:  # it has unusual keys, or is invalid
+                except ValueError:  # invalid data, or a map key that is neither str nor bytes
                     return unpack_checked(data, self._decode_extension_checked)
             check_value(data)
             try:
@@ -90,7 +100,7 @@ class ValueDecoder:
     def _decode_extension(self, code: int, body: bytes, checked: bool = False) -> object:
         make = self._decoders.get(code)
         if make is None:
-            raise SerializationError(f"extension code {code} is not in the table")
+            raise SerializationError(f"extension code {code} is not defined by the protocol")
         try:
             if code in p.EXT_RAW:
                 return make(body)
@@ -108,7 +118,7 @@ class ValueDecoder:
         return self._decode_extension(code, body, checked=True)
 
     def _decode_dataclass(self, body: Any) -> object:
-        # Does the same as `array_of` in a third of the time, because every message is decoded here.
+        # Every message passes through here, and this inline check is three times as fast as `array_of`.
         if not (body.__class__ is list and len(body) == 2 and type(body[0]) is str and type(body[1]) is dict):
             raise BodyError("its body is not an array of a type and its fields")
         try:
@@ -119,14 +129,15 @@ class ValueDecoder:
         built = self._records.get(codec.name)
         if built is None or built[0] is not codec:
             if not isinstance(codec, DataclassCodec):
-                raise BodyError(f"{codec.name} is an enum")
-            fit, unmarked = partial(self._convert, codec), self._unmarked if self._has_marks else None
-            decode = record_decoder(codec, fit, unmarked, stored=self._stored, exact=self._exact)
+                raise BodyError(f"{codec.name} is an enum on this node, but was encoded as a dataclass")
+            convert = partial(self._convert, codec)
+            unmarked = self._unmarked if self._has_marks else None
+            decode = record_decoder(codec, convert, unmarked, stored=self._stored, exact=self._exact)
             built = self._records[codec.name] = codec, decode
         return built[1](body[1])
 
     def _convert(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
-        """An instance from fields that another version of the class may have written."""
+        """Build an instance from fields that may have been written by another version of its class."""
         if codec.name == ERROR_TYPE and self._relocations is not None:
             self._relocations.follow_error(fields.get("value"))
         if self._stored:
@@ -143,7 +154,10 @@ class ValueDecoder:
         return self._find(self._relocations.class_for(name, error))
 
     def _unmark(self, codec: DataclassCodec, fields: dict[Any, Any]) -> dict[str, bytes]:
-        """Decodes the known marked fields in place. Removes and returns the others (COMMIT-8)."""
+        """Decode, in place, the fields that were stored at their default (COMMIT-8).
+
+        Any such fields that the class does not have are removed and returned undecoded.
+        """
         unknown: dict[str, bytes] = {}
         for key in [key for key in fields if type(key) is str and key.endswith(OPTIONAL)]:
             if key[:-1] in codec.names:
@@ -172,7 +186,7 @@ class ValueDecoder:
     def _decode_member(self, body: object) -> object:
         name, member = array_of(body, str, object)
         if self._exact:
-            raise BodyError("a command has the value of a member, and not its name")
+            raise BodyError("log commands must encode enum members by value, not by name")
         return self._enum(name).member_named(member)
 
     def _enum(self, name: str) -> EnumCodec:
@@ -182,7 +196,7 @@ class ValueDecoder:
             codec = self._moved(name, error)
         if isinstance(codec, EnumCodec):
             return codec
-        raise BodyError(f"{codec.name} is a dataclass")
+        raise BodyError(f"{codec.name} is a dataclass on this node, but was encoded as an enum")
 
     def _decode_ref(self, body: object) -> object:
         node_id, address = checked_ref(*array_of(body, str, str))
@@ -192,14 +206,14 @@ class ValueDecoder:
 
 
 def _packed(key: str, data: object) -> bytes:
-    """The value of a marked field. Raises `BodyError` unless it is a few bytes."""
+    """Return the packed value of an optional field. Raise `BodyError` if it is too long or not bytes."""
     if type(data) is not bytes or len(data) > p.OPTIONAL_BYTES_MAX:
         raise BodyError(f"{shown(key)} is {shown(data)}; expected at most {p.OPTIONAL_BYTES_MAX} bytes")
     return data
 
 
 def checked_ref(node_id: str, address: str) -> tuple[str, str]:
-    """The parts of a ref. Raises `BodyError` if one is not valid (VALUE-7)."""
+    """Return the node id and address of an actor ref, or raise `BodyError` if either is invalid (VALUE-7)."""
     if not is_node_id(node_id) or not address:
         raise BodyError(f"{shown(node_id)} and {shown(address)} are not a node id and an actor's address")
     return node_id, address

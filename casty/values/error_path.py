@@ -1,5 +1,4 @@
-"""Finds the part of a value that cannot be encoded, for errors such as `Order.items[3].price: cannot send
-…`."""
+"""Locate the part of a value that cannot be encoded, so errors can name it: `Order.items[3].price`."""
 
 from __future__ import annotations
 
@@ -10,24 +9,25 @@ from casty.base._protocol import DEPTH_MAX
 from casty.base.text import shown, text_of
 
 _PATH_SHOWN_MAX = 120
-"""How many characters of a path are shown. In a cyclic value, a path has no end."""
+"""Maximum length of a path in an error message, in characters. Cyclic values have endless paths."""
 
 
 class Parts(NamedTuple):
-    """The parts of a value on the wire."""
+    """The children of a container or record, as they are encoded."""
 
     levels: int
     """How many levels of nesting the value adds."""
     parts: Iterable[tuple[str, object]]
-    """Each part with its step of the path: `.price`, `[3]`."""
+    """Pairs of a path segment, such as `.price` or `[3]`, and the child it leads to."""
 
 
 def locate_error(
     value: object, parts_of: Callable[[object], Parts | None], encode: Callable[[object], object]
 ) -> str | None:
-    """The path to the innermost part that cannot be encoded, with the reason; None if every part can.
+    """Return "path: reason" for the innermost part of `value` that cannot be encoded, or None.
 
-    `parts_of` returns the parts of a value, or None if it has none. `parts_of` or `encode` raises the reason.
+    `parts_of` returns a value's children, or None for a leaf. The reason comes from the exception that
+    `parts_of` or `encode` raises.
     """
 
     def search(value: object, path: str, depth: int) -> str | None:
@@ -41,7 +41,8 @@ def locate_error(
         if depth + found.levels > DEPTH_MAX:
             return _format_error(path, f"nested deeper than {DEPTH_MAX} levels; perhaps it contains itself")
         for step, part in found.parts:
-            if fault := search(part, path + step, depth + found.levels):
+            fault = search(part, path + step, depth + found.levels)
+            if fault:
                 return fault
         try:
             encode(value)  # every part can be encoded, but perhaps not the whole
@@ -51,7 +52,9 @@ def locate_error(
 
     root = type(value).__name__
     fault = search(value, root, 0)
-    return fault.removeprefix(f"{root}: ") if fault is not None else None
+    if fault is None:
+        return None
+    return fault.removeprefix(f"{root}: ")
 
 
 def _reason(error: Exception) -> str:
@@ -62,5 +65,6 @@ def _reason(error: Exception) -> str:
 
 
 def _format_error(path: str, text: str) -> str:
-    shown = path if len(path) <= _PATH_SHOWN_MAX else f"{path[:_PATH_SHOWN_MAX]}…"
-    return f"{shown}: {text}"
+    if len(path) > _PATH_SHOWN_MAX:
+        path = f"{path[:_PATH_SHOWN_MAX]}…"
+    return f"{path}: {text}"

@@ -1,10 +1,10 @@
-"""Encodes and decodes Python's built-in types that msgpack lacks, such as datetime, as extension values
-(VALUE-1).
+"""Represent standard Python types that msgpack lacks, such as datetime, as extension values (VALUE-1).
 
-Each type has a function that creates the body and one that decodes it. Decoding accepts only a body that
-encoding would create, so that equal values are equal bytes in every process. `value_codec` encodes tuples and
-sets: a set's elements are sorted by their bytes, but any order is accepted. Dataclasses, enums and refs are not
-handled here.
+Each type has one function that builds the extension's body and one that decodes it. Decoders accept only the
+canonical form, so equal values have equal bytes in every process. Sets are the exception: their elements are
+written sorted but accepted in any order.
+
+The encoders for tuples and sets are in `value_codec`. Dataclasses, enums and refs are handled elsewhere.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from casty.values.zones import with_sendable_zone, zone_class
 
 
 class BodyError(ValueError):
-    """A value that cannot be encoded, or a body that is invalid for its extension code."""
+    """Raised when a value cannot be encoded as a msgpack extension, or an extension's body is invalid."""
 
 
 def array_of(body: object, *kinds: type) -> list[Any]:
-    """The body, if it is an array with exactly these types; `object` means any. Raises `BodyError`."""
+    """Return `body` if it is an array of exactly these types (`object` matches any), or raise `BodyError`."""
     items = _array(body)
     if len(items) == len(kinds):
         for at, kind in enumerate(kinds):
@@ -55,11 +55,11 @@ def _text(body: object) -> str:
     return body
 
 
-def _require_canonical[T](made: T, again: object, body: object) -> T:
-    """`made`, if it would be encoded as the same body. Raises `BodyError`."""
-    if again != body:
-        raise BodyError("its body is not in the standard form of its value")
-    return made
+def _require_canonical[T](value: T, canonical: object, body: object) -> T:
+    """Return the decoded `value`, or raise `BodyError` if `body` is not its canonical encoding."""
+    if canonical != body:
+        raise BodyError("its body is not in canonical form")
+    return value
 
 
 def _to_set[S: (set[Any], frozenset[Any])](kind: type[S]) -> Callable[[object], S]:
@@ -83,7 +83,7 @@ _FACTORIES: Final[Mapping[str | None, Any]] = MappingProxyType(
         **{kind.__name__.lower(): kind for kind in (Decimal, deque, Counter)},
     }
 )
-"""The factories that a defaultdict may have, by their names on the wire."""
+"""The supported `defaultdict` factories, by wire name."""
 
 
 def _defaultdict_body(value: defaultdict[Any, Any]) -> list[object]:
@@ -136,8 +136,10 @@ def _to_moment[M: (datetime, time)](kind: type[M]) -> Callable[[object], M]:
         made = kind.fromisoformat(text)
         if fold:
             made = made.replace(fold=fold)
-        if "00:00:00." in text and (offset := _TINY_OFFSET.search(text)) is not None:
-            made = made.replace(tzinfo=timezone(timedelta(microseconds=int(offset[1] + offset[2]))))
+        if "00:00:00." in text:
+            offset = _TINY_OFFSET.search(text)
+            if offset is not None:
+                made = made.replace(tzinfo=timezone(timedelta(microseconds=int(offset[1] + offset[2]))))
         if key is not None:
             made = made.replace(tzinfo=_zone(key))
         return _require_canonical(made, _moment_body(made), body)
@@ -146,19 +148,21 @@ def _to_moment[M: (datetime, time)](kind: type[M]) -> Callable[[object], M]:
 
 
 _TINY_OFFSET: Final = re.compile(r"([+-])00:00:00\.([0-9]{6})\Z")
-"""An offset of less than one second, which `fromisoformat` reads as UTC."""
+"""Matches a UTC offset of less than one second, which `fromisoformat` would round to zero."""
 
 _ZONE_KEY: Final = re.compile(r"[A-Za-z0-9_+-]+(/[A-Za-z0-9_+-]+)*", re.ASCII)
 
 
 def _zone(key: str) -> ZoneInfo:
-    """The zone with that name. Checks the name first, because `ZoneInfo` opens a file by it."""
+    """Load a time zone by name. The name is validated first, because `ZoneInfo` uses it as a file path."""
     if len(key) > p.NAME_BYTES_MAX or not _ZONE_KEY.fullmatch(key):
         raise BodyError(f"{shown(key)} is not the name of a time zone")
     try:
         return zone_class()(key)
     except (LookupError, OSError, ValueError):  # OSError and ValueError for directories and other files
-        raise BodyError(f"the time zone {shown(key)} is not known on this node") from None
+        raise BodyError(
+            f"the time zone {shown(key)} is not known on this node; install or update tzdata"
+        ) from None
 
 
 def _to_date(body: object) -> date:
@@ -181,7 +185,7 @@ def _to_timedelta(body: object) -> timedelta:
 _DECIMALS: Final = Context(
     prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX, capitals=1, clamp=0, traps=[InvalidOperation]
 )
-"""Used instead of the calling thread's context, which may round."""
+"""A lossless decimal context, used because the calling thread's context may round."""
 
 
 def _to_decimal(body: object) -> Decimal:
@@ -197,7 +201,7 @@ def _bigint_body(value: int) -> bytes:
 def _to_bigint(body: bytes) -> int:
     made = int.from_bytes(body, signed=True)
     if -(1 << 63) <= made < 1 << 64:
-        raise BodyError(f"{made} fits msgpack's own formats")
+        raise BodyError(f"{made} fits in 64 bits, so it must be encoded as a native msgpack integer")
     return _require_canonical(made, _bigint_body(made), body)
 
 
@@ -217,7 +221,7 @@ ENCODERS: Final[Mapping[type, tuple[int, Callable[[Any], Any]]]] = MappingProxyT
         complex: (p.EXT_COMPLEX, lambda value: [value.real, value.imag]),
     }
 )
-"""By type: the extension code, and the function that returns the body, as bytes for raw codes."""
+"""Maps a type to its extension code and a function that builds the body (bytes, for raw codes)."""
 
 COLLECTIONS: Final[Mapping[type, tuple[int, Callable[[Any], object]]]] = MappingProxyType(
     {
@@ -226,7 +230,7 @@ COLLECTIONS: Final[Mapping[type, tuple[int, Callable[[Any], object]]]] = Mapping
         Counter: (p.EXT_COUNTER, dict),
     }
 )
-"""Like `ENCODERS`, for types whose bodies contain other values of the user."""
+"""The extension code and body builder of each collection type that holds other application values."""
 
 DECODERS: Final[Mapping[int, Callable[[Any], object]]] = MappingProxyType(
     {
@@ -246,4 +250,4 @@ DECODERS: Final[Mapping[int, Callable[[Any], object]]] = MappingProxyType(
         p.EXT_COUNTER: _to_counter,
     }
 )
-"""By extension code: the function that decodes a body. It may raise any exception for a wrong body."""
+"""Maps an extension code to its decoder, which may raise any exception for an invalid body."""

@@ -1,7 +1,8 @@
-"""Compares values with type hints, to find a stored field whose type has changed (spec VALUE-12).
+"""Check values against type hints, to detect stored fields whose type has changed (spec VALUE-12).
 
-Python does not enforce hints. So a writer lists the fields that do not fit its own hints, and a reader refuses
-only the others. A hint that names no kind of stored value, such as a protocol or a ref, allows any value.
+Python does not enforce annotations, so a mismatch alone does not prove a change. The writer therefore lists
+the fields that already violated its own annotations, and the reader rejects only mismatches in other fields.
+Hints that cannot be checked, such as protocols and refs, match any value.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ _NUMBERS: Final[Mapping[type, tuple[type, ...]]] = {float: (float, int), complex
 
 
 class Check:
-    """Whether a value fits one hint. Unless it `is_deep`, only the class of the value counts."""
+    """A runtime check for one type hint. Unless `is_deep` is set, it depends only on a value's class."""
 
     def __init__(self, fits: Callable[[object], bool], *, is_deep: bool = False) -> None:
         self.fits = fits
         self.is_deep = is_deep
         self.fitting: set[type] = set()
-        """Classes whose values all fit."""
+        """Cache of classes whose instances always match the hint."""
 
     def fits_and_caches(self, value: object) -> bool:
-        """As `fits`. Adds the class to `fitting` if only that counts."""
+        """Return whether `value` matches the hint, and cache its class if the class alone decides that."""
         is_fitting = self.fits(value)
         if is_fitting and not self.is_deep:
             self.fitting.add(type(value))
@@ -46,11 +47,16 @@ _ANY: Final = Check(lambda value: True)
 
 
 def check_of(hint: Any, aliases: tuple[object, ...] = ()) -> Check:
-    """`aliases` are those that contain this hint."""
-    origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
+    """Build the runtime check for a type hint. `aliases` tracks enclosing aliases, to stop recursion."""
+    origin = typing.get_origin(hint) or hint
+    arguments = typing.get_args(hint)
     if isinstance(origin, TypeAliasType):
-        value = None if origin in aliases else value_of(origin)
-        return _ANY if value is None else check_of(value, (*aliases, origin))
+        if origin in aliases:
+            return _ANY
+        value = value_of(origin)
+        if value is None:
+            return _ANY
+        return check_of(value, (*aliases, origin))
     if isinstance(hint, NewType) or origin is Annotated:
         return check_of(arguments[0] if arguments else hint.__supertype__, aliases)
     if origin is Literal:
@@ -60,9 +66,13 @@ def check_of(hint: Any, aliases: tuple[object, ...] = ()) -> Check:
         return Check(
             lambda value: any(part.fits(value) for part in parts), is_deep=any(part.is_deep for part in parts)
         )
-    cls: Any = NoneType if hint is None else dict if typing.is_typeddict(origin) else origin
+    cls: Any = origin
+    if hint is None:
+        cls = NoneType
+    elif typing.is_typeddict(origin):
+        cls = dict
     if is_sendable_class(cls):
-        name = cls.__module__, cls.__qualname__  # its module may have been reloaded
+        name = cls.__module__, cls.__qualname__  # compare by name, in case the module was reloaded
         return Check(lambda value: any((each.__module__, each.__qualname__) == name for each in _bases(value)))
     if not _is_kind(cls):
         return _ANY
@@ -74,7 +84,7 @@ def check_of(hint: Any, aliases: tuple[object, ...] = ()) -> Check:
 
 
 def _is_kind(cls: object) -> bool:
-    """Whether it is a built-in type of stored values, or an abstract collection."""
+    """Return whether `cls` is a serializable standard type or an abstract collection."""
     if not isinstance(cls, type):
         return False
     return cls in _KINDS or (cls.__module__ == "collections.abc" and Iterable in cls.__mro__)
@@ -95,12 +105,14 @@ def _items_fit(value: Any, parts: list[Check], is_fixed: bool) -> bool:
 
 @functools.lru_cache(4096)
 def field_checks(codec: DataclassCodec) -> dict[str, Check]:
-    """The checks of a record, by the fields whose hints do not allow all values."""
-    hints = {} if isinstance(codec, ConvertedCodec) else field_hints(codec.cls)
-    return {name: check for name, hint in hints.items() if (check := check_of(hint)) is not _ANY}
+    """Return a record's type checks by field name, omitting fields that accept any value."""
+    if isinstance(codec, ConvertedCodec):
+        return {}
+    checks = {name: check_of(hint) for name, hint in field_hints(codec.cls).items()}
+    return {name: check for name, check in checks.items() if check is not _ANY}
 
 
 def mismatched_fields(codec: DataclassCodec, fields: Mapping[str, object]) -> list[str]:
-    """The names of the fields whose values do not fit."""
+    """Return the names of the fields whose values violate their annotations."""
     checks = field_checks(codec).items()
     return [name for name, check in checks if name in fields and not check.fits_all((fields[name],))]

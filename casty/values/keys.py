@@ -1,7 +1,7 @@
-"""Checks the keys of maps and the elements of sets: no two may be equal, and few may have the same hash.
+"""Check map keys and set elements for duplicates and hash flooding.
 
-Sender and receiver use the same checks. The result is the same in every process: it does not depend on Python's
-hash seed or on the installed time zones.
+Senders and receivers run the same checks. The result does not depend on Python's hash seed or on the
+installed time zone data, so every process agrees on it.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from casty.values.zones import is_named_zone, with_sendable_zone
 _SAME_HASH_MAX: Final = 64
 TEXTS: Final = frozenset({str, bytes})
 _SIMPLE: Final = frozenset({str, bytes, int, bool, NoneType})
-"""Types with simple equality: no NaN, no parts, no time zone."""
+"""Types whose equality is not complicated by NaN, nested values or time zones."""
 
 
 def check_keys(keys: Collection[object]) -> None:
-    """Raises `ValueError` if two keys are equal, too many have one hash, or one is mutable."""
+    """Raise `ValueError` if two keys are equal, too many share a hash, or any key is unhashable."""
     try:
         reject_collisions(keys)
         reject_equal_keys(keys)
@@ -34,11 +34,10 @@ def check_keys(keys: Collection[object]) -> None:
 
 
 def reject_collisions(keys: Collection[object]) -> None:
-    """Raises `ValueError` if more keys have the same hash than chance explains.
+    """Raise `ValueError` if suspiciously many keys share a hash.
 
-    The hashes of numbers are predictable, so a peer could choose a million keys with the same hash, and each
-    would be compared with all others. The hashes of strs and bins are safe, because each process has a random
-    seed for them.
+    Numbers hash predictably, so a hostile peer could send colliding keys that take quadratic time to insert.
+    Strings and bytes are safe, because their hashes are randomized per process.
     """
     if len(keys) > _SAME_HASH_MAX:
         hashes = Counter(_hash(key) for key in keys if type(key) not in TEXTS)
@@ -47,10 +46,10 @@ def reject_collisions(keys: Collection[object]) -> None:
 
 
 def reject_equal_keys(keys: Collection[object]) -> None:
-    """Raises `ValueError` if two keys or elements are equal, such as 1, 1.0 and true, or two NaN (VALUE-6).
+    """Raise `ValueError` if two keys or elements are equal, such as 1 and 1.0, or two NaNs (VALUE-6).
 
-    Strs and bins are not checked: they equal only their own type, and a map keeps one of two equal keys
-    (PAYLOAD-5).
+    Strings and bytes are skipped: they never equal a value of another type, and a map simply keeps one of two
+    such duplicates (PAYLOAD-5).
     """
     others = [key for key in keys if type(key) not in TEXTS]
     if not others:
@@ -63,7 +62,7 @@ def reject_equal_keys(keys: Collection[object]) -> None:
 
 
 def _reject_mixed_zones(keys: list[object]) -> None:
-    """Rejects times in different zones: whether they are equal depends on the zone data of each node."""
+    """Reject keys that mix time zones, because their equality depends on each node's time zone data."""
     zones = {
         part.tzinfo
         for key in keys
@@ -71,11 +70,14 @@ def _reject_mixed_zones(keys: list[object]) -> None:
         if isinstance(part, (datetime, time)) and part.tzinfo is not None
     }
     if len(zones) > 1 and any(map(is_named_zone, zones)):
-        raise ValueError("its keys or elements are times in several time zones; other nodes may find two equal")
+        raise ValueError(
+            "its keys or elements are times in several time zones, which may compare differently on other "
+            "nodes; convert them to UTC"
+        )
 
 
 def parts_of(key: object) -> Iterator[object]:
-    """The key and all its parts, at any depth."""
+    """Yield `key` and every value nested inside it."""
     parts: list[object] = [key]  # nested generators would pass each part through all levels above it
     while parts:
         part: object = parts.pop()
@@ -91,19 +93,20 @@ def _fields(value: object) -> Iterator[object]:
     return (getattr(value, field.name, None) for field in record_fields(type(value)))
 
 
-# Equality as in the specification: by content, and NaN equals NaN. The caller also checks the classes' own
-# equality.
+# The specification compares keys by content and treats NaN as equal to NaN. `_identity` maps a key to a
+# value that compares that way in Python. Its caller also checks the keys' own `__eq__`.
 
 _NAN: Final = object()
 
 
 def _content(key: object) -> Any:
-    """The key itself. Hides its type from type checkers, because the caller has checked `type(key)`."""
+    """Cast `key` to `Any`, for callers whose test of `type(key)` type checkers cannot follow."""
     return key
 
 
 def _identity(key: object) -> object:
-    kind, content = type(key), _content(key)
+    kind = type(key)
+    content = _content(key)
     if kind in _SIMPLE:
         return key
     if kind is float:
@@ -123,8 +126,8 @@ def _identity(key: object) -> object:
     return key
 
 
-# Hashes as in Python, but without the random seed: strs, bins, dates and times get a checksum instead. A
-# dataclass is hashed by its fields, unless it has its own `__hash__`.
+# A deterministic version of `hash`. Strings, bytes, dates and times use a checksum in place of Python's
+# randomized hash. A dataclass is hashed by its fields, unless it defines `__hash__`.
 
 
 def _hash(key: object) -> int:
@@ -138,13 +141,13 @@ def _hash(key: object) -> int:
 
 
 def has_generated(cls: type, method: str) -> bool:
-    """Whether `dataclass` has generated that method, which then has this qualified name."""
+    """Return whether the named method was generated by `@dataclass` rather than written by hand."""
     code = getattr(getattr(cls, method, None), "__code__", None)
     return code is not None and code.co_qualname.startswith("__create_fn__.")
 
 
 def _hash_of_set(items: frozenset[Any]) -> int:
-    """The hash of a set, computed as in CPython: it does not depend on the order of the elements."""
+    """Hash a set independently of element order, as CPython does."""
     mixed = 0
     for each in map(_hash, items):
         mixed ^= (each ^ 89869747 ^ (each << 16)) * 3644798167 % (1 << 64)

@@ -1,7 +1,7 @@
-"""Creates a record from stored fields, which another version of the class may have written.
+"""Rebuild records from stored fields that another version of the class may have written.
 
-Only the leader decodes the states and messages of replicated actors. So the result may differ between members,
-but no stored value may be changed or lost without an error.
+Only the leader decodes the state and messages of replicated actors, so members need not agree on the result.
+However, a stored value must never be silently changed or lost.
 """
 
 from __future__ import annotations
@@ -21,12 +21,15 @@ from casty.values.records import EXTRA, LOOSE, UNSET, record_fields
 
 
 def has_migrate(cls: object) -> bool:
-    """Whether the class has a static method or class method `migrate`, which converts stored fields."""
+    """Return whether the class defines a static or class method `migrate` to convert stored fields."""
     return isinstance(inspect.getattr_static(cls, "migrate", None), (staticmethod, classmethod))
 
 
 class StoredValues(dict[str, Any]):
-    """The argument of a `migrate`. It notes what `migrate` reads, because that cannot know later versions."""
+    """The dict passed to a `migrate` hook, which tracks the keys that the hook reads.
+
+    A hook cannot know about fields added by later versions, so keys it never reads must not be dropped.
+    """
 
     def __init__(self, values: dict[str, Any]) -> None:
         super().__init__(values)
@@ -35,8 +38,8 @@ class StoredValues(dict[str, Any]):
         self._has_given_all = False
 
     def unread(self, result: dict[str, Any]) -> list[str]:
-        """The names that `migrate` has neither used nor returned."""
-        if self._has_given_all and result.keys() - self._values.keys():  # it has renamed them in a loop
+        """Return the stored names that `migrate` neither read nor returned."""
+        if self._has_given_all and result.keys() - self._values.keys():  # the hook renamed keys in a loop
             return []
         return [name for name in self._values if name not in self._named and name not in result]
 
@@ -52,7 +55,8 @@ class StoredValues(dict[str, Any]):
         self._named.add(name)
         super().__delitem__(name)
 
-    def __iter__(self) -> Iterator[str]:  # with it, each copy of the dict uses `__getitem__`
+    def __iter__(self) -> Iterator[str]:
+        # Overriding this disables CPython's fast dict copy, so that copies go through `__getitem__`.
         return super().__iter__()
 
     def get(self, name: str, default: Any = None, /) -> Any:
@@ -78,15 +82,21 @@ def build_stored(
     marked: Collection[str],
     encode: Callable[[object], bytes] | None,
 ) -> object:
-    """An instance with exactly these values. Missing fields get their defaults.
+    """Rebuild a stored record, calling its `migrate` hook first if field names or types have changed.
 
-    `marked` are the stored names that had their default and that the class lacks; `fields` may omit them. The
-    class's `migrate` runs first if the stored names or types are not those of the class. Raises
-    `SerializationError` if it fails, if an unknown field is not marked, if a field has another type, if a
-    missing one has no default, or if it looks like a rename. With `encode`, it also raises if the next reading
-    could give another value.
+    Args:
+        codec: The codec for the current version of the class.
+        fields: The stored values. Missing fields get their defaults.
+        marked: Fields that were stored at their default and that the class lacks. `fields` may omit them.
+        encode: If given, used to verify that every read produces the same value.
+
+    Raises:
+        SerializationError: `migrate` failed or the result is not deterministic; or a field is unknown and
+            not in `marked`, has the wrong type, is missing without a default, or seems to have been renamed.
     """
-    unset = fields.pop(UNSET) if UNSET in fields else None
+    unset = None
+    if UNSET in fields:
+        unset = fields.pop(UNSET)
     retyped = mismatched_fields(codec, fields)
     if LOOSE in fields:
         loose = fields.pop(LOOSE)
@@ -103,39 +113,45 @@ def build_stored(
 
 
 def convert_reply(codec: DataclassCodec, fields: dict[str, Any]) -> dict[str, Any]:
-    """The fields of a reply, after the class's `migrate`. A client may ignore unknown ones.
+    """Convert a reply's fields with the class's `migrate` hook, if needed. Unknown fields are allowed.
 
-    Raises `SerializationError` if they look like a rename: a default would take the place of the value.
+    Raises `SerializationError` if a field seems to have been renamed, because a default would silently
+    replace its value.
     """
     marks = {key: fields.pop(key) for key in (UNSET, LOOSE) if key in fields}
     sent = list(fields)
     if fields.keys() != codec.names and has_migrate(codec.cls):
         fields = _migrated(codec, fields, sent)
-    unknown, missing = fields.keys() - codec.names - {EXTRA}, codec.names - fields.keys() - {EXTRA}
+    unknown = fields.keys() - codec.names - {EXTRA}
+    missing = codec.names - fields.keys() - {EXTRA}
     if unknown and missing:
-        raise _unreadable(codec, sent, "that looks like a rename")
+        raise _unreadable(codec, sent, "the change looks like a rename")
     return fields | marks
 
 
 def convert_attributes(codec: DataclassCodec, stored: dict[str, Any], loose: Collection[str]) -> dict[str, Any]:
-    """The attributes of an error, after `migrate` and with the defaults. Unknown ones stay."""
-    fields = _migrated(codec, stored, list(stored)) if has_migrate(codec.cls) else stored
+    """Apply `migrate` and defaults to a stored error's attributes, preserving unknown attributes."""
+    fields = stored
+    if has_migrate(codec.cls):
+        fields = _migrated(codec, stored, list(stored))
     missing = [key for key in codec.keys if key not in fields and key not in loose]
     if missing and any(key not in codec.names and not key.startswith("__") for key in fields):
-        why = "that looks like a rename"
-    elif required := [key for key in missing if key not in codec.constants]:
-        why = f"{listed(required)} is missing and has no constant default"
-    elif wrong := [key for key in mismatched_fields(codec, fields) if key in stored and key not in loose]:
-        why = f"{listed(wrong)} does not fit the type that this field has now"
-    else:
-        return fields | {key: deep_copy(codec.constants[key]) for key in missing}
-    raise _unreadable(codec, stored, why)
+        raise _unreadable(codec, stored, "the change looks like a rename")
+    required = [key for key in missing if key not in codec.constants]
+    if required:
+        raise _unreadable(codec, stored, f"{listed(required)} is missing and has no constant default")
+    wrong = [key for key in mismatched_fields(codec, fields) if key in stored and key not in loose]
+    if wrong:
+        raise _unreadable(codec, stored, f"{listed(wrong)} does not match the field's current type")
+    return fields | {key: deep_copy(codec.constants[key]) for key in missing}
 
 
 def _may_differ(codec: DataclassCodec, fields: dict[str, Any]) -> bool:
-    """Whether code of the user makes a part of the value."""
+    """Return whether user code computes part of the record, which could then differ between reads."""
     missing = codec.names - fields.keys()
-    return has_migrate(codec.cls) or bool(missing - codec.constants.keys() if codec.round_trips else missing)
+    if codec.round_trips:
+        missing -= codec.constants.keys()
+    return has_migrate(codec.cls) or bool(missing)
 
 
 def _build_stable(
@@ -145,24 +161,25 @@ def _build_stable(
     retyped: Collection[str],
     encode: Callable[[object], bytes],
 ) -> object:
-    """Build the value, unless each query could show a different one.
+    """Rebuild a stored record, raising `SerializationError` if the result could differ between reads.
 
-    Reading twice reveals a new id or a counter, but not `date.today`. So a missing field must have a constant
-    default, as in commands (COMMIT-6), or get its value from `migrate`.
+    Building it twice detects random ids and counters, but not `date.today`. A missing field must therefore
+    have a constant default, as in log commands (COMMIT-6), or get its value from `migrate`.
     """
     stored = [*fields, *marked]
     copy = {key: deep_copy(field) for key, field in fields.items()}
-    value = codec.restore(converted := _convert_fields(codec, fields, marked, retyped))
+    converted = _convert_fields(codec, fields, marked, retyped)
+    value = codec.restore(converted)
     again = codec.restore(_convert_fields(codec, copy, marked, retyped))
     differs = any(
         has_varying_default(field) for field in record_fields(codec.cls) if field.name not in converted
     )
-    with suppress(SerializationError):  # then it cannot be saved either, and that error says why
+    with suppress(SerializationError):  # saving the value will fail too, with a more useful error
         differs = differs or encode(value) != encode(again)
     if differs:
         names = listed(key for key in codec.keys if key not in stored or key in retyped)
         why = (
-            f"the new value of {names} may differ each time, so each query would show another one. Old values "
+            f"the new value of {names} may differ each time it is read, so queries would disagree. Old values "
             "need a constant default, a built-in factory such as `list`, or a value derived from their fields"
         )
         raise _unreadable(codec, stored, why)
@@ -182,20 +199,27 @@ def _convert_fields(
     elif missing := [key for key in codec.required if key not in fields]:
         why = f"{listed(missing)} is missing and has no default"
     elif marked and (new := _renamed(codec, fields, undecoded)):
-        why = f"that looks like a rename, and {listed(new)} would get a default instead of the stored value"
+        why = (
+            f"the change looks like a rename, and {listed(new)} would get a default instead of the stored value"
+        )
     elif retyped and (wrong := [key for key in mismatched_fields(codec, fields) if key in retyped]):
         kind = type(fields[wrong[0]]).__qualname__  # pyright: ignore[reportUnknownMemberType]
-        why = f"the {kind} in {wrong[0]!r} does not fit the type that this field has now"
+        why = f"the {kind} in {wrong[0]!r} does not match the field's current type"
     else:
         return {key: value for key, value in fields.items() if key in codec.names}
-    raise _unreadable(codec, stored, f"after migrate, {why}" if is_migrated else why)
+    if is_migrated:
+        why = f"after migrate, {why}"
+    raise _unreadable(codec, stored, why)
 
 
 def _renamed(codec: DataclassCodec, fields: dict[str, Any], undecoded: Collection[str]) -> list[str]:
-    """The missing fields whose default differs from the value of an unknown one, which may be their old
-    name."""
+    """Return the missing fields that would lose data if they are renames of unknown stored fields.
+
+    A field is safe if its default equals the value of every unknown field.
+    """
     old = [fields.get(key, MISSING) for key in (*fields, *undecoded) if key not in codec.names and key != EXTRA]
     present = {*fields, EXTRA, *fields.get(EXTRA, ())}  # an extra value of a model may have become a field
+    # `codec` serves as a sentinel that equals no stored value.
     new = {key: codec.constants.get(key, codec) for key in codec.keys if key not in present}
     return [key for key in new if any(type(each) is not type(new[key]) or each != new[key] for each in old)]
 
@@ -207,7 +231,7 @@ def _migrated(codec: DataclassCodec, fields: dict[str, Any], stored: Collection[
         result: object = cls.migrate(given)
     except KeyboardInterrupt:
         raise
-    except BaseException as error:  # no exception of a user class may end the node, not even SystemExit
+    except BaseException as error:  # user code must not stop the node, even with SystemExit
         why = f"migrate raised {type(error).__name__}: {clipped(text_of(error))}"
         raise _unreadable(codec, stored, why) from error
     if not isinstance(result, dict):
@@ -217,11 +241,10 @@ def _migrated(codec: DataclassCodec, fields: dict[str, Any], stored: Collection[
 
 
 def _unreadable(codec: DataclassCodec, stored: Collection[str], why: str) -> SerializationError:
-    remedy = (
-        "Change its `migrate`, so that it"
-        if has_migrate(codec.cls)
-        else "Define a static method `migrate(stored: dict) -> dict` in the class that"
-    )
+    if has_migrate(codec.cls):
+        remedy = "Change its `migrate`, so that it"
+    else:
+        remedy = "Define a static method `migrate(stored: dict) -> dict` in the class that"
     return SerializationError(
         f"a stored {codec.name} cannot be read: {why}. It has the fields {listed(stored)}, and the class has "
         f"{listed(codec.keys)}. {remedy} returns the fields of the class"

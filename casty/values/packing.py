@@ -1,9 +1,10 @@
-"""Packs and unpacks msgpack as the specification requires. No other module of the wire format imports msgpack.
+"""Wrap the msgpack library with the extra validation that the specification requires.
 
-The library decodes in C, passes extension values to a hook, and rejects lengths that exceed the payload. This
-module adds the checks that it lacks. `check_value` finds two faults that it accepts: the library allows 1024
-levels of nesting, but PAYLOAD-6 allows 256; and it decodes extension code -1 as a timestamp, but VALUE-4 allows
-only codes in the table.
+The library decodes in C, passes extension values to a hook, and rejects lengths that exceed the payload. It
+is too lenient in two ways, which `check_value` covers: it allows 1024 levels of nesting where PAYLOAD-6
+allows 256, and it decodes extension code -1 as a timestamp, which VALUE-4 forbids.
+
+The rest of the wire format uses msgpack only through this module.
 """
 
 from __future__ import annotations
@@ -41,56 +42,56 @@ type Extension = Any
 """An undecoded extension value: a tuple of code and body, created by `extension`."""
 
 _CHECK_BYTES_MIN: Final = 1024
-"""Smaller payloads need no check: the library allocates at most 8 MiB, for 1024 levels of 1024 elements."""
+"""Payloads up to this size skip `check_msgpack`: at worst they allocate 8 MiB (1024 levels of 1024 items)."""
 
 _LARGE_BYTES_MIN: Final = 16 * 1024
-"""Maps in smaller payloads are created in milliseconds, even if all keys have the same hash."""
+"""Below this payload size, maps decode in milliseconds even if all their keys share a hash."""
 
 _FIELDS_MAX: Final = 64
-"""`packed_field` looks at so many fields. No frame has more, but a hostile one may have millions."""
+"""Maximum number of fields that `packed_field` scans. A hostile frame could have millions."""
 
 
 def pack(value: object) -> bytes:
-    """The msgpack bytes of plain values, in the shortest formats. Subclasses become their base types."""
+    """Encode plain values in the shortest msgpack form. Subclasses are encoded as their base type."""
     try:
         packer = _spare.pop()
     except IndexError:
         packer = Packer()
     packed: bytes = packer.pack(value)
-    if len(packed) < _LARGE_BYTES_MIN:  # a packer keeps a buffer of the size of its largest value
+    if len(packed) < _LARGE_BYTES_MIN:  # a packer's buffer never shrinks, so don't pool large ones
         _spare.append(packer)
     return packed
 
 
 _spare: Final[list[Packer]] = []
-"""The packers that no thread uses now. To create one takes longer than to pack a small value."""
+"""Pool of idle packers. Creating a packer costs more than packing a small value."""
 
 
 def new_packer(default: Callable[[Any], Extension]) -> Callable[[object], bytes]:
-    """A `pack` that calls `default` for all values without a msgpack type. It is not reentrant."""
+    """Create a non-reentrant pack function that calls `default` for types that msgpack does not support."""
     packing: Callable[[object], bytes] = Packer(default=default, strict_types=True).pack
     return packing
 
 
 def array_of_packed(items: list[bytes]) -> bytes:
-    """The msgpack bytes of an array with these packed elements."""
+    """Build a msgpack array from elements that are already packed."""
     head: bytes = Packer().pack_array_header(len(items))
     return head + b"".join(items)
 
 
 def record_of_packed(name: str, fields: dict[str, bytes]) -> bytes:
-    """The value of a dataclass with this name on the wire. Its fields are packed already; at most 15."""
+    """Encode a dataclass from its wire name and up to 15 fields that are already packed."""
     body = bytes((0x80 + len(fields),)) + b"".join([pack(key) + value for key, value in fields.items()])
     return pack(extension(EXT_DATACLASS, array_of_packed([pack(name), body])))
 
 
 def pack_values(values: list[Any]) -> bytes:
-    """The msgpack bytes of plain values, one after the other."""
+    """Encode plain values as a concatenated msgpack stream."""
     return pack(values)[len(Packer().pack_array_header(len(values))) :]
 
 
 def read_values(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
-    """The values in a stream of msgpack, some at a time. Raises ValueError."""
+    """Decode a msgpack stream, yielding a list of values per chunk. Raise `ValueError` if it is invalid."""
     unpacker: Any = Unpacker(max_buffer_size=0)
     size = end = 0
     for chunk in chunks:
@@ -106,7 +107,7 @@ def read_values(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
 
 
 def extension(code: int, body: bytes) -> Extension:
-    """An extension value, created without the library's checks, which cost as much as the packing."""
+    """Create a msgpack `ExtType`, skipping its argument validation, which costs as much as packing."""
     made: Extension = _new(ExtType, (code, body))
     return made
 
@@ -122,20 +123,23 @@ class TimestampError(ValueError):
     """The value contains msgpack's own timestamp, extension code -1."""
 
     def __init__(self) -> None:
-        super().__init__("extension code -1 is not in the table")
+        super().__init__("extension code -1 is not defined by the protocol")
 
 
 class UnusualKeyError(ValueError):
-    """A map has a key that is neither str nor bin. `unpack_with_care` must check whether two keys are equal."""
+    """A map has a key that is neither str nor bytes, so it must be decoded with `unpack_checked`."""
 
 
 unpack_small: Final[Any] = unpackb
-"""`unpack` without a check of the size. Raises ValueError for a key that is neither str nor bin."""
+"""Decodes a small payload without validating it first. Raises `ValueError` unless keys are str or bytes."""
 
 
 def unpack(data: bytes, extension_hook: Callable[[int, bytes], object] = extension) -> object:
-    """The one value in `data`. Raises what the hook raises, `UnusualKeyError` with a hook, or else what
-    `broken_rule` explains."""
+    """Decode exactly one msgpack value.
+
+    Exceptions from `extension_hook` propagate, and passing a hook may also cause `UnusualKeyError`. Use
+    `broken_rule` to explain any other exception.
+    """
     if len(data) > _CHECK_BYTES_MIN:
         check_msgpack(data)
     if extension_hook is extension:
@@ -151,7 +155,7 @@ def unpack(data: bytes, extension_hook: Callable[[int, bytes], object] = extensi
 
 
 def unpack_checked(data: bytes, extension_hook: Callable[[int, bytes], object]) -> object:
-    """Like `unpack`, but checks the keys of all maps, so that none is lost (VALUE-6). Takes twice the time."""
+    """Decode one msgpack value, rejecting map keys that collide (VALUE-6). Twice as slow as `unpack`."""
     if len(data) > _CHECK_BYTES_MIN:
         check_msgpack(data)
     return unpackb(data, ext_hook=extension_hook, object_pairs_hook=_map_of, strict_map_key=False)
@@ -163,24 +167,25 @@ def _map_of(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
 
 
 def check_msgpack(data: bytes) -> None:
-    """Raises what `unpack` raises, unless `data` is exactly one valid value. Creates no objects.
+    """Raise a msgpack error unless `data` is exactly one well-formed value.
 
-    So no memory is allocated for elements that are announced but missing. It also accepts valid msgpack that
-    Python cannot represent, such as a map with an array as a key.
+    No objects are built, so a forged length cannot trigger a large allocation. Valid msgpack that Python
+    cannot represent, such as a map with an array as a key, is accepted.
     """
     unpacker = _reader(data)
     unpacker.skip()
-    if (end := unpacker.tell()) != len(data):
+    end = unpacker.tell()
+    if end != len(data):
         raise ExtraData(None, data[end:])
 
 
 def is_packed_map(data: bytes) -> bool:
-    """Whether `data`, a packed value, is a map."""
+    """Return whether `data` starts with a msgpack map header."""
     return 0x80 <= data[0] <= 0x8F or data[0] in (0xDE, 0xDF)
 
 
 def split_map(data: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """The keys and values of a packed map, each still packed."""
+    """Yield the key-value pairs of a msgpack map without decoding them."""
     unpacker = _reader(data)
     for _ in range(unpacker.read_map_header()):
         start = unpacker.tell()
@@ -191,9 +196,14 @@ def split_map(data: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def packed_field(data: bytes, name: str) -> bytes | None:
-    """The packed value of that key; None unless `data` is a map that has it among its first valid fields."""
+    """Return the undecoded value of the key `name` in a msgpack map.
+
+    Returns None if `data` is not a map, or the key is not among its first `_FIELDS_MAX` well-formed fields.
+    """
     try:
-        fields = islice(split_map(data), _FIELDS_MAX) if is_packed_map(data) else ()
+        if not is_packed_map(data):
+            return None
+        fields = islice(split_map(data), _FIELDS_MAX)
         return next((value for key, value in fields if key == pack(name)), None)
     except Exception:  # any error means that the data is invalid
         return None
@@ -206,23 +216,25 @@ def _reader(data: bytes) -> Any:
 
 
 def has_form(value: Any, forms: Container[tuple[object, ...]]) -> TypeGuard[list[Any]]:
-    """Whether it is an array with the types of one of the forms. This takes a quarter of the time of
-    `match`."""
+    """Return whether `value` is a list whose element types match one of the tuples in `forms`.
+
+    This is four times as fast as a `match` statement.
+    """
     return value.__class__ is list and (*map(type, value),) in forms
 
 
 def is_array(value: object) -> TypeGuard[list[Any]]:
-    """Whether `unpack` created the value from an array."""
+    """Return whether `value` is a decoded msgpack array."""
     return type(value) is list
 
 
 def is_map(value: object) -> TypeGuard[dict[Any, Any]]:
-    """Whether `unpack` created the value from a map."""
+    """Return whether `value` is a decoded msgpack map."""
     return type(value) is dict
 
 
 def broken_rule(error: Exception) -> tuple[str, str]:
-    """The rule that the data breaks if `unpack` raised `error`, and an explanation for the error text."""
+    """Translate an exception from `unpack` into the id of the violated spec rule and an explanation."""
     text = text_of(error)
     match error:
         case ExtraData():
@@ -234,9 +246,9 @@ def broken_rule(error: Exception) -> tuple[str, str]:
         case StackError() | RecursionError():
             return "PAYLOAD-6", "it has too many levels of nesting"
         case OutOfData():
-            return "PAYLOAD-6", "it announces more than it holds"
+            return "PAYLOAD-6", "it is shorter than its declared length"
         case ValueError() if "incomplete" in text or "exceeds" in text:
-            return "PAYLOAD-6", "it announces more than it holds"
+            return "PAYLOAD-6", "it is shorter than its declared length"
         case TypeError() if "unhashable" in text:
             return "PAYLOAD-1", "a map has an array or a map as a key"
         case _:
@@ -244,10 +256,10 @@ def broken_rule(error: Exception) -> tuple[str, str]:
 
 
 def check_value(data: bytes) -> None:
-    """Raises `NestingError` or `TimestampError`. Ignores invalid msgpack, which the decoder rejects.
+    """Raise `NestingError` if `data` is nested too deeply, or `TimestampError` for a msgpack timestamp.
 
-    Reading all values in Python is slower than decoding them in C, so it is done only if a quick search cannot
-    exclude both faults.
+    Walking the data in Python is slower than decoding it in C, so it happens only when a quick byte search
+    cannot rule out both problems. Malformed msgpack is left for the decoder to reject.
     """
     if len(data) <= DEPTH_MAX:  # each level needs a byte, so there cannot be too many levels
         is_suspect = 0xFF in data and TIMESTAMP.search(data) is not None
@@ -257,7 +269,7 @@ def check_value(data: bytes) -> None:
         try:
             _walk(data)
         except IndexError:
-            pass  # the data ends too early; the decoder has a better error text
+            pass  # truncated data, for which the decoder gives a better error
 
 
 _CONTAINERS: Final = bytes((*range(0x80, 0xA0), 0xC7, 0xC8, 0xC9, *range(0xD4, 0xD9), *range(0xDC, 0xE0)))
@@ -269,7 +281,7 @@ def _may_nest_too_deep(data: bytes) -> bool:
 
 
 TIMESTAMP: Final = re.compile(rb"\xff(?:(?<=[\xd4-\xd8].)|(?<=\xc7..)|(?<=\xc8...)|(?<=\xc9.....))", re.DOTALL)
-"""The code -1 after the first bytes of an extension value. The rare code comes first, to search fast."""
+"""Matches an extension header with code -1. Starting at the rare 0xFF byte keeps the search fast."""
 _LOOKS_MAX: Final = 16
 
 
@@ -285,12 +297,13 @@ def _may_hold_timestamp(data: bytes) -> bool:
 
 
 def _walk(data: bytes) -> None:
-    """Reads the bytes value by value and counts the open containers.
+    """Scan msgpack data for excessive nesting and timestamps, without decoding it.
 
-    An extension value is one level, and an array or map in its body is another.
+    An extension value counts as one level, and an array or map in its body as another.
     """
     outer: list[tuple[int, int]] = []
-    missing, end = 1, 0  # for the innermost container: values left to read; end of an extension value's body
+    missing = 1  # values left to read in the innermost container
+    end = 0  # where that container ends, if it is an extension value
     at = 0
     while True:
         while missing == 0:
@@ -312,13 +325,23 @@ def _walk(data: bytes) -> None:
 
 
 def _open(data: bytes, at: int) -> tuple[int, int, int]:
-    """For the container at `at`: how many values it has, where they begin, and where its body ends."""
+    """Parse the container header at offset `at` into (value count, start offset, end offset).
+
+    The end offset is known only for extension values, and is 0 for arrays and maps.
+    """
     byte = data[at]
     if byte < 0xA0:
-        return (byte & 0x0F) << (byte < 0x90), at + 1, 0
-    if width := _COUNT_WIDTHS.get(byte):
+        count = byte & 0x0F
+        if byte < 0x90:  # a map has two values per entry
+            count *= 2
+        return count, at + 1, 0
+    width = _COUNT_WIDTHS.get(byte)
+    if width:
         start = at + 1 + width
-        return int.from_bytes(data[at + 1 : start]) << (byte >= 0xDE), start, 0
+        count = int.from_bytes(data[at + 1 : start])
+        if byte >= 0xDE:  # map 16 or map 32
+            count *= 2
+        return count, start, 0
     width = _EXT_WIDTHS.get(byte, 0)
     start = at + 2 + width
     length = int.from_bytes(data[at + 1 : at + 1 + width]) if width else _FIXEXT_LENGTHS[byte]
@@ -329,31 +352,33 @@ def _open(data: bytes, at: int) -> tuple[int, int, int]:
 
 
 CHEAP_BYTES_MAX: Final = 256
-"""Data of this size needs no call of `decoding_cost`."""
+"""Data up to this size is always cheap to decode, so callers can skip `decoding_cost`."""
 
 _FLAT_BYTES_MAX: Final = 4096
 _FLAT_SETS_MAX: Final = 8
-"""Data of this size is decoded in milliseconds, unless it has more frozensets inside each other."""
+"""Data within both of these limits (bytes and frozensets) decodes in milliseconds, and counts as free."""
 
 _CONTAINER_COST: Final = 3
 _EXTENSION_COST: Final = 8
 _TIMESTAMP_COST: Final = 1024
-"""No valid value has one. As keys, many with the same hash would take quadratic time."""
+"""Timestamps are never valid, and cost a lot because colliding timestamp keys take quadratic time."""
 _COPIED_BYTES: Final = 256
 _SET_FACTOR: Final = 3
 _MARK: Final = ord("?")
-"""Ends the name of a field whose value is packed in a bin (spec COMMIT-8)."""
+"""The last byte of an optional field's name. Such a field holds nested msgpack (spec COMMIT-8)."""
 
 
 def decoding_cost(data: bytes, limit: int) -> int:
-    """What decoding would cost in time and memory, in units of one number (spec CLIENT-6); 0 if very little.
+    """Estimate the time and memory needed to decode `data`, without decoding it (spec CLIENT-6).
 
-    It creates no values, and stops soon after `limit`. Of invalid data it counts what a decoder could reach.
+    One unit is the cost of decoding one number; trivially cheap data costs 0. Counting stops soon after
+    `limit` is exceeded. For malformed data, the estimate covers whatever a decoder could reach.
     """
     if len(data) <= _FLAT_BYTES_MAX and data.count(EXT_FROZENSET) <= _FLAT_SETS_MAX:
         return 0
-    cost, sizes = 0, _SIZES
-    parts = [(0, len(data), 1)]  # the data, and the bodies of extension values: start, end and factor
+    cost = 0
+    sizes = _SIZES
+    parts = [(0, len(data), 1)]  # ranges left to scan: (start, end, cost multiplier)
     while parts:
         at, end, factor = parts.pop()
         is_body = at > 0
@@ -377,21 +402,24 @@ def decoding_cost(data: bytes, limit: int) -> int:
                 if at <= end:
                     code = data[start - 1]
                     cost += factor * _EXTENSION_COST + (at - start) // _COPIED_BYTES
-                    cost += _TIMESTAMP_COST * (code == 0xFF)
-                    if code in _PACKED:  # each set around a value checks it again
-                        parts.append((start, at, factor + _SET_FACTOR * (code in (EXT_SET, EXT_FROZENSET))))
+                    if code == 0xFF:
+                        cost += _TIMESTAMP_COST
+                    elif code in (EXT_SET, EXT_FROZENSET):  # every enclosing set checks its elements again
+                        parts.append((start, at, factor + _SET_FACTOR))
+                    elif code in _PACKED:
+                        parts.append((start, at, factor))
     return cost
 
 
 def decoding_cost_limit(frame_bytes_max: int) -> int:
-    """The most that a value of a client may weigh. It grows with frames above the default size."""
+    """Return the maximum decoding cost of a client's value, scaled up if the frame size limit was raised."""
     return max(WEIGHT_MAX, WEIGHT_MAX * frame_bytes_max // FRAME_BYTES_MAX)
 
 
 def too_expensive_error(limit: int) -> SerializationError:
-    """The error for a value whose `decoding_cost` is above the limit."""
+    """Create the error for a value whose decoding cost exceeds `limit`."""
     return SerializationError(
-        f"the value has too many parts: decoding it costs more than {limit:,} numbers would. Send it in "
+        f"the value is too expensive to decode: it exceeds the cost of {limit:,} numbers. Send it in "
         "pieces or as bytes, or raise max_frame_size on the receiver"
     )
 
@@ -406,7 +434,7 @@ _SIZES: Final = (
     *(0 for _ in range(0xD4, 0xE0)),  # extension values, strs, arrays, maps
     *(1 for _ in range(0xE0, 0x100)),  # small negative integers
 )
-"""The length of a value by its first byte; 0 if the length depends on more bytes."""
+"""The size of a msgpack value, indexed by its first byte; 0 if that byte alone does not determine it."""
 _BLOB_WIDTHS: Final = MappingProxyType({0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4})
 _COUNT_WIDTHS: Final = MappingProxyType({0xDC: 2, 0xDD: 4, 0xDE: 2, 0xDF: 4})
 _EXT_WIDTHS: Final = MappingProxyType({0xC7: 1, 0xC8: 2, 0xC9: 4})

@@ -1,4 +1,4 @@
-"""The codecs of named tuples, pydantic models and converted classes. On the wire, all are dataclasses."""
+"""Codecs for named tuples, pydantic models and custom encodings. All use the dataclass wire format."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from casty.values.records import EXTRA, UNSET, is_model
 
 
 class NamedTupleCodec(DataclassCodec):
-    """The codec of a named tuple."""
+    """Converts instances of one named tuple class to and from their fields."""
 
     __slots__ = ()
 
@@ -37,11 +37,11 @@ class NamedTupleCodec(DataclassCodec):
 
 
 class PydanticCodec(DataclassCodec):
-    """The codec of a pydantic model or a pydantic dataclass. Fields are sent by their names, not their aliases.
+    """Converts a pydantic model or pydantic dataclass to and from its fields, by name rather than alias.
 
-    An instance always gets exactly the values that were sent, because the sender's validators have already
-    changed them. A message is validated again, but only to accept or refuse it. Commands and stored values are
-    not: they were accepted once, and must stay readable.
+    A decoded instance has exactly the values that were sent, because the sender's validators have already
+    transformed them. Messages are validated again, but only to accept or reject them. Log commands and stored
+    values are not: they were accepted once and must remain readable.
     """
 
     __slots__ = ("_has_validators", "_is_model", "_values")
@@ -52,8 +52,9 @@ class PydanticCodec(DataclassCodec):
             cls.model_rebuild(raise_errors=False)  # as pydantic does at the first use
         super().__init__(cls, name)
         self._has_validators = not cls.__pydantic_complete__ or _runs_code(cls.__pydantic_core_schema__)
-        self._values = self._model_values if self._is_model else self.values_of
+        self._values = self.values_of
         if self._is_model:
+            self._values = self._model_values
             self.values_of = self._values_to_send
 
     def _inspect(self, cls: Any) -> bool:
@@ -73,7 +74,7 @@ class PydanticCodec(DataclassCodec):
             raise SerializationError(f"{self.name} has no value for its field {missing}") from None
 
     def _values_to_send(self, model: Any) -> tuple[object, ...]:
-        """Raises `SerializationError` if the private attributes of the model would be lost."""
+        """Return a model's field values. Raise `SerializationError` if private attributes would be lost."""
         values = self._model_values(model)
         if model.__pydantic_private__:
             again: Any = self._build_again(dict(zip(self.keys, map(deep_copy, values), strict=True)))
@@ -85,12 +86,12 @@ class PydanticCodec(DataclassCodec):
         return values
 
     def unset_in(self, value: Any) -> list[str]:
-        """The fields that are not in `model_fields_set`."""
+        """Return the names of the fields that are not in the model's `model_fields_set`."""
         given = value.__pydantic_fields_set__ if self._is_model else self.names
         return [key for key in self.keys if key not in given and key != EXTRA]
 
     def is_surely_valid(self, value: object) -> bool:
-        """Whether the class has only pydantic's own checks, and the fields pass. If not, a trial decides."""
+        """Return whether `value` is valid and has no custom validators, so it need not be test-decoded."""
         if self._has_validators:
             return False
         try:
@@ -126,7 +127,7 @@ class PydanticCodec(DataclassCodec):
             value.__pydantic_fields_set__.difference_update(unset)
 
     def _validate(self, fields: dict[str, Any]) -> None:
-        """Raises if the class refuses the fields, or would convert one to another type."""
+        """Raise if pydantic rejects the fields or would coerce one to a different type."""
         cls: Any = self.cls
         given = {key: field for key, field in fields.items() if key in self.at_init and key != EXTRA}
         for key, default in self.constants.items():  # pydantic does not validate defaults
@@ -162,8 +163,10 @@ class PydanticCodec(DataclassCodec):
                 continue
             if key in fields:
                 values[key] = fields[key]
-            elif not (info := cls.__pydantic_fields__[key]).is_required():
-                values[key] = info.get_default(call_default_factory=True, validated_data=values)
+            else:
+                info = cls.__pydantic_fields__[key]
+                if not info.is_required():
+                    values[key] = info.get_default(call_default_factory=True, validated_data=values)
         value: object = cls.__new__(cls)
         self._fill(value, values)
         if self._is_model:
@@ -184,7 +187,7 @@ class PydanticCodec(DataclassCodec):
                 _set(value, key, field)
 
     def _finish(self, value: Any) -> None:
-        """Runs the hook that sets private attributes. The value stays readable if the hook now refuses it."""
+        """Run the post-init hook to set private attributes, ignoring errors so stored values stay readable."""
         with suppress(Exception):
             if self._is_model:
                 value.model_post_init(None)
@@ -194,13 +197,13 @@ class PydanticCodec(DataclassCodec):
 
 @dataclass
 class Converted:
-    """The shape on the wire of a class that is registered with `encode` and `decode`."""
+    """The wire representation of a class registered with custom `encode` and `decode` functions."""
 
     value: object
 
 
 class ConvertedCodec(DataclassCodec):
-    """The codec of a class that two functions of the user convert to a sendable value and back."""
+    """Serializes a class with user-supplied `encode` and `decode` functions."""
 
     __slots__ = ("_kind", "decode", "encode")
 
@@ -217,13 +220,14 @@ class ConvertedCodec(DataclassCodec):
         return False
 
     def _converted(self, value: object) -> tuple[object, ...]:
-        """Raises `SerializationError` if `encode` raises, or if a subclass would arrive as another type."""
+        """Call the user's `encode`. Raise `SerializationError` if it fails or a subclass loses its type."""
         converted = self._call("encode", self.encode, value)
         if type(value) is not self._kind:
             again = self.restore({"value": self._call("encode", self.encode, value)})
             if type(again) is not type(value):
-                sent, arrived = type(value).__qualname__, type(again).__qualname__
-                raise SerializationError(f"a {sent} would arrive as a {arrived}: register it, too")
+                sent = type(value).__qualname__
+                arrived = type(again).__qualname__
+                raise SerializationError(f"a {sent} would arrive as a {arrived}: register the subclass too")
         return (converted,)
 
     def build(self, fields: dict[str, Any], *, exact: bool = False) -> object:
@@ -233,7 +237,10 @@ class ConvertedCodec(DataclassCodec):
     def restore(self, fields: dict[str, Any]) -> object:
         value = self._call("decode", self.decode, fields["value"])
         if not isinstance(value, self._kind):
-            raise SerializationError(f"decode of {self.name} returned a {type(value).__qualname__}")
+            raise SerializationError(
+                f"the decode function of {self.name} returned a {type(value).__qualname__}; "
+                f"it must return an instance of {self._kind.__qualname__}"
+            )
         return value
 
     def _call(self, role: str, function: Callable[[Any], object], value: object) -> object:
@@ -241,8 +248,10 @@ class ConvertedCodec(DataclassCodec):
             return function(value)
         except KeyboardInterrupt:
             raise
-        except BaseException as error:  # no exception of user code may end the node, not even SystemExit
-            text = f"{role} of {self.name} raised {type(error).__name__}: {clipped(text_of(error))}"
+        except BaseException as error:  # user code must not stop the node, even with SystemExit
+            text = (
+                f"the {role} function of {self.name} raised {type(error).__name__}: {clipped(text_of(error))}"
+            )
             raise SerializationError(text) from error
 
 
@@ -250,12 +259,12 @@ _set: Final = object.__setattr__  # works for frozen classes, too
 _NOT_RUN: Final = frozenset(
     {"cls", "generic_origin", "default", "default_factory", "metadata", "serialization"}
 )
-"""The entries of a schema that never get a value to validate."""
+"""Keys of a pydantic core schema whose entries are never called with the value being validated."""
 _HOOKS: Final = ("post_init", "custom_init", "default_factory_takes_data")
 
 
 def _runs_code(schema: object) -> bool:
-    """Whether a core schema of pydantic passes values to Python code, or tests them for any class."""
+    """Return whether a pydantic core schema calls Python code or performs an `isinstance` check."""
     if is_map(schema):
         if type(schema.get("type")) is not str:  # its keys are the names of fields, or tags
             return any(map(_runs_code, schema.values()))
@@ -269,7 +278,7 @@ def _runs_code(schema: object) -> bool:
 
 
 def _is_converted(sent: Any, checked: Any) -> bool:
-    """Whether validation has made another value of another type, such as 5 of "5", at any depth."""
+    """Return whether validation coerced any part of a value to a different type, such as "5" to 5."""
     kind: object = type(sent)  # pyright: ignore[reportUnknownVariableType]
     if kind is not type(checked):
         return bool(sent != checked)

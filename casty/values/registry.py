@@ -1,8 +1,8 @@
-"""`TypeRegistry`: the dataclasses and enums that a node sends and accepts, with their names on the wire.
+"""Track which classes a node sends and accepts, and the names that identify them on the wire.
 
-A name from the network never causes an import. It is compared with the registered classes and, if its package
-is trusted, with the dataclasses and enums that this process has already loaded (VALUE-2). Named tuples and
-pydantic models count as dataclasses here; see `records`.
+A name received from the network never triggers an import. It is looked up among the registered classes and,
+if its package is trusted, among the dataclasses and enums that are already imported (VALUE-2). In this
+module, "dataclass" includes named tuples and pydantic models.
 """
 
 from __future__ import annotations
@@ -26,54 +26,55 @@ from casty.values.type_hints import classes_in
 
 _MAIN = "__main__"
 _MAINS = (_MAIN, "__mp_main__")
-"""The names of the program's main module: in the main process, and in processes that `multiprocessing` starts
-with spawn or forkserver."""
+"""Names of the main module: in the parent process, and in `multiprocessing` children (spawn or forkserver)."""
 
 _BUILT_IN = PLAIN | {*ENCODERS, *COLLECTIONS, list, dict, tuple, set, frozenset, bytearray, memoryview, object}
 """Types that cannot be registered with `encode` and `decode`."""
 
 _ADVICE = (
-    "import its module before messages of it arrive, and register it with system.register_type(...) or name "
-    "its package in trusted_modules; if it was renamed, register the class by this old name"
+    "import its module before such messages arrive, and register it with system.register_type(...) or list "
+    "its package in trusted_modules; if it was renamed, register the class under this old name"
 )
 ADVICE_ON_SCRIPTS = (
     f"a program that runs as a script calls its own module {_MAIN}; start it with `python -m MODULE`, or "
     "define the class in a module that all programs import"
 )
-"""For a class that has one name in a script, and another one where that is imported."""
+"""Advice for a class whose wire name depends on whether its module is imported or run as a script."""
 
 
 class TypeRegistry:
-    """The types of one actor system.
+    """The classes that one actor system can serialize and deserialize.
 
-    If `trusted_modules` is None, it trusts the top-level packages of all types that are registered, used by
-    spawned actors or sent from here, and of the apply callback. Otherwise it trusts exactly the given packages
-    and modules.
+    If `trusted_modules` is given, exactly those packages and modules are trusted. Otherwise the registry
+    trusts the top-level package of the apply callback and of every type that is registered, used by a spawned
+    actor, or sent from this node.
     """
 
     def __init__(self, trusted_modules: Iterable[str] | None = None) -> None:
         if isinstance(trusted_modules, str):  # a str is an iterable of letters, too
             raise TypeError(f"trusted_modules must be a collection of names, not {trusted_modules!r}")
-        self._trusted = None if trusted_modules is None else tuple(map(_name_to_import, trusted_modules))
+        self._trusted: tuple[str, ...] | None = None
+        if trusted_modules is not None:
+            self._trusted = tuple(map(_name_to_import, trusted_modules))
         self._packages: set[str] = set()
         self._sent: set[str] = set()
         """Packages that are trusted only because one of their types was sent."""
         self._admitted: dict[str, type] = {}
         """Types that are registered or used in a spawned actor's messages, by all their names."""
         self._common: set[type] = set()
-        """Types that are registered or used by the apply callback, which all members with the same setup
-        accept."""
+        """Types that are registered or used by the apply callback. Identically configured members share them.
+        """
         self._common_packages: set[str] = set()
         self._loaded_at_setup: frozenset[str] | None = None
-        """The modules that were loaded when the apply callback was set; None before."""
+        """The modules that had been imported when the apply callback was set, or None until then."""
         self._codecs: dict[type, DataclassCodec | EnumCodec] = {}
         self._codecs_by_name: dict[str, DataclassCodec | EnumCodec] = {}
         self._converted: dict[type, ConvertedCodec] = {}
         """The classes that are registered with `encode` and `decode`."""
         self._names: tuple[object, dict[str, set[str]]] = None, {}
-        """The result of `names`, after the sizes of what it was made from."""
+        """The cache key and cached result of `names()`."""
         self._watched: dict[str, tuple[Mapping[str, object], str, object]] = {}
-        """For the names that follow a reload: the namespace of the module, a name in it, and its value."""
+        """Classes watched for a module reload: wire name -> (module namespace, attribute, last seen value)."""
         self._observers: list[Callable[[], None]] = []
         self._own: set[object] = set()
         self._error_names: dict[type, str] = {}
@@ -81,16 +82,16 @@ class TypeRegistry:
         self.add_own(error_codec(self.error_name, self.error_named))
 
     def error_name(self, cls: type) -> str:
-        """The name of an application error on the wire."""
+        """Return the wire name of an `ApplicationError` subclass."""
         return self._error_names.get(cls) or wire_name(cls)
 
     def error_named(self, name: str) -> type[ApplicationError] | None:
-        """The registered or loaded application error. Of a module that was reloaded, it is the last one."""
+        """Look up an error class by wire name, preferring a registered class, then the newest definition."""
         loaded = [cls for cls in error_classes() if wire_name(cls) == name]
         return self._errors_by_name.get(name) or (loaded[-1] if loaded else None)
 
     def add_own(self, codec: DataclassCodec) -> None:
-        """Accepts a type of Casty itself. Every member has it, and it makes no package trusted."""
+        """Register one of Casty's internal types, which every member has, without trusting its package."""
         cls: Any = codec.cls
         self._own.add(cls)
         self._codecs[cls] = self._codecs_by_name[codec.name] = codec
@@ -103,28 +104,31 @@ class TypeRegistry:
         encode: Callable[[T], object] | None = None,
         decode: Callable[[Any], T] | None = None,
     ) -> None:
-        """Accepts the class. `name` is its new name on the wire.
+        """Accept `cls` in messages, optionally under the custom wire name `name`.
 
-        With `encode` and `decode`, it is sent as the value that `encode` returns. Without them, its package is
-        trusted.
+        With `encode` and `decode`, instances are sent as the value that `encode` returns. Without them, the
+        class's package becomes trusted.
 
-        Raises `TypeError` if the class needs the two functions and lacks one, or if it is built in. Raises
-        `ValueError` if another class has the name, if a local class has none, or if the class gets the
-        functions after it was sent or registered without them.
+        Raises:
+            TypeError: The class is built in, or needs `encode` and `decode` and one of them is missing.
+            ValueError: The name is taken, a class defined in a function is given no name, or `encode` and
+                `decode` are given after the class was sent or registered without them.
         """
         self._check_conversion(cls, encode, decode)
         if name is None and is_local(cls):
-            raise ValueError(f"{cls.__qualname__} is local to a function, so it can be registered by name only")
+            raise ValueError(f"{cls.__qualname__} is local to a function; pass a name to register_type")
         known = (self._admitted | self._errors_by_name).get(name or wire_name(cls), cls)
         if wire_name(known) != wire_name(cls):
-            raise ValueError(f"{name!r} is registered for {known!r}, so it cannot be for {cls!r}")
+            raise ValueError(f"{name!r} is registered for {known!r} already; choose another name for {cls!r}")
         if _is_error(cls):
             self._name_error(cls, name or wire_name(cls))
             if not is_sendable_class(cls):
                 return
         if encode is not None and decode is not None:
             converted = self._converted.setdefault(cls, ConvertedCodec(cls, "", encode, decode))
-            converted.encode, converted.decode = encode, decode  # encoders have cached the codec
+            # Update the codec in place, because generated encoders hold a reference to it.
+            converted.encode = encode
+            converted.decode = decode
             self._codecs[cls] = converted
         codec = self._codecs.get(cls) or self._codecs.setdefault(cls, _new_codec(cls, ""))
         codec.name = name or wire_name(cls)
@@ -146,7 +150,7 @@ class TypeRegistry:
         self._errors_by_name[name] = cls
 
     def on_register(self, observer: Callable[[], None]) -> None:
-        """Calls the function when the name of a class, or the class of a name, may have changed."""
+        """Call `observer` whenever the mapping between classes and wire names may have changed."""
         self._observers.append(observer)
 
     def _check_conversion(self, cls: Any, encode: object, decode: object) -> None:
@@ -157,16 +161,19 @@ class TypeRegistry:
                     f"without encode and decode, only dataclasses and enums can be registered, not {cls!r}"
                 )
         elif not (callable(encode) and callable(decode)):
-            raise TypeError("encode and decode must both be functions")
+            raise TypeError(f"encode and decode must both be functions, got {encode!r} and {decode!r}")
         elif not isinstance(cls, type) or cls in _BUILT_IN:
-            raise TypeError(f"{cls!r} cannot be registered with encode and decode")
+            raise TypeError(
+                f"{cls!r} cannot be registered with encode and decode; pass a class that Casty does not "
+                "already serialize natively"
+            )
         elif cls in self._codecs and cls not in self._converted:
             raise ValueError(
-                f"{cls!r} is already sent by its fields; give encode and decode before its first use"
+                f"{cls!r} is already serialized field by field; register encode and decode before its first use"
             )
 
     def sent_as(self, cls: type) -> type | None:
-        """The class whose codec sends instances of `cls`: itself, a base that has `encode`, or None."""
+        """Return the class whose codec serializes `cls`: itself, a base with a custom encoder, or None."""
         if ApplicationError in cls.__mro__:
             return ApplicationError
         if is_sendable_class(cls):
@@ -174,10 +181,11 @@ class TypeRegistry:
         return next((base for base in cls.__mro__ if base in self._converted), None)
 
     def admit(self, *hints: object, for_replies: bool = False) -> None:
-        """Accepts a spawned actor's message types, and the dataclasses and enums in the hints of their fields.
+        """Accept an actor's message types, and every dataclass and enum in their field annotations.
 
-        A hint is anything that `Actor[...]` allows: a class, a union, an alias, a generic. Types that are only
-        `for_replies` follow a reload of their module; the others stay those that a running actor takes.
+        A hint is anything that `Actor[...]` allows: a class, union, alias or generic. With `for_replies`, the
+        types are replaced when their module is reloaded. Otherwise they stay fixed, because a running actor
+        still expects the original classes.
         """
         for cls in classes_in(hints):
             if not is_local(cls) and cls not in self._own:
@@ -189,15 +197,15 @@ class TypeRegistry:
                     self._notify()
 
     def trust(self, cls: type) -> None:
-        """Trusts the package of a class that this node's own code uses. No effect with `trusted_modules`."""
+        """Trust the top-level package of `cls`. This has no effect if `trusted_modules` was given."""
         self._packages.add(_package(wire_name(cls)))
 
     def admit_commands(self, code: object, *hints: object) -> None:
-        """Accepts the types in the apply callback's hints, and trusts the package of its code.
+        """Accept the types in the annotations of the apply callback `code`, and trust its package.
 
-        `code` is the callback. Each member calls this before it decodes commands, also after a restart. So all
-        members accept the types that are accepted and loaded now. Types that a node accepts later, for its own
-        actors, may be unknown to other members.
+        Every member calls this on startup before it decodes log commands, so all members share the types that
+        are accepted and imported at this point. Types that a node accepts later, for its own actors, may be
+        unknown to other members.
         """
         while isinstance(code, functools.partial):
             code = code.func
@@ -210,7 +218,7 @@ class TypeRegistry:
         self.admit(*hints)
 
     def codec_for(self, cls: type) -> DataclassCodec | EnumCodec:
-        """The codec to send a class. Raises `SerializationError` if it cannot be sent."""
+        """Return the codec for sending instances of `cls`, or raise `SerializationError`."""
         codec = self._codecs.get(cls)
         if codec is None:
             codec = self._codecs[cls] = _new_codec(cls, self._name_to_send(cls))
@@ -219,17 +227,17 @@ class TypeRegistry:
         return codec
 
     def is_common(self, cls: type) -> bool:
-        """Whether all members with the same setup accept the class, independent of their actors."""
+        """Return whether every identically configured member accepts `cls`, whichever actors it runs."""
         if cls in self._common or cls in self._own:
             return True
         was_loaded = self._loaded_at_setup is None or cls.__module__ in self._loaded_at_setup
         return was_loaded and self._is_trusted(wire_name(cls), self._common_packages)
 
     def common_types(self) -> dict[str, type]:
-        """All classes for which `is_common` is true, by the names under which they may arrive.
+        """Return the classes that every identically configured member accepts, by wire name.
 
-        Those of Casty itself are left out, because no application uses them in commands. A class with `encode`
-        is listed as `Converted`, which has its shape on the wire.
+        Casty's internal types are omitted, because applications do not use them in commands. A class with a
+        custom encoder is listed as `Converted`, its wire representation.
         """
         found = {name: cls for name, cls in self._admitted.items() if cls in self._common}
         found |= self._loaded_in(self._loaded_at_setup or (), self._common_packages)
@@ -250,7 +258,7 @@ class TypeRegistry:
         return codec.encode, codec.decode
 
     def codec_named(self, name: str) -> DataclassCodec | EnumCodec:
-        """The codec for a name from the network. Raises `UnknownTypeError` if the type is not accepted."""
+        """Return the codec for a received wire name. Raise `UnknownTypeError` if the type is not accepted."""
         if name in self._watched:
             namespace, key, value = self._watched[name]
             if key in namespace and namespace[key] is not value:
@@ -264,7 +272,8 @@ class TypeRegistry:
         return codec
 
     def names(self) -> Mapping[str, Collection[str]]:
-        """The names of all accepted classes, by their qualified names. No class has two in one collection."""
+        """Return the wire names of accepted classes, grouped by `__qualname__`, once per class and group."""
+        # These collections normally only grow, so their sizes make a cheap cache key.
         sizes = len(sys.modules), len(self._admitted), len(self._packages), len(self._sent)
         if sizes != self._names[0]:
             classes = self._loaded_in(tuple(sys.modules), self._packages | self._sent) | self._admitted
@@ -279,7 +288,7 @@ class TypeRegistry:
         return self._names[1]
 
     def _loaded_in(self, modules: Iterable[str], packages: set[str]) -> dict[str, type]:
-        """The classes of those modules that are trusted."""
+        """Return the serializable classes defined in the trusted subset of `modules`, by wire name."""
         found: dict[str, type] = {}
         packages = packages - {"casty"}
         for name in modules:
@@ -290,21 +299,25 @@ class TypeRegistry:
         return found
 
     def _watch_reload(self, cls: type) -> None:
-        """Lets its name mean the new class if its module defines it again, as a notebook does."""
-        namespace, key = _namespace(sys.modules.get(cls.__module__)), cls.__qualname__.partition(".")[0]
+        """Make the wire name of `cls` track redefinitions of the class, as happen in a notebook."""
+        namespace = _namespace(sys.modules.get(cls.__module__))
+        key = cls.__qualname__.partition(".")[0]
         if _loaded(wire_name(cls)) is cls and key in namespace and cls not in self._common:
             self._watched[wire_name(cls)] = namespace, key, namespace[key]
 
     def _reload(self, name: str) -> None:
         del self._watched[name]
-        if self._loaded_at_setup is None and (cls := _loaded(name)) is not None:  # a member keeps its version
+        if self._loaded_at_setup is not None:
+            return  # a cluster member keeps the classes that it started with
+        cls = _loaded(name)
+        if cls is not None:
             self._codecs_by_name.pop(name, None)
             if name in self._admitted:
                 self._admitted[name] = cls
             self._watch_reload(cls)
 
     def codec_sent_as(self, name: str) -> DataclassCodec | EnumCodec:
-        """The codec that a receiver would use for a value sent from here by that name."""
+        """Return the codec that a receiver would use for a value that this node sends under `name`."""
         codecs = (codec for codec in reversed(self._codecs.values()) if codec.name == name)
         return next(codecs, None) or self.codec_named(name)
 
@@ -316,7 +329,7 @@ class TypeRegistry:
             self.trust(cls)
 
     def _admit_replies(self, cls: type) -> None:
-        """Accepts the types in the arguments of the class's bases, such as the R of `Request[R]`."""
+        """Accept the type arguments of the class's generic bases, such as `R` in `Request[R]`."""
         for reply in classes_in(
             hint for base in cls.__mro__ for old in get_original_bases(base) for hint in get_args(old)
         ):
@@ -325,7 +338,7 @@ class TypeRegistry:
                 self._watch_reload(reply)
 
     def _name_to_send(self, cls: type) -> str:
-        """`module:qualname`. Raises `SerializationError` if other nodes cannot find the class by it."""
+        """Return the wire name of `cls`. Raise `SerializationError` if other nodes could not resolve it."""
         name = wire_name(cls)
         if is_local(cls):
             raise SerializationError(
@@ -334,7 +347,7 @@ class TypeRegistry:
             )
         if self._admitted.get(name) is not cls and _loaded(name) is not cls:
             raise SerializationError(
-                f"{cls!r} is not found by its name, {name}; register it by a name of its own"
+                f"{cls!r} is not found by its name, {name}; give it a unique name with register_type(cls, name)"
             )
         return name
 
@@ -357,20 +370,18 @@ class TypeRegistry:
 
 
 class CommonTypes:
-    """The types that all members with the same setup accept, for commands, which each of them must decode."""
+    """A view of a `TypeRegistry` that encodes only types every member can decode, for use in the log."""
 
     def __init__(self, types: TypeRegistry) -> None:
         self._types = types
         self.codec_named = self.codec_sent_as = types.codec_named
-        """Both are the same, because this node must decode its own commands after a restart."""
+        """Test decoding uses the normal lookup, because a node must decode its own commands after a restart."""
 
     def sent_as(self, cls: type) -> type | None:
-        """As `TypeRegistry.sent_as`."""
         return self._types.sent_as(cls)
 
     def codec_for(self, cls: type) -> DataclassCodec | EnumCodec:
-        """As `TypeRegistry.codec_for`. Raises `SerializationError` if other members may not accept the
-        class."""
+        """Return the codec for `cls`. Raise `SerializationError` if other members might not accept it."""
         if not is_local(cls) and not self._types.is_common(cls):
             raise SerializationError(
                 f"other members may not know {wire_name(cls)}, nor this node after a restart: annotate the "
@@ -381,18 +392,20 @@ class CommonTypes:
 
 
 def wire_name(cls: type) -> str:
-    """`module:qualname`, in all processes of a program the same. The main module has its own name if the
-    program was started with `python -m`, else `__main__`."""
+    """Return `module:qualname`, the name that identifies a class across processes.
+
+    The main module goes by its importable name under `python -m`, and by `__main__` otherwise.
+    """
     return f"{_name_to_import(cls.__module__)}:{cls.__qualname__}"
 
 
 def qualname_in(name: str) -> str:
-    """A name on the wire without its module; empty if it has none."""
+    """Return the `qualname` part of a `module:qualname` wire name, or "" if there is no colon."""
     return name.partition(":")[2]
 
 
 def is_local(cls: type) -> bool:
-    """Whether the class was defined inside a function, so that it cannot be found by name."""
+    """Return whether `cls` was defined inside a function, and so cannot be looked up by name."""
     return "<locals>" in cls.__qualname__
 
 
@@ -405,7 +418,9 @@ def _new_codec(cls: type, name: str) -> DataclassCodec | EnumCodec:
         return EnumCodec(cls, name)
     if is_validated(cls):
         return PydanticCodec(cls, name)
-    return NamedTupleCodec(cls, name) if is_named_tuple(cls) else DataclassCodec(cls, name)
+    if is_named_tuple(cls):
+        return NamedTupleCodec(cls, name)
+    return DataclassCodec(cls, name)
 
 
 def _package(name: str) -> str:
@@ -416,11 +431,14 @@ def _name_to_import(module: str) -> str:
     if module not in _MAINS:
         return module
     spec = getattr(sys.modules.get(module), "__spec__", None)
-    return _MAIN if spec is None else spec.name
+    if spec is None:
+        return _MAIN
+    name: str = spec.name
+    return name
 
 
 def _loaded(name: str) -> type | None:
-    """The loaded dataclass or enum with that name, or None. Reads only namespaces, so that no code runs."""
+    """Find an already imported dataclass or enum by wire name, without running any user code."""
     module_name, _, qualname = name.partition(":")
     places = [main for main in _MAINS if _name_to_import(main) == module_name]
     for module in map(sys.modules.get, (*places, module_name)):
@@ -434,16 +452,16 @@ def _loaded(name: str) -> type | None:
 
 @functools.cache
 def _types_of(module: object, name: str, _size: int) -> dict[str, type]:
-    """The dataclasses and enums that a module defines, by their names on the wire.
+    """Return the dataclasses and enums that a module defines, by wire name.
 
-    A program can have thousands of modules, so each is searched once. `_size` is the number of its names, which
-    grows while the module is imported.
+    Results are cached because a program can have thousands of modules. `_size`, the size of the module's
+    namespace, invalidates a result computed while the module was still being imported.
     """
     return {wire_name(cls): cls for cls in _classes_in(module, name)}
 
 
 def _classes_in(thing: object, module: str, place: str = "") -> Iterator[type]:
-    """The dataclasses and enums that this module defines, also those inside classes. No code runs."""
+    """Yield the dataclasses and enums defined in a module or class, recursively, without running user code."""
     names = tuple(_namespace(thing).items())
     classes = [(name, found) for name, found in names if issubclass(type(found), type)]  # fast, for big modules
     for name, found in classes:
@@ -454,7 +472,7 @@ def _classes_in(thing: object, module: str, place: str = "") -> Iterator[type]:
 
 
 def _namespace(thing: object) -> Mapping[str, object]:
-    """The names in a module or class. Avoids `__getattr__`, which imports code in lazy modules."""
+    """Return the `__dict__` of a module or class, bypassing hooks that would trigger a lazy import."""
     if issubclass(type(thing), ModuleType):
         names: Mapping[str, object] = object.__getattribute__(thing, "__dict__")
         return names

@@ -1,7 +1,7 @@
 """Find classes that have moved to another module, for replicated actors and their clients (VALUE-11).
 
-Namesakes are classes with one qualified name that a version of the program has had side by side. They are
-different classes, also if a later version has only one of them.
+A name collision occurs when one application version has several classes with the same qualified name in
+different modules. Such classes are never taken for one another, even if a later version keeps only one.
 """
 
 from __future__ import annotations
@@ -17,27 +17,28 @@ from casty.values.packing import is_array
 from casty.values.registry import TypeRegistry, qualname_in
 
 type Groups = Iterable[Collection[str]]
-"""Each has the names of the namesakes in one version."""
+"""Groups of wire names that shared a qualified name within one application version."""
 
 
 def find_candidates(name: str, names: Iterable[str], groups: Groups) -> list[str]:
-    """Those of `names` that may be the class `name` in another module.
+    """Return the wire names in `names` that could be the class `name` after a move to another module.
 
-    They have the same namesakes as it. So none of them is its namesake, or may be one that has moved.
+    A candidate has the same qualified name and the same name collisions as `name`. That rules out any class
+    that has coexisted with `name`, even if that class has since moved as well.
     """
     known = [set(group) for group in groups]
 
     def collisions(one: str) -> set[str]:
         return {other for group in known if one in group for other in group} - {one}
 
-    qualname = "" if name.startswith("casty:") else qualname_in(name)
-    return sorted(
-        n for n in names if qualname and qualname_in(n) == qualname and collisions(n) == collisions(name)
-    )
+    qualname = qualname_in(name)
+    if not qualname or name.startswith("casty:"):
+        return []
+    return sorted(n for n in names if qualname_in(n) == qualname and collisions(n) == collisions(name))
 
 
 def find_collisions(names: Iterable[str]) -> dict[str, list[str]]:
-    """The namesakes among the names of one version, by their qualified name."""
+    """Group wire names by qualified name, and return the groups that have more than one entry."""
     groups: dict[str, list[str]] = {}
     for name in sorted(set(names)):
         groups.setdefault(qualname_in(name), []).append(name)
@@ -45,40 +46,49 @@ def find_collisions(names: Iterable[str]) -> dict[str, list[str]]:
 
 
 class Relocations:
-    """`other_groups` returns the groups of other versions for a name. It may raise `UnknownTypeError`."""
+    """Resolves the old wire name of a class that has moved to another module.
+
+    `other_groups` returns the collisions that other application versions recorded for a wire name. It may
+    raise `UnknownTypeError`.
+    """
 
     def __init__(self, types: TypeRegistry, other_groups: Callable[[str], Groups]) -> None:
         self._types = types
         self._other_groups = other_groups
 
     def local_collisions(self) -> dict[str, list[str]]:
-        """The namesakes of this version, by their qualified name."""
+        """Return the name collisions among this process's classes, by qualified name."""
         names = [name for group in self._types.names().values() if len(group) > 1 for name in group]
         errors = find_collisions(map(self._types.error_name, error_classes()))
         return find_collisions([*names, *(name for group in errors.values() for name in group)])
 
     def find_candidates(self, name: str, names: Iterable[str]) -> list[str]:
-        """As the function `find_candidates`, with the groups of all versions."""
+        """Return the `names` that the class `name` may have moved to, given all versions' name collisions."""
         qualname = qualname_in(name)
-        if not (alike := [each for each in names if qualname_in(each) == qualname]):
+        alike = [each for each in names if qualname_in(each) == qualname]
+        if not alike:
             return []
         return find_candidates(name, alike, [self._types.names().get(qualname, ()), *self._other_groups(name)])
 
     def class_for(self, name: str, error: UnknownTypeError) -> str:
-        """The name here of a class that `error` calls unknown. Raises `UnknownTypeError`."""
+        """Return the current wire name of a moved class, whose normal lookup failed with `error`.
+
+        Raises `UnknownTypeError` unless there is exactly one candidate.
+        """
         alike = self._types.names().get(qualname_in(name), ())
-        if len(found := self.find_candidates(name, alike)) == 1:
+        found = self.find_candidates(name, alike)
+        if len(found) == 1:
             return found[0]
         if not alike:
             raise UnknownTypeError(f"{error}; if it was removed, keep it while such values exist")
         raise UnknownTypeError(
             f"type {shown(name)} is not known here, and {listed(sorted(alike))} may be another class, because "
-            "this version or another one has several of that name: keep the class, or call "
+            "some application version defines several classes with that name: keep the class, or call "
             f"register_type(cls, {shown(name)})"
         )
 
     def follow_error(self, value: Any) -> None:
-        """Gives an encoded application error the name that its class has here (VALUE-9)."""
+        """Update the class name in an encoded application error if the class has moved (VALUE-9)."""
         if is_array(value) and value and type(value[0]) is str and self._types.error_named(value[0]) is None:
             found = self.find_candidates(value[0], set(map(self._types.error_name, error_classes())))
             if len(found) == 1:

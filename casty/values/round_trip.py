@@ -1,7 +1,7 @@
-"""Decides whether a value surely survives encoding and decoding, or must be tried first (VALUE-8).
+"""Decide whether a value is guaranteed to round-trip or must be test-decoded before sending (VALUE-8).
 
-The msgpack library packs lists, dicts and scalars without calling our encoders. This module checks the types in
-them, one list or dict at a time, which is much faster than packing. Our encoders check all other values.
+The msgpack library packs lists, dicts and scalars without calling our encoders, so their contents are checked
+here, a whole container at a time for speed. The encoders check all other values.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from casty.values.extensions import ENCODERS
 from casty.values.keys import TEXTS, check_keys, has_generated, parts_of
 
 PLAIN: Final = frozenset({NoneType, bool, int, float, str, bytes})
-"""Types with a msgpack format of their own. Their values always survive."""
+"""Types that msgpack supports natively, and that always round-trip."""
 _NONE: Final[frozenset[type]] = frozenset()
 _BUILTIN: Final = PLAIN | ENCODERS.keys() | {tuple, frozenset}
 """Types whose equality is known, so that `check_keys` is enough for keys of these types."""
 
 
 def kinds_to_try(values: Iterable[Any], known: set[type]) -> AbstractSet[type]:
-    """The types among the keys in these values that make a trial necessary.
+    """Return the types of any dict keys inside `values` that are not guaranteed to round-trip.
 
-    `known` are the plain types and those with encoders. The values must not contain themselves. Raises
-    `ValueError` or `SerializationError` for a value that no node accepts.
+    `known` holds the native msgpack types and the types with an encoder. The values must not be cyclic.
+    Raises `ValueError` or `SerializationError` for a value that no node would accept.
     """
     found: AbstractSet[type] = _NONE
     todo = [values]
@@ -50,7 +50,7 @@ def kinds_to_try(values: Iterable[Any], known: set[type]) -> AbstractSet[type]:
 
 
 def key_kinds_to_try(keys: Collection[object]) -> AbstractSet[type]:
-    """As `kinds_to_try`, for the keys of one dict or the elements of one set."""
+    """Validate dict keys or set elements, and return the types among them that might not round-trip."""
     if TEXTS.issuperset(map(type, keys)):
         return _NONE
     check_keys(keys)
@@ -60,16 +60,15 @@ def key_kinds_to_try(keys: Collection[object]) -> AbstractSet[type]:
 
 
 def reject_own_equality(kinds: Iterable[type]) -> None:
-    """Raises `SerializationError` for key classes with their own `__eq__` or `__hash__`.
+    """Raise `SerializationError` for key classes that define a custom `__eq__` or `__hash__`.
 
-    Their result may differ between members, or after a restart. Then the members would have different maps and
-    sets.
+    These methods could behave differently on another member or after a restart, making replicas diverge.
     """
     for kind in kinds:
         if is_sendable_class(kind) and any(_is_own(kind, name) for name in ("__eq__", "__hash__")):
             raise SerializationError(
                 f"{kind.__module__}.{kind.__qualname__} has its own __eq__ or __hash__, so other members may "
-                "find other keys or elements equal; use a list"
+                "disagree on which dict keys or set elements are equal; use a list"
             )
 
 
@@ -81,12 +80,12 @@ def _is_own(kind: type, name: str) -> bool:
 
 
 def _reject_unsupported(value: Any, *, buffers: bool) -> None:
-    """Raises for other types that the library packs. Only buffers of bytes are allowed (VALUE-1)."""
+    """Reject types that msgpack packs but cannot restore, except byte views if `buffers` is set (VALUE-1)."""
     kind = type(value)  # pyright: ignore[reportUnknownVariableType]
     if kind is not memoryview or not buffers:
         advice = ": use bytes" if kind in (bytearray, memoryview) else ""
         raise SerializationError(f"cannot send a value of type {kind.__module__}.{kind.__qualname__}{advice}")
     if value != bytes(value):
         raise SerializationError(
-            f"cannot send a memoryview of items {value.format!r}: it would arrive as bytes, so send those"
+            f"cannot send a memoryview of items {value.format!r}: it would arrive as bytes; call tobytes() first"
         )

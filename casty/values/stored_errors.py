@@ -1,6 +1,6 @@
-"""Fits a stored `ApplicationError` to this version of its class (ACTOR-61, VALUE-12).
+"""Convert a stored `ApplicationError` to the current version of its class (ACTOR-61, VALUE-12).
 
-The annotated attributes of the class count as its fields. An error keeps all other attributes, too.
+Annotated attributes are treated like dataclass fields. All other attributes are preserved as they are.
 """
 
 from __future__ import annotations
@@ -27,8 +27,7 @@ _NEEDS_CLASSES: Final = ContextVar("casty.needs_error_classes", default=False)
 
 @contextmanager
 def require_error_classes() -> Generator[None]:
-    """Inside, a stored error cannot be read if the member that stored it had its class, and this process has
-    not."""
+    """Within this context, fail to decode a stored error whose class the writer had but this process lacks."""
     token = _NEEDS_CLASSES.set(True)
     try:
         yield
@@ -37,24 +36,31 @@ def require_error_classes() -> Generator[None]:
 
 
 def violations_in(error: Any, fields: dict[str, Any]) -> list[str]:
-    """What a writer marks: the fields that are not set or do not fit, or that it lacks the class."""
+    """Return the names of an error's annotated attributes that are unset or violate their annotation.
+
+    If the error's class is unknown, return the list that it was stored with, or else `[ORIGINAL]`.
+    """
     if ORIGINAL in vars(error):
         return list(getattr(error, LOOSE, [ORIGINAL]))
-    record, attributes = _record_of(error.__class__), fields["value"][-1]
+    record = _record_of(error.__class__)
+    attributes = fields["value"][-1]
     return [key for key in record.keys if key not in attributes] + mismatched_fields(record, attributes)
 
 
 def build_error(codec: DataclassCodec, fields: dict[str, Any], *, is_request: bool) -> object:
-    """The error of a stored `casty:Error`. Raises `SerializationError` as `build_stored` does.
+    """Rebuild a stored application error. Raise `SerializationError` if it cannot be migrated.
 
-    With `is_request` it comes from a client or a worker, which may have classes that no member has.
+    `is_request` means that the error comes from a client or worker, which may have classes that no member
+    has.
     """
     marks = fields.pop(LOOSE, None)
     loose = marks if is_array(marks) else []
     error: Any = build_stored(codec, fields, (), None)
     name, text, arguments, attributes = fields["value"]
     if ORIGINAL in vars(error):
-        vars(error)[LOOSE] = loose = [ORIGINAL] if is_request else loose  # so it is saved with the same marks
+        if is_request:
+            loose = [ORIGINAL]
+        vars(error)[LOOSE] = loose  # preserve the metadata for the next save
         if _NEEDS_CLASSES.get() and ORIGINAL not in loose:
             raise UnknownTypeError(
                 f"the error {shown(name)} is not known here: import its class, or if it was renamed, call "
@@ -71,17 +77,20 @@ def build_error(codec: DataclassCodec, fields: dict[str, Any], *, is_request: bo
 
 @functools.lru_cache(1024)
 def _record_of(kind: Any) -> DataclassCodec:
-    """The codec of a dataclass with the fields, the constant defaults and the `migrate` of an error."""
+    """Return the codec of a dataclass that mirrors an error class's fields, defaults and `migrate` hook."""
     hints: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
-        hints |= {} if base in ApplicationError.__mro__ else dict.fromkeys(inspect.get_annotations(base), Any)
-    with suppress(Exception):  # it uses names that only type checkers can resolve
+        if base not in ApplicationError.__mro__:
+            hints |= dict.fromkeys(inspect.get_annotations(base), Any)
+    with suppress(Exception):  # annotations may use names imported only under TYPE_CHECKING
         hints = {key: hint for key, hint in get_type_hints(kind).items() if key in hints}
     names = [key for key in hints if (get_origin(hints[key]) or hints[key]) is not ClassVar and key[:2] != "__"]
     defaults = {key: getattr(kind, key) for key in names if hasattr(kind, key)}
-    defaults = {key: value for key, value in defaults.items() if not hasattr(value, "__get__")}  # as of a slot
+    # Descriptors, such as slots, are class attributes but not defaults.
+    defaults = {key: value for key, value in defaults.items() if not hasattr(value, "__get__")}
     if hasattr(kind, "__dataclass_fields__"):
-        names, defaults = [field.name for field in dataclasses.fields(kind)], constant_defaults(kind)
+        names = [field.name for field in dataclasses.fields(kind)]
+        defaults = constant_defaults(kind)
     namespace = {"migrate": staticmethod(kind.migrate)} if has_migrate(kind) else {}
     record = dataclasses.make_dataclass("Error", [(key, hints[key]) for key in names], namespace=namespace)
     codec = DataclassCodec(record, kind.__qualname__)

@@ -1,4 +1,4 @@
-"""Finds all records and enums in type hints, at any depth, so that a node can accept them in messages."""
+"""Find the record and enum classes that type hints refer to, so that a node can accept them in messages."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from casty.values.records import is_record, is_validated, record_fields
 
 
 def classes_in(hints: Iterable[object]) -> set[type]:
-    """The records and enums in `hints`, in the hints of their fields, and so on.
+    """Return the record and enum classes in `hints` and, recursively, in their field annotations.
 
-    Names that only type checkers can resolve are ignored.
+    Names that cannot be resolved at runtime are ignored.
     """
     found: set[type] = set()
     seen: set[int] = set()
@@ -37,7 +37,7 @@ def classes_in(hints: Iterable[object]) -> set[type]:
 
 
 def _parts(hint: Any) -> Iterator[object]:
-    """The parts of a hint: members of a union, arguments of a generic, fields of a record."""
+    """Yield the components of a type hint, such as union members, type arguments or field annotations."""
     if isinstance(hint, TypeAliasType):
         yield value_of(hint)
     elif isinstance(hint, TypeVar):
@@ -56,7 +56,7 @@ def _parts(hint: Any) -> Iterator[object]:
 
 
 def value_of(alias: TypeAliasType) -> object:
-    """What the alias stands for; None if that is not known."""
+    """Return the target of a type alias, or None if it cannot be resolved at runtime."""
     try:
         return alias.__value__
     except Exception:  # it uses names that only type checkers can resolve
@@ -64,7 +64,7 @@ def value_of(alias: TypeAliasType) -> object:
 
 
 def field_hints(cls: Any) -> dict[str, object]:
-    """The hints of a record by its fields, as far as they are known."""
+    """Return a record's type hints by field name, as far as they can be resolved at runtime."""
     fields = record_fields(cls)
     if is_validated(cls):  # pydantic has filled in the type arguments, but perhaps not resolved all names
         known = [field for field in fields if field.type is not None]
@@ -74,7 +74,8 @@ def field_hints(cls: Any) -> dict[str, object]:
     except Exception:  # one field cannot be resolved, so resolve each one alone
         hints = dict[str, Any]()
         for field in fields:
-            hints |= {} if field.type is None else _hint_alone(cls, field)
+            if field.type is not None:
+                hints |= _hint_alone(cls, field)
     return {field.name: hints[field.name] for field in fields if field.name in hints}
 
 

@@ -1,7 +1,7 @@
-"""`ValueCodec`: encodes user values as msgpack and decodes them to equal values of the same type (VALUE-1).
+"""Encode application values as msgpack, and decode them to equal values of the same type (VALUE-1).
 
-The msgpack library packs plain values itself. For all others it calls a function of this module, which returns
-an extension value. Its body is packed by a second packer (`_Level`), because the first one is not reentrant.
+The msgpack library packs its native types itself, and calls back into this module to turn anything else into
+an extension value. Packers are not reentrant, so each level of nested extensions has its own (`_Level`).
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from casty.values.zones import is_named_zone
 
 type Pack = Callable[[object], bytes]
 type Encode = Callable[[Any, _Level], Extension]
-"""Returns the extension value for values of one type. The level packs its body and checks the values in it."""
+"""A function that encodes one type as a msgpack extension, using the `_Level` to pack and check its body."""
 type RefParts = tuple[str, str]
-"""A ref on the wire: the actor's node and its address there."""
+"""The wire representation of an actor ref: (node id, actor address)."""
 
 
 class Types(Protocol):
@@ -110,7 +110,7 @@ class ValueCodec:
         if self._is_command:
             self._encoders |= {kind: _without_zone(self._encoders[kind]) for kind in (datetime, time)}
         self._known = {*PLAIN, *self._encoders}
-        """The types whose values need no check by the value that contains them."""
+        """Types that are native to msgpack or checked by their own encoder, so containers can skip them."""
         reader = partial(
             ValueDecoder,
             registry.codec_named,
@@ -121,32 +121,31 @@ class ValueCodec:
             relocations=relocations,
         )
         self.decode = reader(encode=self.encode).decode
-        """Returns the value of msgpack bytes; see `ValueDecoder.decode`."""
+        """Decodes one value from msgpack bytes."""
         self.decode_request = reader(is_request=True).decode
-        """The same for a client's message. It is read only once, so a new field may get any default."""
+        """Decodes a client's message. It is read only once, so missing fields may have varying defaults."""
         self._trial = ValueDecoder(
             registry.codec_sent_as, make_ref, exact=False, has_marks=self._marks_defaults, stored=self._is_state
         )
         self._level: _Level | None = _Level(self._encoders, self._known, self._add_encoder)
 
     def encode(self, value: object, payload: dict[str, object] | None = None) -> bytes:
-        """The value's msgpack bytes. Raises `SerializationError` with the path to the part that cannot be sent.
+        """Encode `value` as msgpack. If `payload`, a map containing `value`, is given, encode that instead.
 
-        It raises for every value that a receiver would reject, except for types that the receiver does not
-        accept, and for every value that would arrive changed. If the types leave that open, the value is
-        decoded and encoded again to find out (VALUE-8).
-
-        With `payload`, a map that has the value in one of its fields, it encodes that map.
+        Raises `SerializationError`, with the path to the offending part, if the value would arrive changed or
+        a receiver would reject it for any reason but an unknown type. When the types alone do not settle
+        this, the value is decoded and re-encoded as a test (VALUE-8).
         """
-        # The packers are not reentrant. So a nested call, from a property or a finalizer, finds None and
-        # creates others.
+        # Packers are not reentrant. Take ours out while it is in use, so that a nested call from a property
+        # or finalizer creates its own.
         level = self._level or _Level(self._encoders, self._known, self._add_encoder)
         self._level = None
         try:
             if level.to_try:
                 level.to_try.clear()
             data = level.pack(value if payload is None else payload)
-            if (kind := type(value)) not in PLAIN and (kind in self._known or not _is_plain(value)):
+            kind = type(value)
+            if kind not in PLAIN and (kind in self._known or not _is_plain(value)):
                 self._check(level, value, data)
             return data
         except Exception as error:
@@ -155,7 +154,7 @@ class ValueCodec:
             self._level = level
 
     def _check(self, level: _Level, value: object, data: bytes) -> None:
-        """Raises if a receiver could not decode the packed value, or would get a different one."""
+        """Raise if a receiver would fail to decode `data` or would get something other than `value`."""
         if type(value) not in self._known:
             level.check_values((value,))
         if level.to_try:
@@ -171,7 +170,7 @@ class ValueCodec:
         check_value(data)
 
     def _encode_part(self, part: object) -> None:
-        """Encodes a part of a value alone, to find out whether it raises."""
+        """Encode one part of a larger value in isolation, to see whether it causes an error."""
         level = _Level(self._encoders, self._known, self._add_encoder)
         self._check(level, part, level.pack(part))
 
@@ -183,11 +182,10 @@ class ValueCodec:
             encode = _ref_encoder(self._ref_parts)
         elif (sent := self._registry.sent_as(cls)) is not None:
             codec = self._registry.codec_for(sent)
-            encode = (
-                _member_encoder(codec, by_name=self._by_name)
-                if isinstance(codec, EnumCodec)
-                else record_encoder(codec, self._known, marks=self._marks_defaults, stored=self._is_state)
-            )
+            if isinstance(codec, EnumCodec):
+                encode = _member_encoder(codec, by_name=self._by_name)
+            else:
+                encode = record_encoder(codec, self._known, marks=self._marks_defaults, stored=self._is_state)
         else:
             raise SerializationError(f"cannot send a value of type {_type_name(cls)}{_advice(cls)}")
         self._encoders[cls] = encode
@@ -199,7 +197,7 @@ class ValueCodec:
         return fault or f"{_type_name(type(value))} cannot be sent: {broken_rule(error)[1]}"
 
     def _parts_of(self, value: object) -> Parts | None:
-        """The parts of a value, for `locate_error`; None if it has none."""
+        """Return the children of a container, record or enum member, or None for any other value."""
         cls = type(value)
         if cls in (list, tuple, set, frozenset, deque):
             items: Any = value
@@ -209,7 +207,10 @@ class ValueCodec:
             keys = ((f"[key {_shown_key(key)}]", key) for key in pairs)
             items = ((f"[{_shown_key(key)}]", item) for key, item in pairs.items())
             return Parts(_LEVELS.get(cls, 2), chain(keys, items))
-        if cls in _BUILTIN_ENCODERS or (sent := self._registry.sent_as(cls)) is None:
+        if cls in _BUILTIN_ENCODERS:
+            return None
+        sent = self._registry.sent_as(cls)
+        if sent is None:
             return None
         codec = self._registry.codec_for(sent)
         if isinstance(codec, EnumCodec):
@@ -218,9 +219,10 @@ class ValueCodec:
 
 
 def copy_value(value: Any, *, keep: type | tuple[type, ...] = ()) -> Any:
-    """A copy of the value, as another node would receive it. Raises `SerializationError` if it cannot be sent.
+    """Copy a value by encoding and decoding it, as if it had been sent to another node.
 
-    Instances of `keep`, such as refs, are not copied.
+    Instances of `keep`, such as actor refs, are shared rather than copied. Raises `SerializationError` if the
+    value cannot be serialized.
     """
     kept: dict[int, object] = {}
 
@@ -249,8 +251,7 @@ class _Level:
     ) -> None:
         self.pack: Pack = new_packer(self._extension)
         self.to_try: set[type] = set() if to_try is None else to_try
-        """The types of keys and elements that may arrive changed, and `object` for any other such value. All
-        levels share it."""
+        """Key types that might not round-trip, plus `object` if any other value might not. Shared by levels."""
         self._encoders = encoders
         self._known = known
         self._add = add
@@ -258,15 +259,15 @@ class _Level:
         self._deeper: _Level | None = None
 
     def check_values(self, values: Collection[object]) -> None:
-        """Records types among packed values that may arrive changed. Raises for values that no node accepts."""
+        """Validate values that were just packed, and record any types that might not round-trip."""
         self.to_try |= kinds_to_try(values, self._known)
 
     def check_elements(self, keys: Collection[object]) -> None:
-        """Like `check_values`, for the elements of a set."""
+        """Validate the elements of a set, and record any types that might not round-trip."""
         self.to_try |= key_kinds_to_try(keys)
 
     def require_trial(self) -> None:
-        """Records that the value must be decoded and encoded again."""
+        """Flag the value being encoded as needing a round-trip test."""
         self.to_try.add(object)
 
     def _extension(self, value: object) -> Extension:
@@ -307,7 +308,7 @@ def _collection_encoder(code: int, body_of: Callable[[Any], object]) -> Encode:
 
 
 def _set_encoder(code: int) -> Encode:
-    """The elements are sorted by their bytes, so that equal sets are equal bytes in every process."""
+    """Create a set encoder that sorts the packed elements, so equal sets always produce equal bytes."""
 
     def encode(value: set[Any] | frozenset[Any], level: _Level) -> Extension:
         body = array_of_packed(sorted(map(level.pack, value)))
@@ -319,8 +320,10 @@ def _set_encoder(code: int) -> Encode:
 
 def _member_encoder(codec: EnumCodec, *, by_name: bool) -> Encode:
     def encode(member: object, level: _Level) -> Extension:
-        if by_name and (name := codec.name_of(member)) is not None:
-            return extension(p.EXT_MEMBER, level.pack([codec.name, name]))
+        if by_name:
+            name = codec.name_of(member)
+            if name is not None:
+                return extension(p.EXT_MEMBER, level.pack([codec.name, name]))
         value = codec.value_of(member)
         body = level.pack([codec.name, value])
         if not codec.round_trips(member):
@@ -342,7 +345,7 @@ def _ref_encoder(ref_parts: Callable[[object], RefParts | None]) -> Encode:
 
 
 def _without_zone(encode: Encode) -> Encode:
-    """Like `encode`, but rejects times in a named time zone, because the zone data of nodes may differ."""
+    """Wrap an encoder to reject named time zones, because nodes may have different time zone data."""
 
     def encode_alike(value: datetime | time, level: _Level) -> Extension:
         if is_named_zone(value.tzinfo):
@@ -368,9 +371,9 @@ _BUILTIN_ENCODERS: Final[Mapping[type, Encode]] = MappingProxyType(
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether it is a list of scalars, or a dict of scalars with str or bytes keys, as most are.
+    """Return whether `value` is a list of scalars, or a dict of scalars with str or bytes keys.
 
-    These always survive, and cannot be nested too deep.
+    These common values always round-trip and cannot exceed the nesting limit.
     """
     kind: object = type(value)  # pyright: ignore[reportUnknownVariableType]
     if kind is dict:
@@ -383,11 +386,13 @@ def _shown_key(key: object) -> str:
 
 
 def _type_name(cls: type) -> str:
-    return cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
+    if cls.__module__ == "builtins":
+        return cls.__qualname__
+    return f"{cls.__module__}.{cls.__qualname__}"
 
 
 def _advice(cls: type) -> str:
-    """Advice on what to send instead."""
+    """Return an error message suffix that suggests an alternative to the unserializable type `cls`."""
     for base in cls.__mro__[1:]:
         if base in _PACKED_AS_THEY_ARE or base in ENCODERS or base in COLLECTIONS:
             return f": it would arrive as a plain {base.__name__}, so send that"
@@ -398,5 +403,5 @@ def _advice(cls: type) -> str:
 
 
 _LEVELS: Final[Mapping[type, int]] = MappingProxyType({list: 1, dict: 1, deque: 3, defaultdict: 3})
-"""How many levels of nesting a collection adds. All others add two."""
+"""Levels of msgpack nesting used by each collection type. Unlisted collections use two."""
 _PACKED_AS_THEY_ARE: Final = frozenset({dict, list, str, bytes, bytearray, int, float})

@@ -1,4 +1,4 @@
-"""Named time zones. `zoneinfo` is imported at its first use, because it is slow to load and rarely needed."""
+"""Helpers for serializing times that have a time zone."""
 
 from __future__ import annotations
 
@@ -8,31 +8,31 @@ from zoneinfo import ZoneInfo
 
 
 def zone_class() -> type[ZoneInfo]:
-    """The class `ZoneInfo`."""
+    """Import and return `ZoneInfo`."""
     from zoneinfo import ZoneInfo
 
     return ZoneInfo
 
 
 def is_named_zone(zone: tzinfo | None) -> bool:
-    """Whether it is a `ZoneInfo`. None and a fixed offset need no import."""
+    """Return whether `zone` is a `ZoneInfo`, as opposed to None or a fixed offset."""
     return zone is not None and type(zone) is not timezone and isinstance(zone, zone_class())
 
 
 def with_sendable_zone[M: (datetime, time)](value: M) -> M:
-    """The value, with its UTC offset instead of a tzinfo that cannot be sent, such as one of pytz.
+    """Return `value` with any unserializable tzinfo, such as a pytz zone, replaced by its UTC offset.
 
-    Raises `ValueError` if that tzinfo gives no offset.
+    Raises `ValueError` if that tzinfo provides no offset.
     """
     zone: Any = value.tzinfo
     if zone is None or type(zone) is timezone or (type(zone) is zone_class() and _key(zone) is not None):
         return value
     offset = value.utcoffset()
     if offset is None:
-        raise ValueError(f"its tzinfo, a {type(zone).__name__}, gives no UTC offset")
+        raise ValueError(f"its tzinfo, a {type(zone).__name__}, gives no UTC offset; use datetime.timezone")
     return value.replace(tzinfo=timezone(offset))
 
 
 def _key(zone: ZoneInfo) -> str | None:
-    """The name of the zone. None for a zone that was read from a file, although its type says str."""
+    """Return the zone's name. Despite its annotation, `ZoneInfo.key` is None for a zone read from a file."""
     return zone.key
