@@ -323,7 +323,7 @@ async def test_no_heavy_value_of_a_client_is_decoded(monkeypatch: pytest.MonkeyP
         asking = asyncio.create_task(n1.ref("it", node="peer").ask(1))
         said = await peer.next_of(p.ASK_REQ)
         peer.say(p.ASK_RES, "", {"id": said.payload["id"], "value": HEAVY})
-        with pytest.raises(casty.ResultLostError, match="too many parts"):
+        with pytest.raises(casty.ResultLostError, match="too expensive to decode"):
             await within(asking)
         assert max(sizes, default=0) < 100
         assert await request(peer, "query", [1, "length", heavy, None]) == ["invalid"]
@@ -337,7 +337,7 @@ async def test_large_messages_work_and_heavy_ones_have_no_effect(cluster: Cluste
     await cluster.start(1, setup)
     async with cluster.connect() as light:
         ref = light.ref("length", Length)
-        with pytest.raises(casty.SerializationError, match="too many parts"):
+        with pytest.raises(casty.SerializationError, match="too expensive to decode"):
             await ref.ask(HEAVY)
         for message in (bytes(15 << 20), [1] * 500_000):
             assert await ref.ask(message) == len(message)

@@ -362,7 +362,7 @@ def test_a_field_with_another_type_needs_migrate(old: Any, new: Any, written: An
         return codec_of(it=cls, color=Color).decode(data)
 
     if written is old and old is not new:
-        with pytest.raises(SerializationError, match=r"in 'x' does not fit.*`migrate"):
+        with pytest.raises(SerializationError, match=r"in 'x' does not match.*`migrate"):
             read()
         assert read(migrate=lambda stored: {"x": new[1]}).x == new[1]
     else:

@@ -511,7 +511,7 @@ def test_a_missing_field_in_a_command_takes_a_default_that_is_one_constant() -> 
         match=r"has the fields 'a' in the command, and 'a', 'at' on this node, which makes a new default",
     ):
         command_codec().decode(record("Stamped", a=1))
-    with pytest.raises(SerializationError, match="lacks its field 'a', which has no default"):
+    with pytest.raises(SerializationError, match="is missing the field 'a', which has no default"):
         command_codec().decode(record("Versioned", b=1))
 
 

@@ -204,7 +204,8 @@ def test_a_name_belongs_to_one_class() -> None:
     registry.register(Add, "x")
     registry.register(Add, "x")
     with pytest.raises(
-        ValueError, match=r"'x' is registered for <class '.*Add'>, so it cannot be for <class '.*Get'>"
+        ValueError,
+        match=r"'x' is registered for <class '.*Add'> already; choose another name for <class '.*Get'>",
     ):
         registry.register(Get, "x")
 
@@ -227,7 +228,7 @@ def test_a_local_class_needs_a_name_and_then_travels() -> None:
     codec = value_codec(registry)
     with pytest.raises(SerializationError, match="is local to a function"):
         codec.encode(Local(1))
-    with pytest.raises(ValueError, match="is local to a function, so it can be registered by name only"):
+    with pytest.raises(ValueError, match="is local to a function; pass a name to register_type"):
         registry.register(Local)
     registry.admit(Local)
     assert not admits(registry, Local)

@@ -228,9 +228,9 @@ def test_a_class_with_encode_and_decode_arrives(mode: str) -> None:
 
 
 WRONG: list[tuple[Callable[[Any], object], Callable[[Any], object], str]] = [
-    (sys.exit, PurePath, "encode of path raised SystemExit"),
-    (str, sys.exit, "decode of path raised SystemExit"),
-    (str, str, "decode of path returned a str"),
+    (sys.exit, PurePath, "the encode function of path raised SystemExit"),
+    (str, sys.exit, "the decode function of path raised SystemExit"),
+    (str, str, "the decode function of path returned a str"),
     (str, PurePath, "would arrive as a Pure"),
     (lambda path: f"{path}x", Path, "would arrive as another value"),
     (lambda path: path, Path, "nested deeper"),

@@ -122,7 +122,7 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
         (
             ODD.A,
             "<enum 'Odd'> is not found by its name, tests.values.test_unsendable:Odd; "
-            "register it by a name of its own",
+            "give it a unique name with register_type(cls, name)",
         ),
         (Stack("name"), "Stack is a dataclass that inherits from a built-in type"),
         (

@@ -254,9 +254,9 @@ def test_a_frozen_slotted_class_is_restored_too() -> None:
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
-        ({"name": "tea"}, "Item lacks its field 'price', which has no default"),
+        ({"name": "tea"}, "Item is missing the field 'price', which has no default"),
         ({"name": "tea", 1: 2}, "Item has a field whose name is not a str"),
-        ({}, "Item lacks its field 'name', which has no default"),
+        ({}, "Item is missing the field 'name', which has no default"),
     ],
 )
 def test_a_field_that_nothing_fills_is_named(fields: dict[Any, Any], text: str) -> None:

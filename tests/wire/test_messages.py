@@ -199,8 +199,8 @@ U64 = "an integer 0 … 18446744073709551615"
         (p.ASK_REQ, {"id": 2.0, "message": 1}, f"ASK_REQ.id is 2.0; expected {U64} [BAD_PAYLOAD, PAYLOAD-3]"),
         (p.ASK_REQ, {"id": 2}, "ASK_REQ.message is missing [BAD_PAYLOAD, PAYLOAD-2]"),
         (p.ASK_REQ, [1, 2], "ASK_REQ is an array of 2; expected a map of fields [BAD_PAYLOAD, PAYLOAD-1]"),
-        (200, None, "frame type 200 is not in the table [UNKNOWN_FRAME_TYPE, FRAME-6]"),
-        (10, None, "frame type 10 is not in the table [UNKNOWN_FRAME_TYPE, FRAME-6]"),
+        (200, None, "frame type 200 is not defined by the protocol [UNKNOWN_FRAME_TYPE, FRAME-6]"),
+        (10, None, "frame type 10 is not defined by the protocol [UNKNOWN_FRAME_TYPE, FRAME-6]"),
     ],
 )
 def test_a_fault_names_the_field_its_value_and_what_was_expected(kind: int, payload: object, text: str) -> None:
@@ -214,8 +214,12 @@ def test_a_fault_names_the_field_its_value_and_what_was_expected(kind: int, payl
         (b"", "FRAME-5", "PING payload of 0 bytes: it is empty"),
         (b"\xc1", "FRAME-5", "PING payload of 1 bytes: 0xc1 is not a msgpack format"),
         (b"\x80\x80", "FRAME-5", "PING payload of 2 bytes: bytes follow the value"),
-        (b"\x82\xa2id", "PAYLOAD-6", "PING payload of 4 bytes: it announces more than it holds"),
-        (b"\xdf\xff\xff\xff\xff", "PAYLOAD-6", "PING payload of 5 bytes: it announces more than it holds"),
+        (b"\x82\xa2id", "PAYLOAD-6", "PING payload of 4 bytes: it is shorter than its declared length"),
+        (
+            b"\xdf\xff\xff\xff\xff",
+            "PAYLOAD-6",
+            "PING payload of 5 bytes: it is shorter than its declared length",
+        ),
         (b"\x91" * 2000, "PAYLOAD-6", "PING payload of 2,000 bytes: it has too many levels of nesting"),
         (b"\x81\xa1\xff\xc0", "PAYLOAD-4", r"PING payload of 4 bytes: the str b'\xff' is not UTF-8 at byte 0"),
         (b"\x81\x90\xc0", "PAYLOAD-1", "PING payload of 3 bytes: a map has an array or a map as a key"),

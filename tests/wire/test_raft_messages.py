@@ -199,7 +199,7 @@ def test_the_first_members_are_all_voters(others: tuple[Members, Members, Member
     entry = members_entry(5, Configuration(ID, MEMBERS, *others))
     rows = [entry._asdict()]
     assert fault(append(prev=0, prev_term=0), entries=rows).startswith(
-        "FORM-8: APPEND_ENTRIES_REQ.entries[0].data of entry 1 has other servers than voters"
+        "FORM-8: APPEND_ENTRIES_REQ.entries[0].data of entry 1 has non-voting servers"
     )
     assert new_node().messages.decode(frame_of(new_node().messages.encode_raft("n1", append(entry))))
 

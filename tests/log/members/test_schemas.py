@@ -97,7 +97,7 @@ def test_a_schema_that_is_too_long_is_sent_without_types() -> None:
 )
 def test_an_invalid_schema_is_refused(data: bytes) -> None:
     """PEER-16: the other node gets BAD_PAYLOAD."""
-    with pytest.raises(ValueError, match="no list of state machines"):
+    with pytest.raises(ValueError, match="not a list of state machines"):
         Schema.decode(data)
 
 
