@@ -39,7 +39,7 @@ from casty.replicated.api.jobs import Handler, JobOf
 from casty.replicated.changes.client import read_changes
 from casty.replicated.client.refs import ActorClient, ForeignRef, ref_parts
 from casty.replicated.client.route import Route
-from casty.replicated.client.trusted_types import TrustedActors
+from casty.replicated.client.trusted_types import TrustedTypes
 from casty.replicated.jobs.worker import Workers
 from casty.replicated.leases.client import Lease, LeaseClient
 from casty.replicated.protocol.builtin_types import new_registry
@@ -124,7 +124,7 @@ class ClientParts(Endpoint):
         self.replicas = ActorClient(self, Route(self, leader, leader.sender), types, codec)
         self.leases = LeaseClient(self, self.replicas)
         self.workers = Workers(self, self.replicas, types)
-        self.actors = TrustedActors(self.types)
+        self.actors = TrustedTypes(self.types)
         self._closing: asyncio.Task[None] | None = None
         self._failure: SystemStoppedError | None = None
         self.crashed = asyncio.Event()

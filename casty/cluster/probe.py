@@ -8,7 +8,7 @@ from typing import Final
 
 from casty.log.host import RaftHost
 from casty.raft.types import Index
-from casty.replicated.upgrades.compatibility_check import StoreCheck
+from casty.replicated.upgrades.compatibility_check import CompatibilityCheck
 from casty.runtime.host import running_loop
 
 BEHIND_TICKS: Final = 3
@@ -30,7 +30,7 @@ class NodeHealth:
 class Probe:
     """Compares what this member has applied with the latest commit indexes of the leader."""
 
-    def __init__(self, host: RaftHost, check: StoreCheck) -> None:
+    def __init__(self, host: RaftHost, check: CompatibilityCheck) -> None:
         self._check = check
         self._host = host
         self._commits: deque[Index] = deque(maxlen=BEHIND_TICKS)
@@ -72,4 +72,4 @@ class Probe:
         applied = host.applier.last_applied if host.applier.is_active else host.applier.in_store.value
         if applied < self._commits[0]:
             return f"it catches up: {raft.leader_commit - applied:,} entries are not applied yet"
-        return self._check.obstacle or None
+        return self._check.not_ready_reason or None

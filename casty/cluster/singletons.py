@@ -31,7 +31,7 @@ from casty.network.node import Node
 from casty.raft.types import NodeId
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.leases.client import Lease, LeaseClient
-from casty.replicated.leases.expiry import HeldLeases
+from casty.replicated.leases.expiry import LeaseExpiry
 from casty.runtime.cell import Cell
 
 logger = logger_of(__name__)
@@ -92,7 +92,7 @@ class SingletonRef[M](ActorRef[M]):
 class Singletons:
     """The singletons that this node may run, and the way to those that others run."""
 
-    def __init__(self, node: Node, remote: RemoteMessaging, leases: LeaseClient, held: HeldLeases) -> None:
+    def __init__(self, node: Node, remote: RemoteMessaging, leases: LeaseClient, held: LeaseExpiry) -> None:
         self._node = node
         self._remote = remote
         self._leases = leases

@@ -19,7 +19,7 @@ from casty.monitoring.report import counted, duration, job_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, time_text, value_text
 from casty.raft.types import Millis
 from casty.replicated.admin import inspection
-from casty.replicated.admin.inspection import DEAD_MARK, Item, Listing
+from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX, Item, Listing
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.replicated.server.engine import Engine
@@ -276,7 +276,7 @@ def _actor_link(address: str) -> Link:
 
 
 def _job_link(item: Item, job_class: str) -> Link:
-    job_id = item["id"].removeprefix(DEAD_MARK)
+    job_id = item["id"].removeprefix(DEAD_LETTER_PREFIX)
     return _link(item["id"], view="job", name=job_class, id=job_id, actor=item["sender"])
 
 

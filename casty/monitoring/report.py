@@ -13,7 +13,7 @@ from casty.base.text import in_units, printable
 from casty.log.members.disk_quota import SLOW_SECONDS
 from casty.raft.quorum import majority
 from casty.replicated.store.pauses import BY_RESTORE
-from casty.replicated.upgrades.compatibility_check import finding_text
+from casty.replicated.upgrades.compatibility_check import describe_unreadable
 
 type Status = dict[str, Any]
 """The answer of one node (`casty.cluster.admin.status`)."""
@@ -605,7 +605,7 @@ def _check_progress(check: Mapping[str, Any]) -> str:
 
 def _unreadable(check: Mapping[str, Any]) -> str:
     """The findings of a member, and the remedy."""
-    lines = ["Its code fails for:", *(printable(finding_text(each)) for each in check["findings"])]
+    lines = ["Its code fails for:", *(printable(describe_unreadable(each)) for each in check["findings"])]
     lines.append("Start a version that reads them, or repair or delete them with `casty actors`.")
     if check.get("awaits_peer"):
         lines.append("It is not ready yet: another member is still checking whether it can read them.")

@@ -15,7 +15,7 @@ from casty.log.apply.snapshot_format import read_chunks, read_contents
 from casty.raft.types import Millis
 from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import Store
-from casty.replicated.upgrades.scanner import JOBS, KINDS, NO_CLASS, Findings
+from casty.replicated.upgrades.scanner import JOBS, KINDS, NO_CLASS, ScanResult
 from casty.storage import snapshots
 from casty.testing.cluster import Setup
 from casty.testing.virtual_time import ADDRESS, run
@@ -37,13 +37,13 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
     """
     has_callback_state, data = _read(Path(file))
 
-    async def main() -> tuple[Findings, bool]:
+    async def main() -> tuple[ScanResult, bool]:
         system = DistributedActorSystem(ADDRESS, 0, [], 1)
         try:
             if inspect.isawaitable(done := setup(system)):
                 await done
             parts = parts_of(system)
-            findings = Findings(parts.replicas.reader)
+            findings = ScanResult(parts.replicas.reader)
             deque(findings.read_all(View(data, Millis(0))), maxlen=0)
             return findings, parts.raft_host.applier.callbacks.has_snapshots
         finally:
@@ -61,7 +61,7 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
     return counts
 
 
-def _problems(findings: Findings) -> Iterator[str]:
+def _problems(findings: ScanResult) -> Iterator[str]:
     for (name, kind), failed in sorted(findings.failed.items()):
         stored, examples = findings.read[name, kind], findings.examples[name, kind]
         if examples == [NO_CLASS]:

@@ -54,7 +54,7 @@ class Recorder:
         self.commands = History()
         self.sent: dict[session.Call, Call] = {}
         """The messages that may still get a serial, or another one."""
-        self.by_serial: dict[tuple[bytes, int], Call] = {}
+        self.by_sequence: dict[tuple[bytes, int], Call] = {}
         """By session and serial, which tell equal messages apart. A message has several if its session ends."""
         self.proposed: dict[tuple[int, bytes], list[Call]] = defaultdict(list)
         """The commands by their term and their bytes, in order."""
@@ -146,11 +146,11 @@ class _NodeRecorder:
         recorder = self._recorder
         for sent, call in list(recorder.sent.items()):
             if sent.session is not None:
-                recorder.by_serial[sent.session.id, sent.serial] = call
+                recorder.by_sequence[sent.session.id, sent.sequence] = call
             if sent.done is None:
                 del recorder.sent[sent]
         for place, request in enumerate(_successes_in(writes)):
-            if (found := recorder.by_serial.get(request)) is not None:
+            if (found := recorder.by_sequence.get(request)) is not None:
                 recorder.messages.apply(found, self._revision, self._name, place)
 
     # ------------------------------------------------------------------------------------------------ commands
@@ -227,6 +227,6 @@ def _successes_in(writes: Writes | None) -> Iterator[tuple[bytes, int]]:
     """The session and the serial of each message that takes effect in a batch."""
     for key, value in writes.keys.items() if writes is not None else ():
         if key.startswith(REPLIES) and value is not None:
-            for serial, status, _ in cast("list[Any]", unpack(value)):
+            for sequence, status, _ in cast("list[Any]", unpack(value)):
                 if status == OK:
-                    yield key[len(REPLIES) :][:SESSION_BYTES], serial
+                    yield key[len(REPLIES) :][:SESSION_BYTES], sequence

@@ -26,7 +26,7 @@ from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertain
 from casty.monitoring.report import OUTBOX_SECONDS
 from casty.monitoring.values import value_text
 from casty.replicated.admin.inspection import ITEMS_MAX
-from casty.replicated.server.admin_service import ReplicaService
+from casty.replicated.server.admin_service import AdminService
 from casty.testing import Cluster
 from casty.values.packing import extension, pack
 from casty.values.registry import TypeRegistry
@@ -232,14 +232,14 @@ async def test_dropping_a_dead_letter_twice_leaves_its_timer(
 async def test_a_change_without_an_answer_is_not_called_refused(
     system: DistributedActorSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    change = ReplicaService._change
+    change = AdminService._change
 
-    async def lose_answer(service: ReplicaService, name: str, *, is_retry: bool) -> bool:
+    async def lose_answer(service: AdminService, name: str, *, is_retry: bool) -> bool:
         if await change(service, name, is_retry=is_retry):
             raise CommitUncertainError("the leader has changed")
         return False
 
-    monkeypatch.setattr(ReplicaService, "_change", lose_answer)
+    monkeypatch.setattr(AdminService, "_change", lose_answer)
     await tell(system, "event/a", Hold("ann"), Pay(1))
     (waiting,) = (await outbox(system))["channels"]
     with pytest.raises(CommitUncertainError, match="may have done it"):

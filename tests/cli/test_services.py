@@ -24,7 +24,7 @@ from tests.support.peers import Peer, peer_of
 
 
 @pytest.fixture(autouse=True)
-def no_namesakes(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_name_collisions(monkeypatch: pytest.MonkeyPatch) -> None:
     """These tests count entries. Other tests load errors with equal names, which a leader stores (VALUE-11)."""
     monkeypatch.setattr(Relocations, "local_collisions", lambda self: {})
 

@@ -216,14 +216,14 @@ class MovedError(ApplicationError):
     pass
 
 
-@pytest.mark.parametrize("is_namesake", [False, True])
-def test_an_application_error_may_move(is_namesake: bool) -> None:
+@pytest.mark.parametrize("has_collision", [False, True])
+def test_an_application_error_may_move(has_collision: bool) -> None:
     """[VALUE-11]"""
-    types, groups = TypeRegistry(), [["old:MovedError", f"{__name__}:MovedError"]] * is_namesake
+    types, groups = TypeRegistry(), [["old:MovedError", f"{__name__}:MovedError"]] * has_collision
     codec = ValueCodec(types, CodecMode.REPLY, relocations=Relocations(types, lambda name: groups))
     data = pack(Dataclass("casty:Error", {"value": ["old:MovedError", "no", ["no"], {"left": 2}]}))
-    assert type(error := codec.decode(data)) is (ApplicationError if is_namesake else MovedError)
-    assert not is_namesake or codec.encode(error) == data, "a version without the class saves it unchanged"
+    assert type(error := codec.decode(data)) is (ApplicationError if has_collision else MovedError)
+    assert not has_collision or codec.encode(error) == data, "a version without the class saves it unchanged"
 
 
 def error_version(fields: dict[str, Any], is_dataclass: bool, **more: object) -> Any:

@@ -14,7 +14,7 @@ from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorNotFoundError, ChangeRefusedError
 from casty.monitoring.report import aligned, counted, duration, job_findings, job_rows, outbox_summary, top_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, time_text, value_text
-from casty.replicated.admin.inspection import DEAD_MARK
+from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX
 from casty.replicated.server.admin_service import Message
 from casty.replicated.store.keys import UNKNOWN_SUFFIX, address_of
 
@@ -40,7 +40,7 @@ async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespa
         await repair(system, arguments)
     elif ops := [op for op in CHANGES if getattr(arguments, op, None) is not None]:
         op, name = ops[0], getattr(arguments, ops[0])
-        if arguments.action == "jobs" and op != "cancel" and not name.startswith(DEAD_MARK):
+        if arguments.action == "jobs" and op != "cancel" and not name.startswith(DEAD_LETTER_PREFIX):
             raise ChangeRefusedError(
                 f"{name!r} is not the id of a dead letter; an open job takes only --cancel"
             )

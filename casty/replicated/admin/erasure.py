@@ -4,7 +4,7 @@ How it works.
 
 1. It copies the applied store, and waits a moment. Clients get their replies, and readers their deletions.
 2. It erases the leftovers that the copy has, a leaf of keys at a time. Newer ones stay.
-3. It writes the `Mark`, which has the index of a state without these leftovers.
+3. It writes the `ErasureWatermark`, which has the index of a state without these leftovers.
 4. Each member sees the mark, and removes its files from before that index (`file_erasure.py`).
 
 What must never happen: a message runs again because its reply was erased. So a session keeps its serials, and
@@ -55,7 +55,7 @@ GRACE_SECONDS: Final = 2.0
 """A client or a reader that is connected has got its answers after this time."""
 
 
-class Mark(NamedTuple):
+class ErasureWatermark(NamedTuple):
     """The last erasure."""
 
     began: Millis
@@ -63,7 +63,7 @@ class Mark(NamedTuple):
     """From this entry on, the state has nothing that was deleted before the erasure began."""
 
     @classmethod
-    def find(cls, data: SortedMap) -> Mark | None:
+    def find(cls, data: SortedMap) -> ErasureWatermark | None:
         value = data.get(ERASURE)
         return None if value is None else cls(*cast("list[Any]", unpack(value)))
 
@@ -85,18 +85,18 @@ class Erasure:
         self._now = now
         self._log = LimitedLogger(logger, node.log_limiter)
         self._running = asyncio.Lock()
-        self._left = Counter[str]()
+        self._retained = Counter[str]()
         """What the present erasure must keep of deleted actors."""
         node.on_tick(self._tick)
 
     def _tick(self) -> None:
         every = self._node.options.erase_every
         if every is not None and self._pipeline.is_ready and not self._running.locked():
-            mark = Mark.find(self._pipeline.pending.data)
-            if mark is None or self._now() >= mark.began + 1000 * every:
-                self._node.create_task(self._run_by_itself(), eager=True)
+            watermark = ErasureWatermark.find(self._pipeline.pending.data)
+            if watermark is None or self._now() >= watermark.began + 1000 * every:
+                self._node.create_task(self._run_scheduled(), eager=True)
 
-    async def _run_by_itself(self) -> None:
+    async def _run_scheduled(self) -> None:
         try:
             await self.run()
         except CastyError as error:
@@ -110,7 +110,7 @@ class Erasure:
         async with self._running:
             began = await self._pipeline.change(lambda pending: pending.now)
             before = self._store.data.copy()
-            self._left = Counter(dict.fromkeys(("letters", "messages", "jobs", "keys"), 0))
+            self._retained = Counter(dict.fromkeys(("letters", "messages", "jobs", "keys"), 0))
             await asyncio.sleep(GRACE_SECONDS)
             await self._sweep(before, REPLIES, self._erase_replies)
             await self._sweep(before, IDEMPOTENCY, self._erase_record)
@@ -123,7 +123,7 @@ class Erasure:
             # Meanwhile a job may have become a message, and a message a dead letter.
             await self._sweep(self._store.data.copy(), OUTBOX, partial(self._count_message, began))
             await self._sweep(self._store.data.copy(), DEAD, self._count_letter)
-            return {"index": await self._pipeline.change(partial(_write_mark, began)), **self._left}
+            return {"index": await self._pipeline.change(partial(_write_watermark, began)), **self._retained}
 
     async def _sweep(self, data: SortedMap, prefix: bytes, erase: Erase) -> None:
         """Passes the keys with this prefix to the function, unless they have changed since the copy."""
@@ -158,7 +158,7 @@ class Erasure:
 
     def _erase_record(self, key: bytes, value: bytes) -> Writes | None:
         """Also those of actors that exist, because a message or a reply may hold data of any actor."""
-        self._left["keys"] += self._is_deleted(store_keys.address_in(key))
+        self._retained["keys"] += self._is_deleted(store_keys.address_in(key))
         first = IdempotencyRecord.decode(value)
         if first.is_erased:
             return None
@@ -184,7 +184,7 @@ class Erasure:
         queue = StoredQueue.at(pending.data, address)
         revision = queue.revision_in(value)
         if (job := queue.find(revision)) is not None:
-            self._left["jobs"] += self._is_deleted(job.entry.actor)
+            self._retained["jobs"] += self._is_deleted(job.entry.actor)
             return None
         return self._executor.run(pending, address, job_messages.due(revision), None).writes
 
@@ -192,12 +192,12 @@ class Erasure:
         """A stored message never disappears, so it is only counted."""
         receiver, sender = Channel.of(key)
         if sender.startswith(job_messages.PREFIX):
-            self._left["messages"] += self._is_deleted(receiver)
+            self._retained["messages"] += self._is_deleted(receiver)
         elif store_keys.time_of(value) <= began:
-            self._left["messages"] += self._is_deleted(sender) or self._is_deleted(receiver)
+            self._retained["messages"] += self._is_deleted(sender) or self._is_deleted(receiver)
 
     def _count_letter(self, key: bytes, value: bytes) -> None:
-        self._left["letters"] += any(map(self._is_deleted, Channel.of(key)))
+        self._retained["letters"] += any(map(self._is_deleted, Channel.of(key)))
 
 
 def _deletion(*keys: bytes) -> Writes:
@@ -206,7 +206,7 @@ def _deletion(*keys: bytes) -> Writes:
     return writes
 
 
-def _write_mark(began: Millis, pending: PendingState) -> Index:
+def _write_watermark(began: Millis, pending: PendingState) -> Index:
     """All batches of the erasure are applied, so the commit index is beyond them."""
-    pending.set(ERASURE, pack(Mark(began, pending.commit_index)))
+    pending.set(ERASURE, pack(ErasureWatermark(began, pending.commit_index)))
     return pending.commit_index

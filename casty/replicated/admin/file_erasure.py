@@ -19,7 +19,7 @@ from casty.log.host import RaftHost
 from casty.network.node import Node
 from casty.raft.events import ErasureRequested
 from casty.raft.types import Index
-from casty.replicated.admin.erasure import Mark
+from casty.replicated.admin.erasure import ErasureWatermark
 from casty.replicated.store.state_machine import Store
 from casty.storage.files import FileStorage
 
@@ -41,7 +41,7 @@ class FileErasure:
         self._store = store
         self._erased = Index(0)
         """No file is from before this index."""
-        self._obstacle = ""
+        self._blocked_reason = ""
         self._steps = 0
         self._is_busy = False
         self._log = LimitedLogger(logger, node.log_limiter)
@@ -49,16 +49,16 @@ class FileErasure:
 
     def status(self) -> dict[str, Any]:
         """The key "erasure" of a node's status."""
-        return {"index": self._erased, "obstacle": self._obstacle}
+        return {"index": self._erased, "obstacle": self._blocked_reason}
 
     def _tick(self) -> None:
-        mark, storage = Mark.find(self._store.data), self._host.log_storage.storage
-        if mark is None or mark.clean_index <= self._erased or self._is_busy or storage is None:
+        watermark, storage = ErasureWatermark.find(self._store.data), self._host.log_storage.storage
+        if watermark is None or watermark.clean_index <= self._erased or self._is_busy or storage is None:
             return
         if isinstance(storage, FileStorage):
-            self._node.create_task(self._try_step(storage, mark.clean_index), eager=True)
+            self._node.create_task(self._try_step(storage, watermark.clean_index), eager=True)
         else:
-            self._erased = mark.clean_index
+            self._erased = watermark.clean_index
 
     async def _try_step(self, storage: FileStorage, index: Index) -> None:
         self._is_busy = True
@@ -66,7 +66,7 @@ class FileErasure:
         try:
             await self._step(storage, index)
         except Exception as error:  # a snapshot callback may raise anything
-            self._obstacle = text_of(error)
+            self._blocked_reason = text_of(error)
             self._warn()
             await asyncio.sleep(RETRY_SECONDS)
         else:
@@ -76,7 +76,7 @@ class FileErasure:
             self._is_busy = False
 
     def _warn(self) -> None:
-        text = f"deleted data is still on the disk of {self._node.known_as}: {self._obstacle}"
+        text = f"deleted data is still on the disk of {self._node.known_as}: {self._blocked_reason}"
         self._log.warning(text, key=("erasure",))
 
     async def _step(self, storage: FileStorage, index: Index) -> None:
@@ -85,18 +85,18 @@ class FileErasure:
         names, last_entry = await run_in_thread(storage.begin_erasure, index)
         if not names:
             self._erased = index
-            self._obstacle = ""
+            self._blocked_reason = ""
             self._steps = 0
             return
-        self._obstacle = f"it still has {', '.join(names[:3])}{' and more' if names[3:] else ''}"
+        self._blocked_reason = f"it still has {', '.join(names[:3])}{' and more' if names[3:] else ''}"
         if host.snapshots.backups:
-            self._obstacle += "; a backup is being copied"
+            self._blocked_reason += "; a backup is being copied"
         if (raft := host.raft) is None:
             return
         needed = min(last_entry, raft.log.last_index)
         if raft.snapshot is None or raft.snapshot.last_included_index < needed:
             if host.applier.last_applied < needed:
-                self._obstacle = host.applier.missing or f"it has not applied entry {needed:,}"
+                self._blocked_reason = host.applier.missing or f"it has not applied entry {needed:,}"
                 return
             await asyncio.shield(host.applier.snapshotter.create())
         host.loop.post(ErasureRequested(index))

@@ -36,7 +36,7 @@ from casty.values.packing import unpack
 VALUE_BYTES_MAX: Final = 16_384
 """Listings report only the size of a larger value."""
 
-DEAD_MARK: Final = "d"
+DEAD_LETTER_PREFIX: Final = "d"
 """The prefix of a dead letter's id, which distinguishes it from the repeating timer that produced it."""
 
 PAGE_SIZE = 1000
@@ -175,7 +175,7 @@ def queued_jobs(data: SortedMap, queue: StoredQueue, now: Millis) -> Listing[Ite
 
 def _letter_item(key: bytes, value: bytes) -> Item:
     letter = DeadLetterRecord.decode(value)
-    return message_item(key, letter) | {"id": DEAD_MARK + store_keys.id_of(key), "error": letter.error}
+    return message_item(key, letter) | {"id": DEAD_LETTER_PREFIX + store_keys.id_of(key), "error": letter.error}
 
 
 def message_item(key: bytes, stored: OutboxMessage | DeadLetterRecord) -> Item:

@@ -22,7 +22,7 @@ from casty.network.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.leader.admission import Priority
-from casty.replicated.leader.delivery import StoredMessages
+from casty.replicated.leader.delivery import Delivery
 from casty.replicated.leader.mixed_versions import can_run
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver, WriteTooLargeError
 from casty.replicated.protocol import job_messages
@@ -75,7 +75,7 @@ class Repairs(PipelineObserver):
         host: RaftHost,
         pipeline: Pipeline,
         registry: ActorRegistry,
-        stored: Sequence[StoredMessages],
+        stored: Sequence[Delivery],
     ) -> None:
         self._node = node
         self._host = host

@@ -1,4 +1,4 @@
-"""`IndexBuilder`: on the leader, it switches on the indexes that its program has declared (spec CHANGES-1)."""
+"""`IndexBackfill`: on the leader, it switches on the indexes that its program has declared (spec CHANGES-1)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store import change_index
 
 
-class IndexBuilder(PipelineObserver):
+class IndexBackfill(PipelineObserver):
     """It also completes an index that another leader has begun."""
 
     def __init__(self, node: Node, pipeline: Pipeline, scheduler: Scheduler) -> None:

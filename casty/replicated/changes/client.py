@@ -58,6 +58,6 @@ async def _item(
     if response.status == GONE:
         return Deleted(key, cursor)
     try:
-        return Changed(key, await client.users_reply_in(response, address_of(name, key), query), cursor)
+        return Changed(key, await client.decode_user_reply(response, address_of(name, key), query), cursor)
     except (CastyError, ApplicationError) as error:
         return QueryFailed(key, error, cursor)

@@ -34,7 +34,7 @@ from casty.replicated.protocol.requests import (
     failure,
 )
 from casty.replicated.scheduling.observers import Observers
-from casty.replicated.scheduling.request_queues import OpenFrame
+from casty.replicated.scheduling.request_queues import QueuedFrame
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.change_index import DELETED, FeedState, feed_state_key, last_change_key
@@ -50,7 +50,7 @@ PAGE_STEPS: Final = 256
 _NO_REVISION: Final = bytes(REVISION_BYTES)
 _FEED_BYTES: Final = 8
 
-type Forward = Callable[[OpenFrame, tuple[str, bytes, bytes | None], UnreadableError, OutcomeCallback], bool]
+type Forward = Callable[[QueuedFrame, tuple[str, bytes, bytes | None], UnreadableError, OutcomeCallback], bool]
 """Passes a query that has raised this error to a member that can run it. Returns False if there is none."""
 
 
@@ -124,7 +124,7 @@ class Feeds:
         self._home = home
         self._forward = forward
 
-    def read(self, frame: OpenFrame, request: FeedRequest) -> bool:
+    def read(self, frame: QueuedFrame, request: FeedRequest) -> bool:
         """Adds one item to the page of a request. See `callers.Run`."""
         done = partial(frame.respond, request.id)
         page = frame.progress if isinstance(frame.progress, _Page) else self._begin(frame, request)
@@ -137,7 +137,7 @@ class Feeds:
             done(page)
         return frame.progress is None
 
-    def _begin(self, frame: OpenFrame, request: FeedRequest) -> _Page | Response | CastyError | None:
+    def _begin(self, frame: QueuedFrame, request: FeedRequest) -> _Page | Response | CastyError | None:
         """The page to fill, or the outcome. None if the request waits."""
         _, name, query, _, known, is_up_to_date = request
         if not store_keys.is_address(name) or has_key(name):
@@ -163,7 +163,7 @@ class Feeds:
             return self._wait(keys, frame, request)
         return _Page(cursor)
 
-    def _wait(self, keys: tuple[bytes, ...], frame: OpenFrame, request: FeedRequest) -> Response | None:
+    def _wait(self, keys: tuple[bytes, ...], frame: QueuedFrame, request: FeedRequest) -> Response | None:
         if not frame.may_wait:
             return Response(UNCHANGED)
         self._observers.add(keys, frame, request)
@@ -173,7 +173,7 @@ class Feeds:
         prefix = store_keys.prefix_of(CHANGES, name)
         return self._store.data.first(prefix, prefix + cursor.position + b"\0")
 
-    def _step(self, frame: OpenFrame, page: _Page, request: FeedRequest, done: OutcomeCallback) -> bool:
+    def _step(self, frame: QueuedFrame, page: _Page, request: FeedRequest, done: OutcomeCallback) -> bool:
         """Returns whether the page needs another step. Otherwise `done` gets it."""
         name = request.actor_type
         query = request.message
@@ -209,7 +209,7 @@ class Feeds:
         page.steps += 1
         return True
 
-    def _answer(self, frame: OpenFrame, address: str, query: bytes, context: bytes | None) -> Response:
+    def _answer(self, frame: QueuedFrame, address: str, query: bytes, context: bytes | None) -> Response:
         result = self._executor.run(self._view(), address, query, context, frame.caller.owner, may_ask=False)
         if len(result.data) > self._executor.bytes_max:
             return failure(LOST, f"the answer has {len(result.data):,} bytes, which fit no frame")

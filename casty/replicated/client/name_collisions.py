@@ -16,21 +16,21 @@ ASK_SECONDS: Final = 5.0
 """Several elections take less."""
 
 
-class AskedNamesakes:
+class NameCollisionCache:
     """What the leader has told a client. A value with a moved class fails once, and is then decoded again."""
 
     def __init__(self, leader: LeaderRoute) -> None:
         self._leader = leader
-        self._told: dict[str, Groups] = {}
+        self._reported: dict[str, Groups] = {}
         self._wanted: str | None = None
-        leader.on_leader(lambda _: self._told.clear())  # it may be another version
+        leader.on_leader(lambda _: self._reported.clear())  # it may be another version
 
     def groups_for(self, name: str) -> Groups:
         """See `Relocations`."""
-        if name not in self._told:
+        if name not in self._reported:
             self._wanted = name
             raise UnknownTypeError(f"the leader has not told whether the type {shown(name)} has moved")
-        return self._told[name]
+        return self._reported[name]
 
     async def decoded[T](self, decode: Callable[[], T]) -> T:
         """Calls `decode` until it needs nothing more from the leader, or the leader does not answer."""
@@ -53,7 +53,7 @@ class AskedNamesakes:
             return groups
 
         try:
-            self._told[name] = await self._leader.retry(ask, ASK_SECONDS)
+            self._reported[name] = await self._leader.retry(ask, ASK_SECONDS)
         except CastyError:
             return False
         return True

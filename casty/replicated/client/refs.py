@@ -35,8 +35,8 @@ from casty.network.endpoint import Endpoint
 from casty.network.node import Node
 from casty.network.options import EVERY_MEMBER
 from casty.replicated.api.actor import ReplicatedRef, is_query
-from casty.replicated.client.name_collisions import AskedNamesakes
-from casty.replicated.client.pending_sends import SEND_SECONDS, Sends
+from casty.replicated.client.name_collisions import NameCollisionCache
+from casty.replicated.client.pending_sends import SEND_SECONDS, PendingSends
 from casty.replicated.client.route import Route
 from casty.replicated.client.session import SessionClient
 from casty.replicated.client.transport import OutgoingRequest
@@ -136,12 +136,12 @@ class ActorClient:
         self, endpoint: Endpoint, route: Route, types: TypeRegistry, codec: Callable[..., ValueCodec]
     ) -> None:
         """`codec` is `ValueCodec` with the refs of this endpoint."""
-        self.sends = Sends(endpoint)
+        self.sends = PendingSends(endpoint)
         self.session = SessionClient(endpoint, route)
         self.route = route
         self._endpoint = endpoint
-        self.namesakes = AskedNamesakes(route.leader)
-        moves = Relocations(types, self.namesakes.groups_for)
+        self.name_collisions = NameCollisionCache(route.leader)
+        moves = Relocations(types, self.name_collisions.groups_for)
         self.messages = codec(types, CodecMode.STATE, relocations=moves)
         self.replies = codec(types, CodecMode.REPLY, relocations=moves)
 
@@ -167,9 +167,9 @@ class ActorClient:
         """The reply in a response. Raises the error of every other one."""
         return reply_in(self.replies, response, address, message)
 
-    async def users_reply_in(self, response: Response, address: str, message: object) -> Any:
+    async def decode_user_reply(self, response: Response, address: str, message: object) -> Any:
         """Like `reply_in`, for a response that may have classes that have moved."""
-        return await self.namesakes.decoded(partial(reply_in, self.replies, response, address, message))
+        return await self.name_collisions.decoded(partial(reply_in, self.replies, response, address, message))
 
     # --------------------------------------------------------------------------------------------- messages
 
@@ -191,9 +191,9 @@ class ActorClient:
         try:
             return reply_in(self.replies, response, address, message)
         except (CastyError, ApplicationError):
-            if not await self.namesakes.learn():
+            if not await self.name_collisions.learn():
                 raise
-        return await self.users_reply_in(response, address, message)
+        return await self.decode_user_reply(response, address, message)
 
     async def send(self, address: str, message: object, key: str | None = None) -> None:
         """Sends a message in the order of the calls. Waits only while many others are on their way."""
@@ -243,7 +243,7 @@ class ActorClient:
         version: bytes | None = None
         while True:
             version, response = await self.next_response(address, data, context, version)
-            yield await self.users_reply_in(response, address, query)
+            yield await self.decode_user_reply(response, address, query)
 
     async def next_response(
         self, address: str, query: bytes, context: bytes | None, known: bytes | None

@@ -85,7 +85,7 @@ class _Session:
         self.has_ended = False
         self.executed = 0
         """The highest serial that has a response."""
-        self.doubtful = 0
+        self.last_uncertain = 0
         """The highest serial that was given up, although it may have taken effect or may still do so."""
         self.unacknowledged_bytes = 0
         """The size of the replies that the store keeps, although this client has them."""
@@ -93,27 +93,27 @@ class _Session:
         """The serials without a response, in order."""
         self._first_open = self._last = 0
         self._open_bytes = 0
-        self._given_up: dict[int, int] = {}
+        self._abandoned: dict[int, int] = {}
         """Serials without a response that nothing waits for, each with the one before it."""
 
     @property
-    def is_over(self) -> bool:
+    def is_replaceable(self) -> bool:
         """Whether another session may replace it. Its open calls end first, so that they keep their order."""
         return self.has_ended and not self.open
 
-    def number(self, call: Call) -> bool:
+    def assign_sequence(self, call: Call) -> bool:
         """Gives a call its serial. Returns False if it must wait for a response to one of the others."""
-        serials, serial = self.open, self._last + 1
+        in_flight, sequence = self.open, self._last + 1
         if self.has_ended:
             return False
-        if not serials:
-            self.unacknowledged_bytes, self._first_open = 0, serial
-        elif serial - self._first_open >= SENT_MAX or self._open_bytes >= SENT_BYTES_MAX:
+        if not in_flight:
+            self.unacknowledged_bytes, self._first_open = 0, sequence
+        elif sequence - self._first_open >= SENT_MAX or self._open_bytes >= SENT_BYTES_MAX:
             return False
         call.session = self
-        call.serial = self._last = serial
-        call.after = next(reversed(serials), 0)
-        serials[serial] = None
+        call.sequence = self._last = sequence
+        call.after = next(reversed(in_flight), 0)
+        in_flight[sequence] = None
         call.size = 4 * len(call.address + (call.key or "")) + len(call.message) + len(call.context or b"")
         self._open_bytes += call.size
         return True
@@ -121,10 +121,10 @@ class _Session:
     def request_for(self, call: Call, now: float) -> OutgoingRequest:
         """The request for the next attempt. It names no call that was given up meanwhile."""
         first_open, after = self._first_open, call.after
-        while after in self._given_up:
-            after = self._given_up[after]
+        while after in self._abandoned:
+            after = self._abandoned[after]
         fields: tuple[object, ...] = (
-            call.serial,
+            call.sequence,
             after if after >= first_open else 0,
             call.address,
             call.message,
@@ -137,22 +137,22 @@ class _Session:
 
     def end(self, call: Call, response: Response | None) -> None:
         """The call has a response, or nothing waits for it any longer."""
-        del self.open[call.serial]
+        del self.open[call.sequence]
         self._open_bytes -= call.size
         while self._first_open not in self.open and self._first_open < self._last:
             self._first_open += 1
         if response is not None:
-            if call.serial > self.executed:
-                self.executed = call.serial
+            if call.sequence > self.executed:
+                self.executed = call.sequence
             self.unacknowledged_bytes += len(response.data)
         else:
-            self._given_up[call.serial] = call.after
+            self._abandoned[call.sequence] = call.after
             if call.may_have_effect and call.address:
-                self.doubtful = max(self.doubtful, call.serial)
-        if self._given_up and len(self._given_up) > len(self.open):
+                self.last_uncertain = max(self.last_uncertain, call.sequence)
+        if self._abandoned and len(self._abandoned) > len(self.open):
             # `request_for` needs only those after the first open one.
             first_open = self._first_open
-            self._given_up = {each: before for each, before in self._given_up.items() if each > first_open}
+            self._abandoned = {each: before for each, before in self._abandoned.items() if each > first_open}
 
 
 @dataclass(slots=True, eq=False)
@@ -171,7 +171,7 @@ class Call:
     """None after the end of the call."""
     session: _Session | None = None
     """None while the call waits for its serial."""
-    serial: int = 0
+    sequence: int = 0
     after: int = 0
     size: int = 0
     is_sent: bool = False
@@ -208,7 +208,7 @@ class SessionClient:
         self._last_ticket = self._last_seen = 0
         self._deadlines: list[tuple[float, int]] = []
         """A heap with the tickets up to `_last_seen` that were open when the timer fired."""
-        self._deadline = Timer(self._end_overdue)
+        self._deadline = Timer(self._time_out_overdue)
         self._waiting: list[tuple[int, Call]] = []
         """A heap of the calls that wait for their serials."""
         self._is_numbering = False
@@ -249,7 +249,7 @@ class SessionClient:
             return call
         if deadline < self._deadline.when:
             self._deadline.set(loop, deadline)
-        if session is not None and not self._waiting and session.number(call):
+        if session is not None and not self._waiting and session.assign_sequence(call):
             (self._pause if self._paused else self._attempt)(call)
         else:
             heappush(self._waiting, (call.ticket, call))
@@ -306,11 +306,13 @@ class SessionClient:
     @property
     def is_settled(self) -> bool:
         """Whether no message of this client can take effect any more."""
-        return not self._open and not self._has_doubts()
+        return not self._open and not self._has_unknown_outcomes()
 
-    def _has_doubts(self) -> bool:
+    def _has_unknown_outcomes(self) -> bool:
         session = self._session
-        return session is not None and session.doubtful > session.executed and not self._has_ended(session)
+        return (
+            session is not None and session.last_uncertain > session.executed and not self._has_ended(session)
+        )
 
     async def settle(self, seconds: float) -> None:
         """Waits until each earlier message has taken effect, or never will (spec SESSION-9).
@@ -323,7 +325,7 @@ class SessionClient:
             if self._open:
                 self._reads.append((self._last_ticket, ended := loop.create_future()))
                 await self._endpoint.deadlines.wait(ended, deadline)
-            if self._has_doubts():  # a later serial makes the leader refuse all copies of the earlier ones
+            if self._has_unknown_outcomes():  # a later request fences off the earlier ones
                 await self.call("", b"", None, max(0.0, deadline - loop.time()))
         except (DeadlineExceededError, CommitUncertainError):
             text = f"an earlier message of this client has no outcome after {seconds:g} s"
@@ -348,13 +350,13 @@ class SessionClient:
                 heappop(waiting)
                 self._shed(call)
                 continue
-            if call.done is not None and (self._session is None or not self._session.number(call)):
+            if call.done is not None and (self._session is None or not self._session.assign_sequence(call)):
                 break
             heappop(waiting)
             if call.done is not None:
                 (self._pause if self._paused else self._attempt)(call)
         self._is_numbering = False
-        if waiting and not self._is_opening and (self._session is None or self._session.is_over):
+        if waiting and not self._is_opening and (self._session is None or self._session.is_replaceable):
             self._is_opening = True
             self._endpoint.create_task(self._open_session(), eager=True)
 
@@ -415,20 +417,22 @@ class SessionClient:
         assert session is not None, "the call has its serial"
         call.is_sent = True
         if self._has_ended(session):
-            self._take(call, Response(EXPIRED))
+            self._on_outcome(call, Response(EXPIRED))
             return
         try:
-            self._route.send(session.request_for(call, self._endpoint.loop.time()), partial(self._take, call))
+            self._route.send(
+                session.request_for(call, self._endpoint.loop.time()), partial(self._on_outcome, call)
+            )
         except CastyError as error:
-            self._take(call, error)
+            self._on_outcome(call, error)
 
-    def _take(self, call: Call, outcome: Response | CastyError) -> None:
+    def _on_outcome(self, call: Call, outcome: Response | CastyError) -> None:
         """Takes the outcome of an attempt."""
         if call.done is None:
             return
         call.is_sent = False
         if not isinstance(outcome, Response):
-            self._take_error(call, outcome)
+            self._on_error(call, outcome)
         elif outcome.status == OUT_OF_ORDER:
             self._pause(call)
         elif outcome.status == EXPIRED:
@@ -439,7 +443,7 @@ class SessionClient:
         else:
             self._finish(call, outcome, outcome)
 
-    def _take_error(self, call: Call, error: CastyError) -> None:
+    def _on_error(self, call: Call, error: CastyError) -> None:
         if isinstance(error, _REFUSALS):
             if call.is_uncertain:
                 error = CommitUncertainError(f"the message may have taken effect; a repetition failed: {error}")
@@ -511,7 +515,7 @@ class SessionClient:
         if self._paused:
             self._retry(self._paused.pop(min(self._paused)))
 
-    def _end_overdue(self) -> None:
+    def _time_out_overdue(self) -> None:
         loop, calls = self._endpoint.loop, self._open
         heap = self._deadlines
         if len(heap) > 2 * len(calls):
@@ -521,11 +525,11 @@ class SessionClient:
         self._deadlines, self._last_seen = heap, self._last_ticket
         while heap and (heap[0][1] not in calls or heap[0][0] <= loop.time()):
             if (call := calls.get(heappop(heap)[1])) is not None:
-                self._give_up(call)
+                self._time_out(call)
         if heap and heap[0][0] < self._deadline.when:  # `done` may have begun another call
             self._deadline.set(loop, heap[0][0])
 
-    def _give_up(self, call: Call) -> None:
+    def _time_out(self, call: Call) -> None:
         why = call.reason or self._opening_problem or "there is no answer yet"
         reason = f"within {call.seconds:g} s: {why}"
         if call.may_have_effect:

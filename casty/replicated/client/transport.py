@@ -35,7 +35,7 @@ class OutgoingRequest(NamedTuple):
     first_open: int = 0
 
 
-class OpenCalls:
+class InFlightRequests:
     """The requests to one node that have no answer yet. `deliver` gets each frame, and its size."""
 
     def __init__(self, deliver: Callable[[RequestFrame, int], None]) -> None:
@@ -99,7 +99,7 @@ class RequestSender(MeshObserver):
 
     def __init__(self, wire: MessageCodec) -> None:
         self._wire = wire
-        self._open: dict[Connection, OpenCalls] = {}
+        self._open: dict[Connection, InFlightRequests] = {}
 
     def send(self, connection: Connection, request: OutgoingRequest, done: OutcomeCallback) -> None:
         """Sends a request once. Raises NotExecutedError and MessageTooLargeError if it does not."""
@@ -108,7 +108,7 @@ class RequestSender(MeshObserver):
         if request.size > FRAME_BYTES:
             check_frame(request.size, connection)
         if (calls := self._open.get(connection)) is None:
-            calls = self._open[connection] = OpenCalls(partial(self._deliver, connection))
+            calls = self._open[connection] = InFlightRequests(partial(self._deliver, connection))
         calls.add(request, done)
 
     def _deliver(self, connection: Connection, frame: RequestFrame, size: int) -> None:

@@ -1,4 +1,4 @@
-"""`TrustedActors`: the classes that a node or a light client has named in `ref`."""
+"""`TrustedTypes`: the classes that a node or a light client has named in `ref`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from casty.runtime.message_types import message_hint
 from casty.values.registry import TypeRegistry
 
 
-class TrustedActors:
+class TrustedTypes:
     """Remembers the classes, because a program may call `ref` for each message."""
 
     def __init__(self, types: TypeRegistry) -> None:

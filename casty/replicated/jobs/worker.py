@@ -265,7 +265,7 @@ class Worker:
     async def _handle(self, attempt: Attempt, sent_at: float) -> Report | None:
         """Returns None if the handler still runs."""
         try:
-            job = await self._client.namesakes.decoded(partial(self._decode, attempt.job))
+            job = await self._client.name_collisions.decoded(partial(self._decode, attempt.job))
         except SerializationError as error:
             self._warn("unreadable", f"a job of {attempt.actor} waits for another worker: {error}")
             return "unreadable", _text(str(error))

@@ -1,4 +1,4 @@
-"""`Messages`: on the leader, it runs the requests of clients that write, one after the other (spec
+"""`ClientWrites`: on the leader, it runs the requests of clients that write, one after the other (spec
 SESSION-2)."""
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from casty.replicated.execution.idempotency import is_recorded, run_once
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.admission import Priority, priority_of
-from casty.replicated.leader.mixed_versions import Deploys
+from casty.replicated.leader.mixed_versions import MixedVersions
 from casty.replicated.leader.pipeline import Pipeline, WriteTooLargeError
 from casty.replicated.leader.sessions import RECORD_BYTES, Session
 from casty.replicated.leader.timers import Timers
@@ -41,7 +41,7 @@ from casty.replicated.protocol.requests import (
     refusal,
 )
 from casty.replicated.protocol.shedding import SHED
-from casty.replicated.scheduling.request_queues import Caller, OpenFrame
+from casty.replicated.scheduling.request_queues import Caller, QueuedFrame
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import KEY_BYTES_MAX, OUTBOX, Channel
 from casty.replicated.store.state_machine import Writes
@@ -52,7 +52,7 @@ OUTBOX_MAX = 10_000
 """If so many messages wait for one receiver, a client's message that would add one fails (ACTOR-57)."""
 
 
-class Messages:
+class ClientWrites:
     """Decides for each request whether it is new, a copy, early or expired, and runs a new one."""
 
     def __init__(
@@ -63,7 +63,7 @@ class Messages:
         registry: ActorRegistry,
         telemetry: Telemetry,
         timers: Timers,
-        deploys: Deploys,
+        versions: MixedVersions,
     ) -> None:
         self._node = node
         self._log = LimitedLogger(logger, node.log_limiter)
@@ -72,9 +72,9 @@ class Messages:
         self._registry = registry
         self._telemetry = telemetry
         self._timers = timers
-        self._deploys = deploys
+        self._versions = versions
 
-    def note_arrival(self, frame: OpenFrame) -> None:
+    def on_arrival(self, frame: QueuedFrame) -> None:
         """Takes the acknowledgement of a frame at once. So messages that were given up in the queue do not
         run."""
         requests = frame.requests
@@ -83,7 +83,7 @@ class Messages:
             if session.party != frame.caller.share.identity:
                 session.count_for(frame.caller.share.identity)
 
-    def run(self, frame: OpenFrame, request: MessageRequest | SessionRequest) -> bool:
+    def run(self, frame: QueuedFrame, request: MessageRequest | SessionRequest) -> bool:
         """See `callers.Run`."""
         try:
             if isinstance(request, MessageRequest):
@@ -94,7 +94,7 @@ class Messages:
             self._refuse(frame.caller, request.id, error)
         return True
 
-    def renew(self, frame: OpenFrame, request: RenewRequest) -> bool:
+    def renew(self, frame: QueuedFrame, request: RenewRequest) -> bool:
         """Renews a lease (spec LEASE-4). See `callers.Run`."""
         number, address, token = request
         pipeline, caller = self._pipeline, frame.caller
@@ -117,7 +117,7 @@ class Messages:
 
     # ---------------------------------------------------------------------------------------------- sessions
 
-    def _session_of(self, frame: OpenFrame) -> Session | None:
+    def _session_of(self, frame: QueuedFrame) -> Session | None:
         return self._pipeline.sessions.find(frame.requests.session, frame.caller.owner.name)
 
     def _open(self, caller: Caller) -> bytes:
@@ -129,7 +129,7 @@ class Messages:
             self._log.warning(text, key=("sessions",))
         return sessions.open(caller.owner.name, caller.share.identity).id
 
-    def _close(self, frame: OpenFrame) -> bytes:
+    def _close(self, frame: QueuedFrame) -> bytes:
         self._pipeline.commit(Writes(), Priority.EXEMPT, reply_bytes=RECORD_BYTES)
         if (session := self._session_of(frame)) is not None:
             self._pipeline.sessions.close(session)
@@ -137,15 +137,15 @@ class Messages:
 
     # ---------------------------------------------------------------------------------------------- messages
 
-    def _run_message(self, frame: OpenFrame, request: MessageRequest) -> bool:
+    def _run_message(self, frame: QueuedFrame, request: MessageRequest) -> bool:
         """Raises the error of a refusal that uses no serial."""
-        number, serial, after, address, message, context, key, _ = request
+        number, sequence, after, address, message, context, key, _ = request
         pipeline = self._pipeline
         caller = frame.caller
         session = self._session_of(frame)
-        if session is None or serial <= session.last:
+        if session is None or sequence <= session.last:
             response = (
-                Response(EXPIRED) if session is None else pipeline.sessions.stored_response(session, serial)
+                Response(EXPIRED) if session is None else pipeline.sessions.stored_response(session, sequence)
             )
             pipeline.commit(Writes(), Priority.EXEMPT)
             pipeline.answer(caller, (number, response.status, response.data))
@@ -158,7 +158,7 @@ class Messages:
             raise SerializationError(
                 f"the idempotency key is {shown(key)}; expected 1 to {KEY_BYTES_MAX} bytes"
             )
-        if serial < session.first_open:
+        if sequence < session.first_open:
             caller.respond_soon((number, OUTDATED, b""))
             return True
         if after > session.last and after >= session.first_open:
@@ -173,7 +173,7 @@ class Messages:
             status, data = self._transact(caller, address, message, context, key)
             if status == FAILED:
                 self._telemetry.report_if_failed(address, Response(status, data), context)
-        pipeline.sessions.record(session, serial, status, data)
+        pipeline.sessions.record(session, sequence, status, data)
         pipeline.answer(caller, (number, status, data))
         return True
 
@@ -215,7 +215,7 @@ class Messages:
                     key,
                 )
         except UnreadableError as error:
-            if self._deploys.hand_over_for(address, message, error):
+            if self._versions.transfer_leadership_for(address, message, error):
                 raise NotExecutedError(f"the leader hands over to another version: {error}") from None
             return self._fail(failure(error.kind, str(error)))
         status, data, writes, sent, _, _ = result
@@ -237,8 +237,8 @@ class Messages:
             failed = self._fail(failure(DISK_FULL, str(error)))
             self._node.refused["disk_full"] += 1
             return failed
-        if self._deploys.compatibility.may_differ:
-            self._deploys.count_run(address, message)
+        if self._versions.compatibility.may_differ:
+            self._versions.count_run(address, message)
         return Response(status, data)
 
     def _fail(self, response: Response) -> Response:

@@ -1,4 +1,4 @@
-"""`StoredMessages`: what timers and the outbox have in common. Their messages have no asker (spec REPLICA-14).
+"""`Delivery`: what timers and the outbox have in common. Their messages have no asker (spec REPLICA-14).
 
 Such a message never disappears. It takes effect, or it becomes a dead letter, or it waits and is tried again.
 One that this version cannot read is tried again only if its actor or the code of a member has changed.
@@ -24,7 +24,7 @@ from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.admission import Priority, priority_of
-from casty.replicated.leader.mixed_versions import Deploys
+from casty.replicated.leader.mixed_versions import MixedVersions
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver, WriteTooLargeError
 from casty.replicated.protocol.replies import error_text
 from casty.replicated.protocol.requests import FAILED, OK, POISON_MESSAGE, TIME_LIMIT, Response
@@ -36,24 +36,24 @@ from casty.wire.member_schema import type_name_of
 RETRIES: Final = 256
 """So many attempts a second may fail again. They then take about 2 % of the leader's time."""
 
-SLOW_ATTEMPTS: Final = 3
+MAX_TIMEOUTS: Final = 3
 """A message may meet the time limit so often, because the machine may have paused."""
 
-_CONVERTING: Final = "it must convert the state of another version"
+_MIGRATING: Final = "it must convert the state of another version"
 
 
-class Lasting(NamedTuple):
+class BlockedUntilChanged(NamedTuple):
     """A problem that lasts until the code changes, or one of `keys` in the store."""
 
     text: str
     keys: tuple[bytes, ...]
 
 
-type Problem = str | Lasting
+type Problem = str | BlockedUntilChanged
 """Why a message must wait."""
 
 
-class StoredMessages(PipelineObserver, ABC):
+class Delivery(PipelineObserver, ABC):
     """The messages of one kind, on the leader."""
 
     def __init__(
@@ -64,27 +64,27 @@ class StoredMessages(PipelineObserver, ABC):
         executor: Executor,
         telemetry: Telemetry,
         crashes: PoisonDetector,
-        deploys: Deploys,
+        versions: MixedVersions,
     ) -> None:
         self.problems: dict[bytes, str] = {}
         """Why a timer or a channel waits, by its key or prefix."""
         self._to_retry: OrderedDict[bytes, None] = OrderedDict()
         """The keys of `problems` that may be gone. The one that was tried longest ago is first."""
         self._watched: dict[bytes, dict[bytes, None]] = {}
-        """The others, by the keys of their `Lasting`."""
+        """The others, by the keys of their `BlockedUntilChanged`."""
         self._code: object = None
-        """`Deploys.common_code` when these were tried."""
+        """`MixedVersions.common_code` when these were tried."""
         self._node = node
         self._pipeline = pipeline
         self._scheduler = scheduler
         self._executor = executor
         self._telemetry = telemetry
         self._crashes = crashes
-        self._deploys = deploys
+        self._versions = versions
         self._retries_left = 0
         self._is_retrying = False
         self._slow: set[tuple[str, str | None]] = set()
-        self._slow_attempts: Counter[bytes] = Counter()
+        self._timeouts: Counter[bytes] = Counter()
         """By the ids of the messages. They outlast a change of the leader, which such a message may cause."""
         pipeline.subscribe(self)
         pipeline.store.subscribe(self._store_changed)
@@ -101,7 +101,7 @@ class StoredMessages(PipelineObserver, ABC):
 
     def _wait(self, waiting: bytes, problem: Problem) -> None:
         """Adds an item to `problems`."""
-        if isinstance(problem, Lasting):
+        if isinstance(problem, BlockedUntilChanged):
             self.problems[waiting] = problem.text
             for key in problem.keys:
                 self._watched.setdefault(key, {})[waiting] = None
@@ -109,12 +109,12 @@ class StoredMessages(PipelineObserver, ABC):
             self.problems[waiting] = problem
             self._to_retry[waiting] = None
 
-    def _lasting(self, problem: str, consume: Writes, *addresses: str) -> Lasting:
-        self._follow_code()
-        return Lasting(problem, (next(iter(consume.keys)), *map(actor_key, addresses)))
+    def _block_until_changed(self, problem: str, consume: Writes, *addresses: str) -> BlockedUntilChanged:
+        self._check_version()
+        return BlockedUntilChanged(problem, (next(iter(consume.keys)), *map(actor_key, addresses)))
 
-    def _follow_code(self) -> None:
-        if (code := self._deploys.common_code()) != self._code:
+    def _check_version(self) -> None:
+        if (code := self._versions.common_code()) != self._code:
             self._code = code
             self._release(list(self._watched))
 
@@ -134,7 +134,7 @@ class StoredMessages(PipelineObserver, ABC):
             self._slow.clear()
             self._watched.clear()
         if self._watched:
-            self._follow_code()
+            self._check_version()
         if self._pipeline.is_ready and self._to_retry:
             self._retries_left = min(RETRIES, len(self._to_retry))
             self._scheduler.add(Kind.BACKGROUND, self._retry_next)
@@ -192,26 +192,26 @@ class StoredMessages(PipelineObserver, ABC):
                 before=before,
             )
         except UnreadableError as unreadable:
-            self._deploys.report(address, stored.message, unreadable, is_repeated=self._is_retrying)
-            if self._deploys.common_code() is None:  # a hand-over may become possible at any time
+            self._versions.report(address, stored.message, unreadable, is_repeated=self._is_retrying)
+            if self._versions.common_code() is None:  # a hand-over may become possible at any time
                 return str(unreadable)
-            return self._lasting(str(unreadable), consume, address, unreadable.address)
+            return self._block_until_changed(str(unreadable), consume, address, unreadable.address)
         error = "" if status == OK else error_text(Response(status, data))
         if status == FAILED and error.startswith(f"{TIME_LIMIT}:"):
             self._slow.add(_kind_of(address, stored))
-            self._slow_attempts[stored.causation_id] += 1
-            if self._slow_attempts[stored.causation_id] < SLOW_ATTEMPTS:
+            self._timeouts[stored.causation_id] += 1
+            if self._timeouts[stored.causation_id] < MAX_TIMEOUTS:
                 return error
             if conversions:
-                return self._lasting(f"{_CONVERTING}: {error}", consume, address)
+                return self._block_until_changed(f"{_MIGRATING}: {error}", consume, address)
         elif self._slow:
             self._slow.discard(_kind_of(address, stored))
-        if self._slow_attempts:
-            del self._slow_attempts[stored.causation_id]
+        if self._timeouts:
+            del self._timeouts[stored.causation_id]
         if status == FAILED and error.startswith(f"{POISON_MESSAGE}:") and isinstance(stored, TimerRecord):
             stored.after(pipeline.pending.now).delete_in(consume)  # one that repeats would end more processes
         if status != OK:
-            return self._set_aside(stored, consume, dead_key, error)
+            return self._move_to_dead_letters(stored, consume, dead_key, error)
         # The order matters: if the actor has stopped, it deletes the next occurrence of a repeating timer.
         writes = Writes()
         writes.extend(consume)
@@ -220,18 +220,20 @@ class StoredMessages(PipelineObserver, ABC):
             problem = self._try_commit(writes, priority_of(address), sent, pipeline.bytes_max)
         except WriteTooLargeError as too_large:
             if conversions:
-                return self._lasting(f"{_CONVERTING}: {error_text(too_large.response)}", consume, address)
-            return self._set_aside(stored, consume, dead_key, error_text(too_large.response))
-        if problem is None and self._deploys.compatibility.may_differ:
-            self._deploys.count_run(address, stored.message)
+                return self._block_until_changed(
+                    f"{_MIGRATING}: {error_text(too_large.response)}", consume, address
+                )
+            return self._move_to_dead_letters(stored, consume, dead_key, error_text(too_large.response))
+        if problem is None and self._versions.compatibility.may_differ:
+            self._versions.count_run(address, stored.message)
         return problem
 
-    def _set_aside(
+    def _move_to_dead_letters(
         self, stored: TimerRecord | OutboxMessage, consume: Writes, dead_key: bytes, error: str
     ) -> str | None:
         """Replaces a message by its dead letter. Returns why it must wait, or None."""
         size = self._pipeline.pending.complete(consume) + len(dead_key)
-        consume.keys[dead_key] = self._dead_letter(stored, size, error.encode(errors="replace"))
+        consume.keys[dead_key] = self._encode_dead_letter(stored, size, error.encode(errors="replace"))
         try:
             problem = self._try_commit(consume, Priority.FAILURE)
         except WriteTooLargeError:  # the writes also hold the actor of a timer, and its next message
@@ -255,13 +257,13 @@ class StoredMessages(PipelineObserver, ABC):
             return str(error)
         return None
 
-    def _dead_letter(self, stored: TimerRecord | OutboxMessage, other_bytes: int, error: bytes) -> bytes:
+    def _encode_dead_letter(self, stored: TimerRecord | OutboxMessage, other_bytes: int, error: bytes) -> bytes:
         """Its text is cut if the message almost fills an entry."""
         letter = DeadLetterRecord(
             self._pipeline.pending.now, stored.message, stored.context, stored.causation_id, ""
         )
-        room = max(0, self._pipeline.bytes_max - other_bytes - len(letter.encode()))
-        return letter._replace(error=error[:room].decode(errors="ignore")).encode()
+        free_bytes = max(0, self._pipeline.bytes_max - other_bytes - len(letter.encode()))
+        return letter._replace(error=error[:free_bytes].decode(errors="ignore")).encode()
 
 
 def _kind_of(address: str, stored: TimerRecord | OutboxMessage) -> tuple[str, str | None]:

@@ -1,4 +1,4 @@
-"""`StoreLimit` keeps the store within the memory of every member (spec REQUEST-10).
+"""`MemoryQuota` keeps the store within the memory of every member (spec REQUEST-10).
 
 Each member tells its limit to the others. The lowest one counts, and not that of a majority as with disks: a
 member with a full disk can wait, but one without memory is killed. `Pipeline.commit` applies the limit.
@@ -29,7 +29,7 @@ WARNING_SHARE: Final = 0.8
 REMEDY: Final = "delete data, or raise max_store_size"
 
 
-class StoreLimit(MeshObserver):
+class MemoryQuota(MeshObserver):
     """The limits of all members. That of a member stays in force while it is away, because it may return."""
 
     def __init__(self, node: Node, host: RaftHost, store: Store) -> None:
@@ -38,21 +38,21 @@ class StoreLimit(MeshObserver):
         self._node = node
         self._host = host
         self._store = store
-        self._told: dict[ServerId, int] = {}
+        self._reported: dict[ServerId, int] = {}
         self._log = LimitedLogger(logger, node.log_limiter)
         host.mesh.subscribe(self)
         node.on_tick(self._tick)
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         if message.max_store_size is not None and connection.server is not None:
-            self._told[connection.server] = message.max_store_size
+            self._reported[connection.server] = message.max_store_size
             self._keep_members()
 
     def _keep_members(self) -> None:
         configuration = self._host.cluster.configuration
         members = () if configuration is None else configuration.servers
-        self._told = {server: limit for server, limit in self._told.items() if server in members}
-        self.least = min([self._own, *self._told.values()])
+        self._reported = {server: limit for server, limit in self._reported.items() if server in members}
+        self.least = min([self._own, *self._reported.values()])
 
     def _tick(self) -> None:
         self._keep_members()
@@ -72,7 +72,7 @@ class StoreLimit(MeshObserver):
         """Why a store of `size` bytes must not grow beyond that share of the limits; None if it may grow."""
         if size < share * self.least:
             return None
-        limits = {server.node_id: limit for server, limit in self._told.items()}
+        limits = {server.node_id: limit for server, limit in self._reported.items()}
         limits[self._node.identity.node_id] = self._own
         names = ", ".join(sorted(name for name, limit in limits.items() if limit == self.least))
         return StoreFullError(f"the store has reached its limit of {in_units(self.least)} on {names}; {REMEDY}")

@@ -1,4 +1,4 @@
-"""`Deploys`: which member can run a message while the members have different code, and the hand-over to it
+"""Which member can run a message while the members have different code, and the hand-over to it
 (spec REPLICA-10). It also deletes the actors that a new version has retired."""
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ START_TICKS = 2
 """So long after its start, a program may be about to give its node the first class."""
 
 
-class Deploys:
+class MixedVersions:
     """Compares a message with what the other members have told of their classes."""
 
     def __init__(self, node: Node, host: RaftHost, pipeline: Pipeline, registry: ActorRegistry) -> None:
@@ -63,7 +63,10 @@ class Deploys:
         node.on_tick(self._runs.clear)
 
     def _others_have(self, name: str) -> bool:
-        return any(told is not None and name in told.classes for told in self.compatibility.members.values())
+        return any(
+            reported is not None and name in reported.classes
+            for reported in self.compatibility.members.values()
+        )
 
     def able(
         self, data: SortedMap, address: str, message: bytes, error: UnreadableError
@@ -95,7 +98,7 @@ class Deploys:
                 if not can_run(schema, self._pipeline.pending.data, address, message, None):
                     self._host.policy.count(code, runs // 2 - runs)
 
-    def hand_over_for(
+    def transfer_leadership_for(
         self, address: str, message: bytes, error: UnreadableError, *, is_repeated: bool = False
     ) -> bool:
         """Lets a voter lead that can run the message, if the policy finds one. There is no pending state
@@ -118,7 +121,7 @@ class Deploys:
     def report(self, address: str, message: bytes, error: UnreadableError, *, is_repeated: bool) -> None:
         """Hands over for a stored message that cannot run here, or else logs it."""
         try:
-            if self.hand_over_for(address, message, error, is_repeated=is_repeated):
+            if self.transfer_leadership_for(address, message, error, is_repeated=is_repeated):
                 return
         except NotExecutedError:
             return

@@ -1,6 +1,6 @@
 """The store's list of namesakes: classes with one name that a version has had side by side (spec VALUE-11).
 
-`Namesakes` writes it on the leader, and `AskedNamesakes` reads it for a client.
+`NameCollisions` writes it on the leader, and `NameCollisionCache` reads it for a client.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
     return [] if stored is None else cast("list[list[str]]", unpack(stored))
 
 
-class Namesakes(PipelineObserver):
+class NameCollisions(PipelineObserver):
     """A leader lists its namesakes before its first transaction, and later imports at the next tick."""
 
     def __init__(
@@ -62,10 +62,10 @@ class Namesakes(PipelineObserver):
     def answer(self, data: SortedMap, name: str) -> dict[str, Any]:
         """For the op `namesakes`. A member that has not led yet may answer queries, so its types count, too."""
         qualname, here = qualname_in(name), self._compatibility.here.types or {}
-        told = [schema.types or {} for schema in self._compatibility.members.values() if schema is not None]
+        reported = [schema.types or {} for schema in self._compatibility.members.values() if schema is not None]
         versions = [
             self._moves.local_collisions(),
-            *(find_collisions(each) for each in told if each.keys() != here.keys()),
+            *(find_collisions(each) for each in reported if each.keys() != here.keys()),
         ]
         return {
             "groups": stored_groups(data, qualname) + [own[qualname] for own in versions if qualname in own]

@@ -15,8 +15,8 @@ from casty.network.node import Node
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.leader.admission import priority_of
-from casty.replicated.leader.delivery import Problem, StoredMessages
-from casty.replicated.leader.mixed_versions import Deploys
+from casty.replicated.leader.delivery import Delivery, Problem
+from casty.replicated.leader.mixed_versions import MixedVersions
 from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
@@ -25,7 +25,7 @@ from casty.replicated.store.keys import DEAD, OUTBOX, Channel, OutboxMessage
 from casty.replicated.store.state_machine import REVISION_BYTES, Writes
 
 
-class Outbox(StoredMessages):
+class Outbox(Delivery):
     """The channels that have messages."""
 
     def __init__(
@@ -36,9 +36,9 @@ class Outbox(StoredMessages):
         executor: Executor,
         telemetry: Telemetry,
         crashes: PoisonDetector,
-        deploys: Deploys,
+        versions: MixedVersions,
     ) -> None:
-        super().__init__(node, pipeline, scheduler, executor, telemetry, crashes, deploys)
+        super().__init__(node, pipeline, scheduler, executor, telemetry, crashes, versions)
         self._ready: OrderedDict[Channel, None] = OrderedDict()
         """The channels that may have a message."""
         self._unseen = OUTBOX
@@ -115,7 +115,9 @@ class Outbox(StoredMessages):
         is_taken = is_awaited and bool(sent.message)
         if not is_taken and sent.job.enqueue is not None:  # the key stays, for the result of a second try
             dead_key = Channel(channel.sender, channel.receiver).prefix(DEAD) + sent.job.revision
-            return self._set_aside(sent._replace(message=sent.job.enqueue), consume, dead_key, sent.job.error)
+            return self._move_to_dead_letters(
+                sent._replace(message=sent.job.enqueue), consume, dead_key, sent.job.error
+            )
         if is_awaited:
             consume.keys[job_key] = None
             record = pending.data.get(store_keys.actor_key(channel.receiver))

@@ -32,7 +32,7 @@ from casty.log.host import RaftHost
 from casty.network.node import Node
 from casty.raft.types import Index, NodeId
 from casty.replicated.leader.admission import AdmissionPolicy, Priority
-from casty.replicated.leader.memory_quota import StoreLimit
+from casty.replicated.leader.memory_quota import MemoryQuota
 from casty.replicated.leader.sessions import Sessions
 from casty.replicated.protocol.requests import Answer, failure, refusal
 from casty.replicated.scheduling.request_queues import Caller
@@ -46,7 +46,7 @@ BATCH_BYTES = 1 << 20
 """A batch ends at this size, so that a follower applies it in a few milliseconds. A larger transaction has its
 own."""
 
-OPEN_BATCHES_MAX: Final = 4
+MAX_BATCHES_IN_FLIGHT: Final = 4
 """While so many batches are not applied, work waits and makes the next one larger. With fewer, a message often
 waits for a whole commit before its own begins."""
 
@@ -116,7 +116,7 @@ class Pipeline(SliceObserver):
         self.is_ready = False
         self.bytes_max = host.proposals.bytes_max - BOOKKEEPING_BYTES
         """The limit for the writes and the reply of one transaction."""
-        self.limit = StoreLimit(node, host, store)
+        self.limit = MemoryQuota(node, host, store)
         self._node = node
         self._host = host
         self.store = store
@@ -359,7 +359,7 @@ class Pipeline(SliceObserver):
         batch = self.pending.take_batch()
         self._open += 1
         self._open_limited += waiters.is_limited
-        if self._open_limited >= OPEN_BATCHES_MAX:
+        if self._open_limited >= MAX_BATCHES_IN_FLIGHT:
             self._scheduler.pause(LIMITED)
         self._host.proposals.propose(batch.encode(), partial(self._end_batch, waiters), batch)
 
@@ -370,6 +370,6 @@ class Pipeline(SliceObserver):
             self._drop()
         if not self.is_ready:
             self._begin_later()  # the core may refuse batches for a while, and each attempt copies the store
-        elif waiters.is_limited and self._open_limited == OPEN_BATCHES_MAX - 1:
+        elif waiters.is_limited and self._open_limited == MAX_BATCHES_IN_FLIGHT - 1:
             self._scheduler.resume(LIMITED)
         waiters.end(error)

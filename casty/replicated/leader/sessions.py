@@ -74,8 +74,8 @@ class Session:
     def count_for(self, party: str) -> None:
         self.party = party
 
-    def replies_key(self, serial: int) -> bytes:
-        return REPLIES + self.id + serial.to_bytes(8)
+    def replies_key(self, sequence: int) -> bytes:
+        return REPLIES + self.id + sequence.to_bytes(8)
 
 
 class Sessions:
@@ -127,26 +127,26 @@ class Sessions:
         replies."""
         session.first_open = max(session.first_open, first_open)
 
-    def record(self, session: Session, serial: int, status: str, data: bytes) -> None:
+    def record(self, session: Session, sequence: int, status: str, data: bytes) -> None:
         """Notes the response to a message that has run."""
         if session not in self._changed:
             self._use(session)
-        session.last = serial
-        session.new_replies.append((serial, status, data))
+        session.last = sequence
+        session.new_replies.append((sequence, status, data))
         self._pending.reserve(len(data) + REPLY_BYTES)
 
-    def stored_response(self, session: Session, serial: int) -> Response:
+    def stored_response(self, session: Session, sequence: int) -> Response:
         """The response to a copy of a message that has run."""
-        if session.new_replies and serial >= session.new_replies[0][0]:
+        if session.new_replies and sequence >= session.new_replies[0][0]:
             replies = {each: Response(status, data) for each, status, data in session.new_replies}
-            return replies.get(serial, Response(OUTDATED))
-        key = self._pending.data.first(REPLIES + session.id, session.replies_key(serial))
+            return replies.get(sequence, Response(OUTDATED))
+        key = self._pending.data.first(REPLIES + session.id, session.replies_key(sequence))
         if key is None:
             return Response(OUTDATED)
         if key != self._last_read[0]:
             stored: Any = unpack(self._pending.data.get(key) or b"")
             self._last_read = key, {each: Response(status, data) for each, status, data in stored}
-        return self._last_read[1].get(serial, Response(OUTDATED))
+        return self._last_read[1].get(sequence, Response(OUTDATED))
 
     def write_changes(self) -> None:
         """Writes the sessions that the next batch changes. Call it before the batch ends."""

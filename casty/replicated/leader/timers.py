@@ -20,8 +20,8 @@ from casty.raft.types import Millis
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.leader.admission import Priority
-from casty.replicated.leader.delivery import StoredMessages
-from casty.replicated.leader.mixed_versions import Deploys
+from casty.replicated.leader.delivery import Delivery
+from casty.replicated.leader.mixed_versions import MixedVersions
 from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.scheduling.scheduler import Kind, Scheduler, SliceObserver
 from casty.replicated.store import keys as store_keys
@@ -32,7 +32,7 @@ LOOK_AHEAD: Final = 32
 """The leader wakes once for so many held timers. It looks at them after each time slice."""
 
 
-class Timers(StoredMessages, SliceObserver):
+class Timers(Delivery, SliceObserver):
     """A million timers that are not due cost nothing, because it looks only at the first."""
 
     def __init__(
@@ -43,12 +43,12 @@ class Timers(StoredMessages, SliceObserver):
         executor: Executor,
         telemetry: Telemetry,
         crashes: PoisonDetector,
-        deploys: Deploys,
+        versions: MixedVersions,
     ) -> None:
-        super().__init__(node, pipeline, scheduler, executor, telemetry, crashes, deploys)
+        super().__init__(node, pipeline, scheduler, executor, telemetry, crashes, versions)
         self.next_time = inf
         """No timer that can run is due before this time, except those of the present time slice."""
-        self._is_next_held = False
+        self._is_next_paused = False
         """Whether `next_time` is that of a held timer."""
         self._start = DUE
         """The timers of all lower due keys wait."""
@@ -75,7 +75,7 @@ class Timers(StoredMessages, SliceObserver):
         if not self._pipeline.is_ready:
             return 0.0
         skipped = [store_keys.due_time(key) for key in islice(self._skipped, 1)]
-        next_time = now if self._is_next_held else self.next_time or now
+        next_time = now if self._is_next_paused else self.next_time or now
         return (now - min(now, next_time, *skipped)) / 1000
 
     def _tick(self) -> None:
@@ -94,11 +94,11 @@ class Timers(StoredMessages, SliceObserver):
             return
         pending, loop = self._pipeline.pending, self._node.loop
         due = pending.data.first(DUE, self._start)
-        self._is_next_held = False
+        self._is_next_paused = False
         if pending.pauses and due is not None:
             keys = next(pending.data.parts(due, end_of(DUE)))[0][:LOOK_AHEAD]
             free = pending.pauses.first_free(keys)
-            self._is_next_held = free == len(keys)
+            self._is_next_paused = free == len(keys)
             due = keys[min(free, len(keys) - 1)]
         self.next_time = inf if due is None else store_keys.time_of(due[len(DUE) :])
         if self.next_time <= pending.now:
@@ -113,7 +113,7 @@ class Timers(StoredMessages, SliceObserver):
             return False
         key = store_keys.timer_key(due)
         if pending.pauses and pending.pauses.holds(store_keys.address_in(key)):
-            self._skip_held(due)
+            self._skip_paused(due)
             return True
         if key not in self.problems:
             self._run_timer(key)
@@ -122,7 +122,7 @@ class Timers(StoredMessages, SliceObserver):
             self._skipped[key] = None
         return True
 
-    def _skip_held(self, due: bytes) -> None:
+    def _skip_paused(self, due: bytes) -> None:
         """Skips this timer, and the held ones that are due and follow it in its leaf of the store."""
         pending = self._pipeline.pending
         keys, _ = next(pending.data.parts(due, DUE + (pending.now + 1).to_bytes(TIME_BYTES)))

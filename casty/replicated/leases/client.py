@@ -149,7 +149,7 @@ class LeaseClient:
         self._renewers: OrderedSet[_Renewer] = OrderedSet()
         self._in_use: dict[tuple[str, int], asyncio.Task[None] | None] = {}
         """The names and tokens that were granted and not given back yet, each with the task that does so."""
-        self._home: ClusterId | None = None
+        self._cluster_id: ClusterId | None = None
         """The cluster that has granted them."""
         self._unused = asyncio.Event()
         self._unused.set()
@@ -189,7 +189,7 @@ class LeaseClient:
             raise TimeoutError(f"this node did not get the lease {name!r} in {timeout:g} s: {why}") from None
         token, deadlines = taken
         if self._ended is not None:
-            self._give_back(name, token, duration)
+            self._start_release(name, token, duration)
             raise self._ended
         lease = Lease(name, token, deadlines, self.now)
         scope, renewer = asyncio.timeout(None), None
@@ -207,7 +207,7 @@ class LeaseClient:
                 renewer.end()
                 self._renewers.discard(renewer)
             deadlines.end()
-            self._give_back(name, token, duration)
+            self._start_release(name, token, duration)
 
     async def _wait_until_free(self, name: str, holders: list[str]) -> int:
         """Returns 0, or the token of an earlier boot of this node. Meanwhile `holders` has the present
@@ -237,7 +237,7 @@ class LeaseClient:
                 await self._renew_late_grant(name, token, deadlines)
             if self.now() < deadlines.stops_at and (name, token) in self._in_use:
                 return token, deadlines
-            self._give_back(name, token, duration)
+            self._start_release(name, token, duration)
         elif seen:  # the earlier boot had another certificate, so its lease must run out
             await asyncio.sleep(RETRY * duration)
         return None
@@ -253,7 +253,7 @@ class LeaseClient:
         except CastyError as error:
             logger.debug("lease %r was not renewed: %s", name, error)
         except asyncio.CancelledError:
-            self._give_back(name, token, deadlines.duration)
+            self._start_release(name, token, deadlines.duration)
             raise
 
     async def _take(self, name: str, seen: int, duration: float) -> int:
@@ -264,7 +264,7 @@ class LeaseClient:
             return await granted
         except asyncio.CancelledError:
             if not granted.cancelled() and granted.exception() is None:
-                self._give_back(name, granted.result(), duration)
+                self._start_release(name, granted.result(), duration)
             raise
 
     async def _ask_for(self, granted: asyncio.Future[int], name: str, seen: int, duration: float) -> None:
@@ -280,14 +280,14 @@ class LeaseClient:
             self._leader.bound_cluster_id,
         ):  # else it is not known which cluster has granted it
             self._in_use[name, token] = None
-            self._home = home
+            self._cluster_id = home
             self._unused.clear()
         if granted.done():
-            self._give_back(name, token, duration)
+            self._start_release(name, token, duration)
         else:
             granted.set_result(token)
 
-    def _give_back(self, name: str, token: int, duration: float) -> None:
+    def _start_release(self, name: str, token: int, duration: float) -> None:
         """Lets another node take the lease at once."""
         if (name, token) in self._in_use and not self.endpoint.loop.is_closed():
             task = self.endpoint.create_task(self._release(name, token, duration), eager=True)
@@ -313,10 +313,10 @@ class LeaseClient:
 
     def _end_if_replaced(self, leader: NodeId) -> None:
         """Another cluster may give the same token to another holder. So it gets no renewal and no release."""
-        if self._home in (None, self._leader.bound_cluster_id):
+        if self._cluster_id in (None, self._leader.bound_cluster_id):
             return
         in_use, self._in_use = self._in_use, {}
-        self._home = None
+        self._cluster_id = None
         for task in filter(None, in_use.values()):
             task.cancel()
         self._unused.set()

@@ -1,4 +1,4 @@
-"""`HeldLeases`: the leases in the store of one member, and when the leader frees each (spec LEASE-3).
+"""`LeaseExpiry`: the leases in the store of one member, and when the leader frees each (spec LEASE-3).
 
 Every member notes when it applies a renewal. So a new leader need not begin to count again.
 """
@@ -40,7 +40,7 @@ class Grant(NamedTuple):
     """By the uptime of this computer."""
 
 
-class HeldLeases(PipelineObserver):
+class LeaseExpiry(PipelineObserver):
     """Follows the store."""
 
     def __init__(self, node: Node, store: Store, pipeline: Pipeline, executor: Executor) -> None:
@@ -54,7 +54,7 @@ class HeldLeases(PipelineObserver):
         self._changes: dict[str, asyncio.Future[None]] = {}
         self._expiring: set[str] = set()
         self._timer = Timer(self._free_overdue)
-        store.subscribe(self._note_writes)
+        store.subscribe(self._on_writes)
         pipeline.subscribe(self)
 
     def next_change(self, name: str) -> asyncio.Future[None]:
@@ -66,7 +66,7 @@ class HeldLeases(PipelineObserver):
     def end(self) -> None:
         self._timer.cancel()
 
-    def _note_writes(self, writes: Writes | None) -> None:
+    def _on_writes(self, writes: Writes | None) -> None:
         if writes is None:
             stored = dict(self._store.data.with_prefix(_KEY_PREFIX))
             keys = {
@@ -75,9 +75,9 @@ class HeldLeases(PipelineObserver):
         else:
             keys = writes.keys
         for key in [key for key in keys if key.startswith(_KEY_PREFIX)]:
-            self._note(key[len(_KEY_PREFIX) :].decode(), keys[key])
+            self._update_grant(key[len(_KEY_PREFIX) :].decode(), keys[key])
 
-    def _note(self, name: str, record: bytes | None) -> None:
+    def _update_grant(self, name: str, record: bytes | None) -> None:
         if record is None:
             self.grants.pop(name, None)
         else:
@@ -85,7 +85,7 @@ class HeldLeases(PipelineObserver):
             values: Any = [unpack(state[each]) for each in ("holder", "token", "renewals", "millis")]
             holder, token, renewals, millis = values
             self.grants[name] = Grant(holder, token, renewals, free_at(millis / 1000, self._now()))
-            self._look_at(self.grants[name].free_at)
+            self._schedule_check(self.grants[name].free_at)
         if (change := self._changes.pop(name, None)) is not None:
             change.set_result(None)
 
@@ -95,7 +95,7 @@ class HeldLeases(PipelineObserver):
         self._expiring.clear()
         self._free_overdue()
 
-    def _look_at(self, uptime: float) -> None:
+    def _schedule_check(self, uptime: float) -> None:
         loop = self._node.loop
         when = loop.time() + max(uptime - self._now(), SEARCH_SECONDS_MIN)
         if self._pipeline.is_ready and when < self._timer.when:
@@ -109,16 +109,16 @@ class HeldLeases(PipelineObserver):
             elif name not in self._expiring:
                 self._expiring.add(name)
                 self._pipeline.change(partial(self._free, name, grant)).add_done_callback(
-                    partial(self._end, name)
+                    partial(self._on_expiry_done, name)
                 )
-        self._look_at(soonest)
+        self._schedule_check(soonest)
 
     def _free(self, name: str, grant: Grant, pending: PendingState) -> None:
         """Has no effect if a later renewal is on its way."""
         writes = self._executor.run(pending, PREFIX + name, expiry(grant.token, grant.renewals), None).writes
         self._pipeline.commit(writes, Priority.EXEMPT)
 
-    def _end(self, name: str, outcome: asyncio.Future[None]) -> None:
+    def _on_expiry_done(self, name: str, outcome: asyncio.Future[None]) -> None:
         self._expiring.discard(name)
         if (grant := self.grants.get(name)) is not None:
-            self._look_at(grant.free_at)
+            self._schedule_check(grant.free_at)

@@ -133,7 +133,7 @@ class MessageRequest(NamedTuple):
     """A message that the leader runs at most once for its session and serial."""
 
     id: int
-    serial: int
+    sequence: int
     after: int
     """The serial of the message that must run first, or 0."""
     address: str

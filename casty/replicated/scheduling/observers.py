@@ -12,7 +12,7 @@ from math import inf
 from casty.base.containers import OrderedSet
 from casty.network.node import Node
 from casty.replicated.protocol.requests import FeedRequest, ObserveRequest, RequestFrame
-from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, OpenFrame
+from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, QueuedFrame
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store.keys import ACTORS
 from casty.replicated.store.state_machine import Store, Writes
@@ -28,27 +28,27 @@ class Observers:
     """`wake` gets the requests of one caller for the same keys, when one has changed or their time is over."""
 
     def __init__(
-        self, node: Node, store: Store, scheduler: Scheduler, wake: Callable[[OpenFrame], None]
+        self, node: Node, store: Store, scheduler: Scheduler, wake: Callable[[QueuedFrame], None]
     ) -> None:
         self._node = node
         self._scheduler = scheduler
         self._wake = wake
-        self._frames: dict[tuple[Keys, Caller], OpenFrame] = {}
-        self._by_key = defaultdict[bytes, OrderedSet[OpenFrame]](OrderedSet)
-        self._by_age: OrderedDict[OpenFrame, tuple[Keys, float]] = OrderedDict()
+        self._frames: dict[tuple[Keys, Caller], QueuedFrame] = {}
+        self._by_key = defaultdict[bytes, OrderedSet[QueuedFrame]](OrderedSet)
+        self._by_age: OrderedDict[QueuedFrame, tuple[Keys, float]] = OrderedDict()
         """Their keys, and when the wait began."""
         self._all_changed_at = -inf
         """When any key may have changed last."""
-        store.subscribe(self._note_change)
+        store.subscribe(self._on_writes)
         node.on_tick(self._tick)
 
-    def add(self, keys: Keys, origin: OpenFrame, request: ObserveRequest | FeedRequest) -> None:
+    def add(self, keys: Keys, origin: QueuedFrame, request: ObserveRequest | FeedRequest) -> None:
         """Lets one request of that frame wait for these keys."""
         caller = origin.caller
         size = REQUEST_BYTES + sum([len(each) for each in request if type(each) is bytes])
         if (frame := self._frames.get((keys, caller))) is None:
             requests = RequestFrame(origin.requests.kind, b"", 0, [])
-            frame = OpenFrame(caller, requests, origin.account, 0, origin.arrived, may_wait=False)
+            frame = QueuedFrame(caller, requests, origin.account, 0, origin.arrived, may_wait=False)
             self._frames[keys, caller] = frame
             self._by_age[frame] = keys, self._node.loop.time()
             for key in keys:
@@ -58,7 +58,7 @@ class Observers:
         frame.size += size
         frame.account.add(size)
 
-    def _note_change(self, writes: Writes | None) -> None:
+    def _on_writes(self, writes: Writes | None) -> None:
         if not self._by_key:
             return
         if writes is None or any(start.startswith(ACTORS) for start, _ in writes.ranges):
@@ -69,7 +69,7 @@ class Observers:
             for frame in list(self._by_key.get(key, ())):
                 self._end_wait(frame)
 
-    def _end_wait(self, frame: OpenFrame) -> None:
+    def _end_wait(self, frame: QueuedFrame) -> None:
         keys, _ = self._by_age.pop(frame)
         del self._frames[keys, frame.caller]
         for key in keys:

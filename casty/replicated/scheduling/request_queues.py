@@ -46,7 +46,7 @@ REQUEST_BYTES: Final = 256
 
 
 @dataclass(slots=True, eq=False)
-class OpenFrame:
+class QueuedFrame:
     """Requests of one caller that have arrived together."""
 
     caller: Caller
@@ -88,7 +88,7 @@ class OpenFrame:
         self.caller.share.refuse("name", str(error))
         self.respond(number, error)
 
-    def refuse_if_heavy(self, request: IncomingRequest) -> bool:
+    def refuse_if_too_expensive(self, request: IncomingRequest) -> bool:
         """Refuses a request if decoding its message or its context would cost too much (spec CLIENT-6)."""
         most = self.weight_max
         if most is None or self.progress is not None:
@@ -101,7 +101,7 @@ class OpenFrame:
         return False
 
 
-type Run = Callable[[OpenFrame, Any], bool]
+type Run = Callable[[QueuedFrame, Any], bool]
 """Does one step for a request. Returns False if it must be called again for the same one.
 
 The request is the `IncomingRequest` that matches the kind of the frame.
@@ -116,12 +116,12 @@ class RequestQueue:
         self._scheduler = scheduler
         self._kind = kind
         self._run = run
-        self._frames: deque[OpenFrame] = deque()
+        self._frames: deque[QueuedFrame] = deque()
 
     def __bool__(self) -> bool:
         return bool(self._frames)
 
-    def add(self, frame: OpenFrame) -> None:
+    def add(self, frame: QueuedFrame) -> None:
         frame.queued_at = asyncio.get_running_loop().time()
         self._frames.append(frame)
         self.resume()
@@ -152,7 +152,7 @@ class RequestQueue:
             frame.position += 1  # before the run, so that a request that raises does not run again
             request = REQUEST_TYPES[frame.requests.kind](*items[frame.position - 1])
             try:
-                is_refused = frame.weight_max is not None and frame.refuse_if_heavy(request)
+                is_refused = frame.weight_max is not None and frame.refuse_if_too_expensive(request)
                 is_done = is_refused or self._run(frame, request)
             except Exception:
                 self.resume()  # the scheduler forgets a source that raises, but the other requests still wait
@@ -258,8 +258,8 @@ class Caller:
     def _send_frame(self) -> None:
         unsent = self._unsent
         answers = [unsent.popleft()]
-        room = FRAME_BYTES - len(answers[0][2])
-        while unsent and (room := room - len(unsent[0][2]) - ITEM_BYTES) > 0:
+        free_bytes = FRAME_BYTES - len(answers[0][2])
+        while unsent and (free_bytes := free_bytes - len(unsent[0][2]) - ITEM_BYTES) > 0:
             answers.append(unsent.popleft())
         try:
             self._send(answers)

@@ -36,7 +36,7 @@ TURN_STEPS: Final = 64
 """These limits end slices and turns in virtual time, which stands still while code runs."""
 
 LONG_SECONDS: Final = 0.1
-REST_SECONDS_MAX: Final = 1.0
+THROTTLE_SECONDS_MAX: Final = 1.0
 IDLE_SECONDS: Final = 0.02
 """A source rests after such a long turn, at most so long, or until there was no other work for this time."""
 
@@ -82,8 +82,8 @@ class Scheduler:
         self._paused: set[Kind] = set()
         self._observers: list[SliceObserver] = []
         self._is_due = False
-        self._resting: dict[Step, tuple[Kind, float]] = {}
-        self._rest_timer = Timer(self._end_rests)
+        self._throttled: dict[Step, tuple[Kind, float]] = {}
+        self._throttle_timer = Timer(self._release_throttled)
         self._worked_at = 0.0
 
     def subscribe(self, observer: SliceObserver) -> None:
@@ -91,7 +91,7 @@ class Scheduler:
 
     def add(self, kind: Kind, step: Step) -> None:
         """Notes that a source has work. It keeps its place if it is known already."""
-        if step in self._resting:
+        if step in self._throttled:
             return
         self._sources[kind][step] = None
         if kind not in self._paused:
@@ -142,19 +142,19 @@ class Scheduler:
             for observer in self._observers:
                 observer.slice_ends()
             self._is_due = False
-        if self._resting:
+        if self._throttled:
             self._worked_at = time()
-            self._end_rests()
+            self._release_throttled()
         if turns:
             self._wake()
 
-    def _end_rests(self) -> None:
+    def _release_throttled(self) -> None:
         now = (loop := self._endpoint.loop).time()
-        for step, (kind, end) in list(self._resting.items()):
+        for step, (kind, end) in list(self._throttled.items()):
             if now >= min(end, self._worked_at + IDLE_SECONDS):
-                del self._resting[step]
+                del self._throttled[step]
                 self.add(kind, step)
-        self._rest_timer.set(loop, now + IDLE_SECONDS if self._resting else None)
+        self._throttle_timer.set(loop, now + IDLE_SECONDS if self._throttled else None)
 
     def _run_turn(self, kind: Kind, end: float) -> int:
         """Runs the next source of this kind, and returns the number of its steps."""
@@ -172,7 +172,7 @@ class Scheduler:
         finally:
             if (late := time() - end) > LONG_SECONDS and kind is not Kind.RENEWALS:
                 sources.pop(step, None)
-                self._resting[step] = kind, end + late + min(late, REST_SECONDS_MAX)
+                self._throttled[step] = kind, end + late + min(late, THROTTLE_SECONDS_MAX)
             elif has_more:
                 sources[step] = None
             self._turns.pop(kind, None)

@@ -19,7 +19,7 @@ from casty.network.roles import OPERATIONS, fields_of
 from casty.remote.service import Service
 from casty.replicated.admin import inspection
 from casty.replicated.admin.inspection import (
-    DEAD_MARK,
+    DEAD_LETTER_PREFIX,
     QUEUE_TIMERS,
     VALUE_BYTES_MAX,
     outbox_status,
@@ -42,23 +42,23 @@ from casty.replicated.store.keys import (
 type Message = dict[str, Any]
 
 
-def waiting_work(replicas: Engine) -> Message:
+def waiting_work(engine: Engine) -> Message:
     """The `outbox_status` of a member, with the seconds for which its oldest timer has been due."""
-    now = replicas.clock.now()
-    return outbox_status(replicas.store.data, now) | {"overdue": replicas.timers.overdue_seconds(now)}
+    now = engine.clock.now()
+    return outbox_status(engine.store.data, now) | {"overdue": engine.timers.overdue_seconds(now)}
 
 
-class ReplicaService(Service):
+class AdminService(Service):
     """Runs the operations in `HANDLERS`, concurrently."""
 
-    def __init__(self, host: RaftHost, replicas: Engine) -> None:
+    def __init__(self, host: RaftHost, engine: Engine) -> None:
         super().__init__()
         self._host = host
-        self._replicas = replicas
+        self._engine = engine
 
     @property
     def _data(self) -> SortedMap:
-        return self._replicas.store.data
+        return self._engine.store.data
 
     async def receive(self, msg: Message, ctx: Context[Message]) -> None:
         self.reply_later(ctx, self._answer(msg))
@@ -75,14 +75,14 @@ class ReplicaService(Service):
         )
 
     async def list_name_collisions(self, request: Message) -> Message:
-        return await self._read(lambda: self._replicas.namesakes.answer(self._data, request["type"]))
+        return await self._read(lambda: self._engine.name_collisions.answer(self._data, request["type"]))
 
     async def show_actor(self, request: Message) -> Message:
-        clock = self._replicas.clock
+        clock = self._engine.clock
         return await self._read(lambda: inspection.actor_report(self._data, request["actor"], clock.now()))
 
     async def show_outbox(self, request: Message) -> Message:
-        engine = self._replicas
+        engine = self._engine
 
         def report() -> Message:
             listings = inspection.outbox_report(self._data, engine.timers.problems, engine.outbox.problems)
@@ -92,39 +92,41 @@ class ReplicaService(Service):
         return await self._read(report)
 
     async def show_top(self, request: Message) -> Message:
-        await self._replicas.reads.barrier()
-        return await self._replicas.top()
+        await self._engine.reads.barrier()
+        return await self._engine.top()
 
     async def list_jobs(self, request: Message) -> Message:
-        clock = self._replicas.clock
+        clock = self._engine.clock
         return await self._read(lambda: inspection.job_report(self._data, request["class"], clock.now()))
 
     async def list_leases(self, request: Message) -> Message:
         return await self._read(lambda: inspection.lease_report(self._data, request["prefix"]))
 
     async def check_readable(self, request: Message) -> Message:
-        return {"reads": self._replicas.check.reads(request["keys"])}
+        return {"reads": self._engine.check.reads(request["keys"])}
 
     async def count(self, request: Message) -> Message:
         return await self._read(partial(self._count, request))
 
     async def migrate(self, request: Message) -> Message:
-        return await self._migrate(_checked_name(_of_user(request["name"])), begins=request["begin"])
+        return await self._migrate(
+            _checked_name(_checked_user_address(request["name"])), begins=request["begin"]
+        )
 
     async def erase(self, request: Message) -> Message:
-        return await self._replicas.erasure.run()
+        return await self._engine.erasure.run()
 
     async def cancel_job(self, request: Message) -> Message:
-        return {"found": await self._repair(partial(self._replicas.repairs.cancel, request["id"]))}
+        return {"found": await self._repair(partial(self._engine.repairs.cancel, request["id"]))}
 
     async def retry_or_drop(self, request: Message) -> Message:
         return {"found": await self._change(request["id"], is_retry=request["op"] == "retry")}
 
     async def change_all(self, request: Message) -> Message:
         op = request["op"]
-        repairs, until = self._replicas.repairs, request.get("until")
+        repairs, until = self._engine.repairs, request.get("until")
         if op == "delete":
-            _of_user(request.get("actor") or request.get("name"))
+            _checked_user_address(request.get("actor") or request.get("name"))
             change, ranges = repairs.delete, _selected(ACTORS, request)
             until = None
         elif isinstance(until, bytes):  # without it, a letter that fails again would be sent again without end
@@ -136,42 +138,40 @@ class ReplicaService(Service):
 
     async def set_attribute(self, request: Message) -> Message:
         await self._require_leading()
-        address = _of_user(request["actor"])
+        address = _checked_user_address(request["actor"])
         force = request.get("force") is True
-        answer = await self._replicas.repairs.set(address, request["attribute"], request["value"], force=force)
+        answer = await self._engine.repairs.set(address, request["attribute"], request["value"], force=force)
         return answer | {"old": answer.get("old") and value_or_size(answer["old"], 64 * VALUE_BYTES_MAX)}
 
     async def pause_or_resume(self, request: Message) -> Message:
         name = request["name"]
         if name:  # The empty name selects all actors.
-            _checked_name(_of_user(name))
-        return await self._repair(
-            partial(self._replicas.repairs.pause, name, is_paused=request["op"] == "pause")
-        )
+            _checked_name(_checked_user_address(name))
+        return await self._repair(partial(self._engine.repairs.pause, name, is_paused=request["op"] == "pause"))
 
     async def break_lease(self, request: Message) -> Message:
-        repair = partial(self._replicas.repairs.break_lease, request["name"], request["token"])
+        repair = partial(self._engine.repairs.break_lease, request["name"], request["token"])
         return {"found": await self._repair(repair)}
 
     async def _read(self, read: Callable[[], Message]) -> Message:
-        await self._replicas.reads.barrier()
-        return await self._replicas.scheduler.run(Kind.QUERIES, read)
+        await self._engine.reads.barrier()
+        return await self._engine.scheduler.run(Kind.QUERIES, read)
 
     async def _require_leading(self) -> None:
         self._host.proposals.require_leading()
-        await self._replicas.reads.barrier()
+        await self._engine.reads.barrier()
 
     async def _repair[T](self, job: Operation[T]) -> T:
         await self._require_leading()
-        return await self._replicas.pipeline.change(job)
+        return await self._engine.pipeline.change(job)
 
     async def _migrate(self, name: str, *, begins: bool) -> Message:
-        migrations = self._replicas.migrations
+        migrations = self._engine.migrations
         await self._require_leading()
         if begins:
             if refusal := migrations.refusal(name):
                 return {"refusal": refusal}
-            await self._replicas.pipeline.change(partial(migrations.begin, name))
+            await self._engine.pipeline.change(partial(migrations.begin, name))
         return migrations.progress(self._data, name)
 
     def _count(self, request: Message) -> Message:
@@ -181,16 +181,16 @@ class ReplicaService(Service):
             sum(data.count_range(start, stop) for start, stop in _selected(space, request))
             for space in (ACTORS, DEAD)
         )
-        return {"actors": actors, "letters": letters, "until": self._replicas.store.revision}
+        return {"actors": actors, "letters": letters, "until": self._engine.store.revision}
 
     async def _change(self, name: str, *, is_retry: bool) -> bool:
         """Sends a dead letter again, or drops it, a waiting message or a timer."""
         await self._require_leading()
-        spaces = (DEAD,) if name.startswith(DEAD_MARK) else () if is_retry else (OUTBOX, TIMERS)
-        if (key := await self._find(name.removeprefix(DEAD_MARK), spaces)) is None:
+        spaces = (DEAD,) if name.startswith(DEAD_LETTER_PREFIX) else () if is_retry else (OUTBOX, TIMERS)
+        if (key := await self._find(name.removeprefix(DEAD_LETTER_PREFIX), spaces)) is None:
             return False
-        repairs = self._replicas.repairs
-        return await self._replicas.pipeline.change(
+        repairs = self._engine.repairs
+        return await self._engine.pipeline.change(
             partial(repairs.send_again if is_retry else repairs.drop, key)
         )
 
@@ -201,7 +201,7 @@ class ReplicaService(Service):
         data.delete(QUEUE_TIMERS, end_of(QUEUE_TIMERS))  # without its timer, a job would never end
         for space in spaces:
             for keys, _ in data.parts(space, end_of(space)):
-                if found := await self._replicas.scheduler.run(
+                if found := await self._engine.scheduler.run(
                     Kind.QUERIES, partial(_ending_with, keys, revision)
                 ):
                     return found[0]
@@ -211,7 +211,7 @@ class ReplicaService(Service):
 class Handler(NamedTuple):
     """The method that runs an operation, and the types of the fields that its request must have."""
 
-    run: Callable[[ReplicaService, Message], Awaitable[Message]]
+    run: Callable[[AdminService, Message], Awaitable[Message]]
     fields: Mapping[str, type | UnionType]
 
     def accepts(self, request: Message) -> bool:
@@ -219,27 +219,27 @@ class Handler(NamedTuple):
 
 
 HANDLERS: Final[Mapping[str, Handler]] = {
-    "keys": Handler(ReplicaService.list_keys, {"name": str, "prefix": str, "after": str | None}),
-    "namesakes": Handler(ReplicaService.list_name_collisions, {"type": str}),
-    "show": Handler(ReplicaService.show_actor, {"actor": str}),
-    "outbox": Handler(ReplicaService.show_outbox, {}),
-    "top": Handler(ReplicaService.show_top, {}),
-    "jobs": Handler(ReplicaService.list_jobs, {"class": str | None}),
-    "leases": Handler(ReplicaService.list_leases, {"prefix": str}),
-    "reads": Handler(ReplicaService.check_readable, {"keys": list}),
-    "count": Handler(ReplicaService.count, {}),
-    "migrate": Handler(ReplicaService.migrate, {"name": str, "begin": bool}),
-    "erase": Handler(ReplicaService.erase, {}),
-    "cancel": Handler(ReplicaService.cancel_job, {"id": str}),
-    "retry": Handler(ReplicaService.retry_or_drop, {"id": str}),
-    "drop": Handler(ReplicaService.retry_or_drop, {"id": str}),
-    "delete": Handler(ReplicaService.change_all, {"start": bytes}),
-    "retry_all": Handler(ReplicaService.change_all, {"start": bytes}),
-    "drop_all": Handler(ReplicaService.change_all, {"start": bytes}),
-    "set": Handler(ReplicaService.set_attribute, {"actor": str, "attribute": str, "value": bytes}),
-    "pause": Handler(ReplicaService.pause_or_resume, {"name": str}),
-    "resume": Handler(ReplicaService.pause_or_resume, {"name": str}),
-    "break": Handler(ReplicaService.break_lease, {"name": str, "token": int}),
+    "keys": Handler(AdminService.list_keys, {"name": str, "prefix": str, "after": str | None}),
+    "namesakes": Handler(AdminService.list_name_collisions, {"type": str}),
+    "show": Handler(AdminService.show_actor, {"actor": str}),
+    "outbox": Handler(AdminService.show_outbox, {}),
+    "top": Handler(AdminService.show_top, {}),
+    "jobs": Handler(AdminService.list_jobs, {"class": str | None}),
+    "leases": Handler(AdminService.list_leases, {"prefix": str}),
+    "reads": Handler(AdminService.check_readable, {"keys": list}),
+    "count": Handler(AdminService.count, {}),
+    "migrate": Handler(AdminService.migrate, {"name": str, "begin": bool}),
+    "erase": Handler(AdminService.erase, {}),
+    "cancel": Handler(AdminService.cancel_job, {"id": str}),
+    "retry": Handler(AdminService.retry_or_drop, {"id": str}),
+    "drop": Handler(AdminService.retry_or_drop, {"id": str}),
+    "delete": Handler(AdminService.change_all, {"start": bytes}),
+    "retry_all": Handler(AdminService.change_all, {"start": bytes}),
+    "drop_all": Handler(AdminService.change_all, {"start": bytes}),
+    "set": Handler(AdminService.set_attribute, {"actor": str, "attribute": str, "value": bytes}),
+    "pause": Handler(AdminService.pause_or_resume, {"name": str}),
+    "resume": Handler(AdminService.pause_or_resume, {"name": str}),
+    "break": Handler(AdminService.break_lease, {"name": str, "token": int}),
 }
 """The handler of each operation. `roles.OPERATIONS` says who may call it."""
 
@@ -253,7 +253,7 @@ def _handler_for(request: Message) -> Handler:
     raise SerializationError(f"{ACTOR} takes the ops {ops} with their fields, not {shown(request)}")
 
 
-def _of_user(address: object) -> str:
+def _checked_user_address(address: object) -> str:
     """Raises SerializationError for a lease, a job queue, and what no actor can be called."""
     if not isinstance(address, str) or actor_type_of(address) in BUILT_IN or not store_keys.is_address(address):
         raise SerializationError(f"{shown(address)} is not the name of replicated actors of the application")

@@ -1,4 +1,4 @@
-"""`RequestHandler`: takes the frames of requests on a member, and gives each to the part that runs it."""
+"""`Dispatcher`: takes the frames of requests on a member, and gives each to the part that runs it."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from casty.network.node import Node
 from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.network.x509 import Caller as Certified
-from casty.replicated.leader.client_writes import Messages
+from casty.replicated.leader.client_writes import ClientWrites
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.protocol.requests import FEED, FORWARD, OBSERVE, READS, RENEW, Answer, Owner, RequestFrame
-from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, OpenFrame
+from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, QueuedFrame
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.server.reads import Reads
 from casty.replicated.store.clock import LogClock
@@ -24,7 +24,7 @@ from casty.values.packing import CHEAP_BYTES_MAX, pack
 from casty.wire.messages import Requests, Responses
 
 
-class RequestHandler(MeshObserver, PipelineObserver):
+class Dispatcher(MeshObserver, PipelineObserver):
     """Has a `Caller` for each connection that has sent requests."""
 
     def __init__(
@@ -34,7 +34,7 @@ class RequestHandler(MeshObserver, PipelineObserver):
         clock: LogClock,
         scheduler: Scheduler,
         pipeline: Pipeline,
-        messages: Messages,
+        messages: ClientWrites,
         reads: Reads,
     ) -> None:
         self._node = node
@@ -59,9 +59,9 @@ class RequestHandler(MeshObserver, PipelineObserver):
             owner = _owner_of(connection.caller)
             caller = Caller(self._node, self._scheduler, owner, connection.quota, send, connection.out)
             self._callers[connection] = caller
-        self._take(caller, requests, len(message.requests))
+        self._dispatch(caller, requests, len(message.requests))
 
-    def take_own(self, requests: RequestFrame, size: int, respond: Callable[[list[Answer]], None]) -> None:
+    def receive_local(self, requests: RequestFrame, size: int, respond: Callable[[list[Answer]], None]) -> None:
         """Takes a frame of this node itself, of `size` bytes. `respond` is always the same."""
         if self._own is None:
             certificates = self._mesh.certificates
@@ -69,12 +69,12 @@ class RequestHandler(MeshObserver, PipelineObserver):
             self._own = Caller(
                 self._node, self._scheduler, owner, self._mesh.admission.own_quota(), respond, None
             )
-        self._take(self._own, requests, size)
+        self._dispatch(self._own, requests, size)
 
     def _send(self, connection: Connection, answers: list[Answer]) -> None:
         connection.send(self._node.wire.encode(Responses(pack(answers))), flush=True)
 
-    def _take(self, caller: Caller, requests: RequestFrame, size: int) -> None:
+    def _dispatch(self, caller: Caller, requests: RequestFrame, size: int) -> None:
         share = caller.share
         account = share.observers if requests.kind in (OBSERVE, FEED) else share.requests
         held = size + REQUEST_BYTES * (1 + len(requests.items))
@@ -82,7 +82,7 @@ class RequestHandler(MeshObserver, PipelineObserver):
         if size > CHEAP_BYTES_MAX and share.weight_max is not None:
             sizes = [len(part) for item in requests.items for part in item if type(part) is bytes]
             weight_max = share.weight_max if max(sizes, default=0) > CHEAP_BYTES_MAX else None
-        frame = OpenFrame(caller, requests, account, held, self._clock.now(), weight_max=weight_max)
+        frame = QueuedFrame(caller, requests, account, held, self._clock.now(), weight_max=weight_max)
         error = self._refusal(frame)
         account.add(held)
         if error is not None:
@@ -94,10 +94,10 @@ class RequestHandler(MeshObserver, PipelineObserver):
             caller.queue(Kind.RENEWALS, self._messages.renew).add(frame)
         else:
             self._writers.add(caller)
-            self._messages.note_arrival(frame)
+            self._messages.on_arrival(frame)
             caller.queue(Kind.CLIENTS, self._messages.run).add(frame)
 
-    def _refusal(self, frame: OpenFrame) -> CastyError | None:
+    def _refusal(self, frame: QueuedFrame) -> CastyError | None:
         kind, share = frame.requests.kind, frame.caller.share
         if kind == FORWARD and not frame.caller.owner.is_member:
             share.refuse("role", text := f"a request of the kind {FORWARD} needs the role {MEMBER}")

@@ -18,7 +18,7 @@ from casty.replicated.admin.erasure import Erasure
 from casty.replicated.admin.file_erasure import FileErasure
 from casty.replicated.admin.repairs import Repairs
 from casty.replicated.api.actor import ReplicatedActor
-from casty.replicated.changes.backfill import IndexBuilder
+from casty.replicated.changes.backfill import IndexBackfill
 from casty.replicated.client.transport import RequestSender
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.actor_stats import Largest
@@ -26,25 +26,25 @@ from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.time_limit import TimeLimit
 from casty.replicated.jobs.queue import JobQueue
-from casty.replicated.leader.client_writes import Messages
+from casty.replicated.leader.client_writes import ClientWrites
 from casty.replicated.leader.expiry import Expiry
-from casty.replicated.leader.mixed_versions import Deploys
-from casty.replicated.leader.name_collisions import Namesakes
+from casty.replicated.leader.mixed_versions import MixedVersions
+from casty.replicated.leader.name_collisions import NameCollisions
 from casty.replicated.leader.outbox import Outbox
 from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.leader.timers import Timers
 from casty.replicated.leases.actor import LeaseActor
-from casty.replicated.leases.expiry import HeldLeases
+from casty.replicated.leases.expiry import LeaseExpiry
 from casty.replicated.protocol import job_messages, lease_messages
 from casty.replicated.scheduling.scheduler import Scheduler
-from casty.replicated.server.dispatcher import RequestHandler
-from casty.replicated.server.local_route import NodeRoute
+from casty.replicated.server.dispatcher import Dispatcher
+from casty.replicated.server.local_route import LocalRoute
 from casty.replicated.server.reads import Reads
 from casty.replicated.store.clock import LogClock
 from casty.replicated.store.state_machine import Store
-from casty.replicated.upgrades.compatibility_check import StoreCheck
+from casty.replicated.upgrades.compatibility_check import CompatibilityCheck
 from casty.replicated.upgrades.migrations import Migrations
-from casty.replicated.upgrades.scanner import StoreReader
+from casty.replicated.upgrades.scanner import StoreScanner
 from casty.runtime.message_types import class_name
 from casty.values.value_codec import ValueCodec
 
@@ -84,18 +84,18 @@ class Engine:
         self.scheduler = scheduler = Scheduler(node)
         scheduler.subscribe(self.time_limit)
         self.pipeline = pipeline = Pipeline(node, host, store, clock, scheduler)
-        self.deploys = deploys = Deploys(node, host, pipeline, registry)
-        self.namesakes = Namesakes(node, pipeline, host.compatibility, registry.moves)
-        self.timers = Timers(node, pipeline, scheduler, executor, telemetry, host.crashes, deploys)
-        self.outbox = Outbox(node, pipeline, scheduler, executor, telemetry, host.crashes, deploys)
+        self.versions = versions = MixedVersions(node, host, pipeline, registry)
+        self.name_collisions = NameCollisions(node, pipeline, host.compatibility, registry.moves)
+        self.timers = Timers(node, pipeline, scheduler, executor, telemetry, host.crashes, versions)
+        self.outbox = Outbox(node, pipeline, scheduler, executor, telemetry, host.crashes, versions)
         self.repairs = Repairs(node, host, pipeline, registry, (self.timers, self.outbox))
         self._expiry = Expiry(node, pipeline, scheduler)
-        self._indexes = IndexBuilder(node, pipeline, scheduler)
+        self._indexes = IndexBackfill(node, pipeline, scheduler)
         self.erasure = Erasure(node, pipeline, store, executor, clock.now)
         self.file_erasure = FileErasure(node, host, store)
-        self.leases = HeldLeases(node, store, pipeline, executor)
-        self.reader = reader = StoreReader(executor, registry, deploys.retired)
-        self.check = StoreCheck(node, host, remote, store, scheduler, registry, reader)
+        self.leases = LeaseExpiry(node, store, pipeline, executor)
+        self.reader = reader = StoreScanner(executor, registry, versions.retired)
+        self.check = CompatibilityCheck(node, host, remote, store, scheduler, registry, reader)
         self.migrations = Migrations(node, pipeline, scheduler, registry, reader, self.check)
         self._largest = Largest(node, store, scheduler)
         sender = RequestSender(node.wire)
@@ -109,14 +109,14 @@ class Engine:
             executor,
             registry,
             telemetry,
-            deploys,
+            versions,
             remote,
             sender,
             self._indexes.declared,
         )
-        messages = Messages(node, pipeline, executor, registry, telemetry, self.timers, deploys)
-        self.handler = RequestHandler(node, host.mesh, clock, scheduler, pipeline, messages, self.reads)
-        self.route = NodeRoute(node, to_leader, sender, host, self.handler, lambda: self.reads.is_able)
+        messages = ClientWrites(node, pipeline, executor, registry, telemetry, self.timers, versions)
+        self.handler = Dispatcher(node, host.mesh, clock, scheduler, pipeline, messages, self.reads)
+        self.route = LocalRoute(node, to_leader, sender, host, self.handler, lambda: self.reads.is_able)
         host.mesh.handle({p.REQUESTS: self.handler.take})
         host.mesh.handle({p.RESPONSES: sender.take})
         host.mesh.subscribe(sender)
@@ -128,7 +128,7 @@ class Engine:
     ) -> None:
         """Declares the actors with that name on this node. Raises what `ActorClass` raises, and ValueError."""
         self._require_free(name)
-        if name in self.deploys.retired:
+        if name in self.versions.retired:
             raise ValueError(f"{name!r} is retired; call either replicate() or retire() with a name")
         self.registry.add(name, kind, arguments)
         if changes:
@@ -137,12 +137,12 @@ class Engine:
         self._host.announcer.on_schema_changed()
         if self._node.is_started:
             self._node.loop.call_soon(self.check.tick)  # several classes together
-            self._node.loop.call_soon(self.namesakes.store)  # after the names that the program registers next
+            self._node.loop.call_soon(self.name_collisions.store)  # deferred, to include types registered next
 
     def retire(self, name: str) -> None:
         """See `ReplicatedActorsMixin.retire`."""
         self._require_free(name)
-        self.deploys.retire(name)
+        self.versions.retire(name)
 
     def _require_free(self, name: str) -> None:
         if has_key(name):

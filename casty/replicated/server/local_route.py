@@ -9,13 +9,13 @@ from casty.log.calls.log_service import UnsupportedError
 from casty.log.host import RaftHost
 from casty.network.endpoint import Endpoint
 from casty.replicated.client.route import Route
-from casty.replicated.client.transport import OpenCalls, OutgoingRequest, RequestSender
+from casty.replicated.client.transport import InFlightRequests, OutgoingRequest, RequestSender
 from casty.replicated.protocol.requests import READS, OutcomeCallback, RequestFrame
-from casty.replicated.server.dispatcher import RequestHandler
+from casty.replicated.server.dispatcher import Dispatcher
 from casty.wire.member_schema import STORE
 
 
-class NodeRoute(Route):
+class LocalRoute(Route):
     """The requests of a node. It runs them itself if it leads, and its reads if `can_read` says so."""
 
     def __init__(
@@ -24,14 +24,14 @@ class NodeRoute(Route):
         leader: LeaderRoute,
         sender: RequestSender,
         host: RaftHost,
-        handler: RequestHandler,
+        handler: Dispatcher,
         can_read: Callable[[], bool],
     ) -> None:
         super().__init__(endpoint, leader, sender)
         self._host = host
         self._handler = handler
         self._can_read = can_read
-        self._own = OpenCalls(self._deliver)
+        self._own = InFlightRequests(self._deliver)
 
     def send(self, request: OutgoingRequest, done: OutcomeCallback) -> None:
         if self._host.proposals.leads or (request.kind in READS and self._can_read()):
@@ -45,7 +45,7 @@ class NodeRoute(Route):
         self._sender.send(connection, request, done)
 
     def _deliver(self, frame: RequestFrame, size: int) -> None:
-        self._handler.take_own(frame, size, self._own.take)
+        self._handler.receive_local(frame, size, self._own.take)
 
     def end(self) -> None:
         """Ends the requests that wait on this node itself."""

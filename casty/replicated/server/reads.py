@@ -23,7 +23,7 @@ from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.executor import Executor, Result
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
-from casty.replicated.leader.mixed_versions import Deploys
+from casty.replicated.leader.mixed_versions import MixedVersions
 from casty.replicated.protocol.requests import (
     FAILED,
     FEED,
@@ -38,7 +38,7 @@ from casty.replicated.protocol.requests import (
 )
 from casty.replicated.protocol.shedding import SHED
 from casty.replicated.scheduling.observers import Keys, Observers
-from casty.replicated.scheduling.request_queues import REQUEST_BYTES, OpenFrame
+from casty.replicated.scheduling.request_queues import REQUEST_BYTES, QueuedFrame
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
@@ -82,7 +82,7 @@ class Reads:
         executor: Executor,
         registry: ActorRegistry,
         telemetry: Telemetry,
-        deploys: Deploys,
+        versions: MixedVersions,
         remote: RemoteMessaging,
         sender: RequestSender,
         feeds: Collection[str],
@@ -96,7 +96,7 @@ class Reads:
         self._executor = executor
         self._registry = registry
         self._telemetry = telemetry
-        self._deploys = deploys
+        self._versions = versions
         self._remote = remote
         self._sender = sender
         self._observers = Observers(node, store, scheduler, self._queue)
@@ -110,7 +110,7 @@ class Reads:
             lambda: host.cluster.bound_cluster_id,
             self._forward,
         )
-        self._arrived: dict[int, list[OpenFrame]] = {}
+        self._arrived: dict[int, list[QueuedFrame]] = {}
         self._shared: dict[EncodedQuery, _Shared] = {}
         self._shared_bytes = 0
         node.on_tick(self._forget_shared)
@@ -124,7 +124,7 @@ class Reads:
         """Waits until the store has all that was committed. Raises NotExecutedError."""
         await self._barriers.wait_for_store(BARRIER_SECONDS)
 
-    def take(self, frame: OpenFrame) -> None:
+    def take(self, frame: QueuedFrame) -> None:
         """Queues the reads of a frame after a barrier. All frames before its question share it."""
         question = self._barriers.rounds
         if question in self._arrived:
@@ -143,7 +143,7 @@ class Reads:
             for frame in self._arrived.pop(question):
                 self._queue(frame)
 
-    def _queue(self, frame: OpenFrame) -> None:
+    def _queue(self, frame: QueuedFrame) -> None:
         if frame.requests.kind == OBSERVE:
             frame.caller.queue(Kind.OBSERVERS, self._observe).add(frame)
         elif frame.requests.kind == FEED:
@@ -151,7 +151,7 @@ class Reads:
         else:
             frame.caller.queue(Kind.QUERIES, self._query).add(frame)
 
-    def _query(self, frame: OpenFrame, request: QueryRequest) -> bool:
+    def _query(self, frame: QueuedFrame, request: QueryRequest) -> bool:
         number, address, message, context, _ = request
         query = address, message, context
         if not store_keys.is_address(address):
@@ -163,7 +163,7 @@ class Reads:
             frame.caller.respond_soon((number, result.status, result.data))
         return True
 
-    def _observe(self, frame: OpenFrame, request: ObserveRequest) -> bool:
+    def _observe(self, frame: QueuedFrame, request: ObserveRequest) -> bool:
         """Observers share an answer if their queries and their context variables are equal."""
         number, address, message, context, known = request
         keys: Keys = (store_keys.actor_key(address),)
@@ -201,7 +201,7 @@ class Reads:
         )
 
     def _pass_on(
-        self, frame: OpenFrame, request: ObserveRequest, revision: bytes, outcome: Response | CastyError
+        self, frame: QueuedFrame, request: ObserveRequest, revision: bytes, outcome: Response | CastyError
     ) -> None:
         """Takes an answer for which it is not known what it has read. So the answer is a part of its
         version."""
@@ -211,13 +211,13 @@ class Reads:
         else:
             frame.respond(request.id, outcome)
 
-    def _offer(self, frame: OpenFrame, request: ObserveRequest, shared: _Shared) -> None:
+    def _offer(self, frame: QueuedFrame, request: ObserveRequest, shared: _Shared) -> None:
         if shared.version == request.known_version:
             self._wait(frame, request, shared.keys)
         else:
             frame.respond(request.id, shared.response)
 
-    def _wait(self, frame: OpenFrame, request: ObserveRequest, keys: Keys) -> None:
+    def _wait(self, frame: QueuedFrame, request: ObserveRequest, keys: Keys) -> None:
         if frame.may_wait:
             self._observers.add(keys, frame, request)
         else:
@@ -227,7 +227,7 @@ class Reads:
         self._shared.clear()
         self._shared_bytes = 0
 
-    def _run(self, frame: OpenFrame, query: EncodedQuery, otherwise: OutcomeCallback) -> Result | None:
+    def _run(self, frame: QueuedFrame, query: EncodedQuery, otherwise: OutcomeCallback) -> Result | None:
         """Runs a query. If this version cannot, `otherwise` gets the answer of another member, or the
         failure."""
         address, message, context = query
@@ -243,17 +243,17 @@ class Reads:
         return result
 
     def _forward(
-        self, frame: OpenFrame, query: EncodedQuery, error: UnreadableError, done: OutcomeCallback
+        self, frame: QueuedFrame, query: EncodedQuery, error: UnreadableError, done: OutcomeCallback
     ) -> bool:
         """See `feed.Forward`."""
-        is_able = self._deploys.able(self._store.data, query[0], query[1], error)
+        is_able = self._versions.able(self._store.data, query[0], query[1], error)
         others = self._host.health.connected if frame.requests.kind != FORWARD else ()
         if (other := next(filter(is_able, others), None)) is not None:
             self._ask_member(other.node_id, frame, query, done)
         return other is not None
 
     def _ask_member(
-        self, node_id: NodeId, frame: OpenFrame, query: EncodedQuery, done: OutcomeCallback
+        self, node_id: NodeId, frame: QueuedFrame, query: EncodedQuery, done: OutcomeCallback
     ) -> None:
         size = REQUEST_BYTES + len(query[1]) + len(query[2] or b"")
 

@@ -1,4 +1,4 @@
-"""`StoreCheck`: each member reads its store with its own code, and is ready if it can (ACTOR-96, spec CHECK-1).
+"""Each member reads its store with its own code, and is ready if it can (ACTOR-96, spec CHECK-1).
 
 How it works.
 
@@ -43,7 +43,7 @@ from casty.replicated.scheduling.scheduler import TURN_SECONDS, TURN_STEPS, Kind
 from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import Store, Writes
 from casty.replicated.upgrades.fingerprints import ChangedClasses, Fingerprints
-from casty.replicated.upgrades.scanner import KINDS, Findings, StoreReader
+from casty.replicated.upgrades.scanner import KINDS, ScanResult, StoreScanner
 from casty.values.registry import wire_name
 from casty.wire.member_schema import Schema
 from casty.wire.messages import Peers
@@ -64,7 +64,7 @@ LISTED_MAX: Final = 20
 _CHECKING: Final = "it checks whether its code can read the store"
 
 
-class StoreCheck(MeshObserver):
+class CompatibilityCheck(MeshObserver):
     """A member without a class of replicated actors only keeps the store, and checks nothing."""
 
     def __init__(
@@ -75,9 +75,9 @@ class StoreCheck(MeshObserver):
         store: Store,
         scheduler: Scheduler,
         registry: ActorRegistry,
-        reader: StoreReader,
+        reader: StoreScanner,
     ) -> None:
-        self.obstacle = ""
+        self.not_ready_reason = ""
         """Why the check keeps this member from being ready; empty if it does not."""
         self.changes: ChangedClasses | None = None
         """What has changed since this member was last ready; None if that is unknown."""
@@ -100,7 +100,7 @@ class StoreCheck(MeshObserver):
         self._code: int | None = None
         self._codes: dict[ServerId, int | None] = {}
         """What the other members have told."""
-        self._findings = self._present = Findings(reader)
+        self._last_scan = self._current_scan = ScanResult(reader)
         self._needs_all = self._reads_all = self._has_passed = False
         self._written = SortedMap()
         """The keys that other code has written since the last pass began."""
@@ -112,12 +112,12 @@ class StoreCheck(MeshObserver):
         """That of the store which the last pass has read."""
         host.mesh.subscribe(self)
         host.cluster.on_leader(self.tick)
-        store.subscribe(self._note_writes)
+        store.subscribe(self._on_writes)
         node.on_tick(self.tick)
 
     # ---------------------------------------------------------------------------------------------- the code
 
-    def _note_code(self) -> None:
+    def _on_version_change(self) -> None:
         self._schema = self._host.compatibility.here
         kinds = [each.kind for each in self._registry.classes.values()]
         types = self._registry.types.common_types()
@@ -135,22 +135,22 @@ class StoreCheck(MeshObserver):
             elif self._has_passed:
                 # Unchecked classes are about to write, so neither a restart nor a rollback may skip them.
                 self._reader.save(self._fingerprints.unverified_since(saved))
-        self._set_obstacle("" if self._has_passed else _CHECKING)
+        self._set_not_ready_reason("" if self._has_passed else _CHECKING)
 
     @property
     def code(self) -> int:
         """A number for the code of this member; only for its schema, if `code_of` gives none."""
         return self._code or self._host.compatibility.checksum()
 
-    def _set_obstacle(self, obstacle: str) -> None:
-        self.obstacle = obstacle
-        self._host.health.record_check(self._code, is_ready=not obstacle)
+    def _set_not_ready_reason(self, not_ready_reason: str) -> None:
+        self.not_ready_reason = not_ready_reason
+        self._host.health.record_check(self._code, is_ready=not not_ready_reason)
         self._reason_changed.set()
 
     async def wait_until_passed(self) -> None:
         """Wait until the compatibility check no longer keeps this member from being ready."""
         self.tick()
-        while self.obstacle:
+        while self.not_ready_reason:
             self._reason_changed.clear()
             await self._reason_changed.wait()
 
@@ -179,7 +179,7 @@ class StoreCheck(MeshObserver):
 
     # -------------------------------------------------------------------------------------------- the passes
 
-    def _note_writes(self, writes: Writes | None) -> None:
+    def _on_writes(self, writes: Writes | None) -> None:
         if self._store.revision[:8] == self._trusted and writes is not None:
             return
         if self._schema is None or self._needs_all:
@@ -193,7 +193,7 @@ class StoreCheck(MeshObserver):
                 if value is not None and key[:1] in KINDS:
                     self._written.set(key, b"")
 
-    def note_key(self, key: bytes) -> None:
+    def recheck(self, key: bytes) -> None:
         """Lets the next pass read this key. A worker with other code may have written its value."""
         self._written.set(key, b"")
 
@@ -211,7 +211,7 @@ class StoreCheck(MeshObserver):
         if self._host.raft is None or not self._registry.classes:
             return
         if self._host.compatibility.here is not self._schema:
-            self._note_code()
+            self._on_version_change()
         is_idle = self._task is None or self._task.done()
         if self._leader is None:
             return
@@ -223,7 +223,7 @@ class StoreCheck(MeshObserver):
         """Findings of an unchanged store are read seldom. The program may have admitted a type meanwhile."""
         late = self._node.loop.time() - self._next_time
         may_differ = self._store.revision != self._revision or late >= PAUSE_SECONDS_MAX
-        return self._needs_all or (late >= 0 and may_differ and bool(self._written or self._findings.keys))
+        return self._needs_all or (late >= 0 and may_differ and bool(self._written or self._last_scan.keys))
 
     async def _run(self) -> None:
         if self._needs_all and not await self._catch_up():
@@ -234,14 +234,14 @@ class StoreCheck(MeshObserver):
         if self._is_due():
             await self._read()
             self._start_decision()
-        if self.is_done and not self._findings.keys:
+        if self.is_done and not self._last_scan.keys:
             self._reader.save(self._fingerprints)
 
     async def _read_changed(self, changes: ChangedClasses) -> None:
         """Run the filtered pass."""
         schema = self._schema
         view = View(self._store.data.copy(), self._store.time)
-        findings = Findings(self._reader)
+        findings = ScanResult(self._reader)
         await self._run_pass(view, findings, findings.read_changed(view, changes))
         self._checked_schema = schema
 
@@ -252,8 +252,8 @@ class StoreCheck(MeshObserver):
         began, written, self._written = time(), self._written, SortedMap()
         self._reads_all, self._needs_all = self._needs_all, False
         view, self._revision = View(self._store.data.copy(), self._store.time), self._store.revision
-        findings = Findings(self._reader)
-        again = findings.read_keys(view, self._findings.keys.items(b"", b"\xff"))
+        findings = ScanResult(self._reader)
+        again = findings.read_keys(view, self._last_scan.keys.items(b"", b"\xff"))
         new = findings.read_keys(view, written.items(b"", b"\xff"), all_rows=False)
         steps = findings.read_all(view) if self._reads_all else chain(again, new)
         await self._run_pass(view, findings, steps)
@@ -262,15 +262,15 @@ class StoreCheck(MeshObserver):
         pause = min(PAUSE_FACTOR * (time() - began), PAUSE_SECONDS_MAX)
         self._next_time = time() + pause if findings.keys else 0.0
 
-    async def _run_pass(self, view: View, findings: Findings, steps: Iterator[None]) -> None:
+    async def _run_pass(self, view: View, findings: ScanResult, steps: Iterator[None]) -> None:
         """Run the steps that fill `findings`, then publish and log the result."""
-        self._present = findings
+        self._current_scan = findings
         while view.data and (seconds := await self._scheduler.run(Kind.CHECK, partial(self._step, steps))) >= 0:
             await asyncio.sleep(seconds)  # a loop that never waits keeps the GIL from the thread of the disk
-        self._findings = findings
-        self._present = Findings(self._reader)
+        self._last_scan = findings
+        self._current_scan = ScanResult(self._reader)
         for each in self.status()["findings"]:
-            text = f"{self._node.known_as} cannot read {finding_text(each)}"
+            text = f"{self._node.known_as} cannot read {describe_unreadable(each)}"
             self._log.warning(text, key=("check", each["name"], each["kind"]), on_change=True)
 
     async def _catch_up(self) -> bool:
@@ -308,11 +308,11 @@ class StoreCheck(MeshObserver):
 
     async def _decide(self) -> None:
         schema = self._schema
-        obstacle, self._awaits_peer = await self._judge()
+        not_ready_reason, self._awaits_peer = await self._judge()
         if schema is not self._host.compatibility.here:
             return  # the program has declared more in the meantime
-        self._set_obstacle(obstacle)
-        self._has_passed = not obstacle
+        self._set_not_ready_reason(not_ready_reason)
+        self._has_passed = not not_ready_reason
         if self._has_passed:
             self._reader.save(self._fingerprints)
 
@@ -322,7 +322,7 @@ class StoreCheck(MeshObserver):
         The reason is empty if no other member can do better.
         """
         # Another pass may replace the findings while a question is in flight.
-        keys = self._findings.keys
+        keys = self._last_scan.keys
         listed = self.status()["findings"]
         provisional = ""
         connected = self._others.intersection(self._host.health.connected)
@@ -341,9 +341,9 @@ class StoreCheck(MeshObserver):
                     )
                 reason = f"it cannot read all of the store, and {server.node_id}"
                 if answer.get("reads"):
-                    return f"{reason} can: {finding_text(listed[0])}", False
+                    return f"{reason} can: {describe_unreadable(listed[0])}", False
                 if answer.get("reads") is not False:
-                    provisional = f"{reason} has not ended its check: {finding_text(listed[0])}"
+                    provisional = f"{reason} has not ended its check: {describe_unreadable(listed[0])}"
                     break
         return provisional, bool(provisional)
 
@@ -360,13 +360,13 @@ class StoreCheck(MeshObserver):
         """Whether this member can read one of these keys; None if it does not know yet."""
         if not self.is_done:
             return None
-        unknown = [self._findings.keys, self._written]
+        unknown = [self._last_scan.keys, self._written]
         known = (key for key in keys if key[:1] in KINDS and all(each.get(key) is None for each in unknown))
         return self._schema is not None and any(map(partial(self._reader.subject, self._store.data), known))
 
     def status(self) -> dict[str, Any]:
         """The key "check" of a node's status."""
-        classes, found = self._registry.classes, self._findings
+        classes, found = self._registry.classes, self._last_scan
         findings = [
             {
                 "name": name,
@@ -379,16 +379,16 @@ class StoreCheck(MeshObserver):
         ]
         return {
             "is_done": self.is_done,
-            "read": 0 if self.is_done else self._present.read.total(),
-            "percent": 100 if self.is_done else self._present.percent,
+            "read": 0 if self.is_done else self._current_scan.read.total(),
+            "percent": 100 if self.is_done else self._current_scan.percent,
             "unreadable": found.failed.total(),
             "findings": findings,
-            "is_ready": not self.obstacle and (self._has_passed or not self._has_new_code),
+            "is_ready": not self.not_ready_reason and (self._has_passed or not self._has_new_code),
             "awaits_peer": self._awaits_peer,
         }
 
 
-def finding_text(finding: dict[str, Any]) -> str:
+def describe_unreadable(finding: dict[str, Any]) -> str:
     """One of the findings in a status, for example "2 of the actors of 'order' (Order): ..."."""
     of = repr(finding["name"]) + (f" ({finding['class']})" if finding["class"] else "")
     return f"{finding['count']:,} of the {finding['kind']} of {of}: {finding['example']}"

@@ -28,8 +28,8 @@ from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import ACTORS, DEAD, IDEMPOTENCY, MIGRATIONS, OUTBOX, ROWS, TIMERS
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import Writes
-from casty.replicated.upgrades.compatibility_check import StoreCheck
-from casty.replicated.upgrades.scanner import StoreReader
+from casty.replicated.upgrades.compatibility_check import CompatibilityCheck
+from casty.replicated.upgrades.scanner import StoreScanner
 from casty.values.packing import pack, unpack
 
 ORDER = ACTORS + IDEMPOTENCY + ROWS + TIMERS + OUTBOX + DEAD
@@ -62,8 +62,8 @@ class Migrations(PipelineObserver):
         pipeline: Pipeline,
         scheduler: Scheduler,
         registry: ActorRegistry,
-        reader: StoreReader,
-        check: StoreCheck,
+        reader: StoreScanner,
+        check: CompatibilityCheck,
     ) -> None:
         self._pipeline = pipeline
         self._scheduler = scheduler
@@ -153,7 +153,7 @@ class Migrations(PipelineObserver):
         try:
             row, writes = self._reader.read(pending, subject, (key == migration.key and migration.row) or key)
         except UnreadableError:
-            self._check.note_key(subject.key)
+            self._check.recheck(subject.key)
             return after._replace(skipped=after.skipped + 1), Writes()
         return after._replace(done=after.done + 1) if row is None else after._replace(key=key, row=row), writes
 

@@ -1,4 +1,4 @@
-"""`StoreReader` reads what the store holds with the code of this node, and can write it again (ACTOR-96).
+"""`StoreScanner` reads what the store holds with the code of this node, and can write it again (ACTOR-96).
 
 The check of each member, `check_backup` and `casty actors migrate` all use it. It calls constructors and
 `migrate`, but never `receive`. One call reads one key, or some rows of one actor, so it is short.
@@ -61,10 +61,10 @@ from casty.values.stored_errors import require_error_classes
 logger = logger_of(__name__)
 
 FILE: Final = "checked"
-_SAVED, _RUNNING, _CRASHES, _NOTES = 0, 1, 2, 16
+_SAVED, _RUNNING, _CRASHES, _HEADER_SLOTS = 0, 1, 2, 16
 """The 64-bit slots of the file's header: the size and CRC of the fingerprints that follow the header, the key
 that is being read, and the keys that crashed the process."""
-_HEADER_BYTES: Final = 8 * _NOTES
+_HEADER_BYTES: Final = 8 * _HEADER_SLOTS
 _MAX_FINGERPRINT_BYTES: Final = 16 << 20
 
 SEARCH_BYTES: Final = 64 << 10
@@ -109,7 +109,7 @@ class _Stop(NamedTuple):
     text: str
 
 
-class StoreReader:
+class StoreScanner:
     """`retired` are the names that it ignores."""
 
     def __init__(self, executor: Executor, registry: ActorRegistry, retired: set[str]) -> None:
@@ -117,7 +117,7 @@ class StoreReader:
         self._registry = registry
         self._retired = retired
         self._states = registry.states
-        self._notes = memoryview(bytearray(_HEADER_BYTES)).cast("Q")
+        self._header = memoryview(bytearray(_HEADER_BYTES)).cast("Q")
         self._map_file: Callable[[int], memoryview] | None = None
         self.saved: Fingerprints | None = None
         """The fingerprints with which this member was last ready, if they are known."""
@@ -131,7 +131,7 @@ class StoreReader:
         self._map_file = partial((platform.current().disk or Disk()).map, directory / FILE)
         try:
             self._map(0)
-            size, checksum = divmod(self._notes[_SAVED], 1 << 32)
+            size, checksum = divmod(self._header[_SAVED], 1 << 32)
             # Version 0.3 kept a single fingerprint in this slot, which reads as a size beyond the limit.
             if 0 < size <= _MAX_FINGERPRINT_BYTES:
                 data = bytes(self._map(size))
@@ -141,17 +141,17 @@ class StoreReader:
             logger.warning("the check of the store keeps nothing for the next start: %s", error)
             self._map_file = None
             return
-        notes = self._notes
-        if notes[_RUNNING]:
-            notes[_CRASHES:] = notes[_RUNNING:-1]
-            notes[_RUNNING] = 0
-        self._fatal = {each for each, crashes in Counter(notes[_CRASHES:]).items() if each and crashes > 1}
+        header = self._header
+        if header[_RUNNING]:
+            header[_CRASHES:] = header[_RUNNING:-1]
+            header[_RUNNING] = 0
+        self._fatal = {each for each, crashes in Counter(header[_CRASHES:]).items() if each and crashes > 1}
 
     def _map(self, size: int) -> memoryview:
         """Map the file again, and return the `size` bytes after its header. Raises OSError."""
         assert self._map_file is not None, "the file is open"
         memory = self._map_file(_HEADER_BYTES + size)
-        self._notes = memory[:_HEADER_BYTES].cast("Q")
+        self._header = memory[:_HEADER_BYTES].cast("Q")
         return memory[_HEADER_BYTES:]
 
     def use_code(self, code: int) -> None:
@@ -170,7 +170,7 @@ class StoreReader:
         if fingerprints is None or fingerprints == self.saved:
             return
         self.saved = fingerprints
-        self._notes[_SAVED] = 0
+        self._header[_SAVED] = 0
         data = fingerprints.encode()
         try:
             self._map(len(data))[:] = data
@@ -179,7 +179,7 @@ class StoreReader:
                 "cannot save the class fingerprints, so the next start checks the whole store: %s", error
             )
             return
-        self._notes[_SAVED] = len(data) << 32 | crc32(data)
+        self._header[_SAVED] = len(data) << 32 | crc32(data)
 
     def subject(self, data: SortedMap, key: bytes) -> Subject | None:
         """What has this key in one of the KINDS; None if there is nothing to read."""
@@ -213,7 +213,7 @@ class StoreReader:
         number = crc32(key) << 32 | crc32(key[::-1], self._code & 0xFFFF_FFFF) | 1
         if number in self._fatal:
             raise self._stop(view.data, subject, "has ended this process twice")
-        self._notes[_RUNNING] = number
+        self._header[_RUNNING] = number
         try:
             return self._executor.inspect(view, actor, lambda invocation: self._read(invocation, subject, at))
         except InspectionTimeoutError as error:
@@ -226,7 +226,7 @@ class StoreReader:
             text += "; such a key also expires by itself" if key.startswith(IDEMPOTENCY) else ""
             raise UnreadableError("", text if actor in text else f"{actor}: {text}", actor) from None
         finally:
-            self._notes[_RUNNING] = 0
+            self._header[_RUNNING] = 0
 
     def _stop(self, data: SortedMap, subject: Subject, why: str) -> UnreadableError:
         text = f"reading {subject.actor} {why}; the rest of {subject.name!r} counts as unreadable"
@@ -249,14 +249,14 @@ class StoreReader:
             writes.keys[key] = value
         return None, writes
 
-    def _again(self, invocation: Invocation, stored: bytes, decode: Callable[[bytes], object]) -> bytes:
+    def _reencode(self, invocation: Invocation, stored: bytes, decode: Callable[[bytes], object]) -> bytes:
         """Decodes a value. Returns it as this code encodes it, or as it is if nothing may be written."""
         value = decode(stored)
         return stored if invocation.is_read_only else self._states.encode(value)
 
     def _message(self, invocation: Invocation, message: bytes, *, is_stored: bool = True) -> bytes:
         decode = partial(self._registry.decode, invocation, is_stored=is_stored)
-        return self._again(invocation, message, lambda data: decode(data)[1])
+        return self._reencode(invocation, message, lambda data: decode(data)[1])
 
     def _read_value(self, invocation: Invocation, key: bytes, value: bytes) -> bytes:
         if key.startswith(TIMERS):
@@ -281,17 +281,17 @@ class StoreReader:
     def _reply(self, invocation: Invocation, first: IdempotencyRecord) -> bytes:
         """An error that cannot be read is no fault, because its asker then gets its text."""
 
-        def again(stored: bytes) -> bytes:
+        def reencode(stored: bytes) -> bytes:
             replies = invocation.environment.replies
             reply = replies.decode(stored)  # as its asker does
             return stored if invocation.is_read_only else replies.encode(reply)
 
         if first.status == OK:
-            return again(first.data)
+            return reencode(first.data)
         if first.status == REJECTED:
             kind, text, error = cast("list[Any]", unpack(first.data))
             with suppress(SerializationError):
-                return pack((kind, text, again(error)))
+                return pack((kind, text, reencode(error)))
         return first.data
 
     def _enqueue(self, invocation: Invocation, message: bytes) -> bytes:
@@ -305,7 +305,7 @@ class StoreReader:
         entry, progress = self._entry(invocation, job.revision, job.entry), job.progress
         if invocation.name in self._registry.classes and _is_awaited(invocation, job.revision):
             result, error = (
-                outcome and self._again(invocation, outcome, self._states.decode)
+                outcome and self._reencode(invocation, outcome, self._states.decode)
                 for outcome in (progress.result, progress.error)
             )
             progress = replace(progress, result=result, error=error)
@@ -327,7 +327,7 @@ class StoreReader:
                         raise TypeError(f"{actor_class.kind.__qualname__} takes no {message} in this version")
             return job
 
-        return entry._replace(job=self._again(invocation, entry.job, decode))
+        return entry._replace(job=self._reencode(invocation, entry.job, decode))
 
 
 def _read_actor(invocation: Invocation, actor_class: ActorClass, at: bytes) -> bytes | None:
@@ -384,10 +384,10 @@ def _end_of_step(data: SortedMap, start: bytes, rows: bytes, loaded: int) -> byt
     return None
 
 
-class Findings:
+class ScanResult:
     """The result of one pass over some keys. The counters are by name and kind."""
 
-    def __init__(self, reader: StoreReader) -> None:
+    def __init__(self, reader: StoreScanner) -> None:
         self.read = Counter[tuple[str, str]]()
         self.failed = Counter[tuple[str, str]]()
         self.examples: dict[tuple[str, str], list[str]] = {}

@@ -16,7 +16,7 @@ from casty import (
 from casty.log.proposals import Proposals
 from casty.replicated.execution.executor import Executor
 from casty.replicated.leader import pipeline as leader_module
-from casty.replicated.leader.pipeline import OPEN_BATCHES_MAX
+from casty.replicated.leader.pipeline import MAX_BATCHES_IN_FLIGHT
 from casty.replicated.leader.sessions import Sessions
 from casty.replicated.protocol.requests import EXPIRED, FAILED, OK, OUTDATED, QUERY, RENEW
 from casty.replicated.scheduling import scheduler
@@ -94,11 +94,11 @@ async def test_only_renewals_go_beyond_the_limit_of_open_batches(
         await asyncio.sleep(0.005)
         if work == "clients":
             await ref.send(ADD)
-    assert len(batches) == OPEN_BATCHES_MAX
+    assert len(batches) == MAX_BATCHES_IN_FLIGHT
     await ref.send(ADD)
     renewal = asyncio.create_task(raw.request(RENEW, "$lease/x", token))
     await asyncio.sleep(0.05)
-    assert len(batches) == OPEN_BATCHES_MAX + 1
+    assert len(batches) == MAX_BATCHES_IN_FLIGHT + 1
     assert b"$lease/x" in batches[-1][1]
     cluster.heal()
     assert await renewal == (OK, pack(True))

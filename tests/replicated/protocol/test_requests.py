@@ -195,7 +195,7 @@ async def test_the_reads_of_a_connection_that_has_ended_get_no_refusals(
     """There may be 250,000 of them, and all would be refused in one step."""
     await cluster.start(1, setup)
     monkeypatch.setattr(request_queues.RequestQueue, "resume", _stay_queued)
-    refused = calls_of(monkeypatch, request_queues.OpenFrame, "refuse")
+    refused = calls_of(monkeypatch, request_queues.QueuedFrame, "refuse")
     async with cluster.connect() as client:
         with pytest.raises(NotExecutedError):
             await client.ref("it", Scripted).ask(COUNT, timeout=3)

@@ -27,9 +27,9 @@ from casty.cli.admin.status import look, shown, wait_for_restart
 from casty.cli.node.run import LEADER_SECONDS, is_checking
 from casty.errors import ChangeRefusedError
 from casty.monitoring import metrics
-from casty.replicated.upgrades.compatibility_check import StoreCheck
+from casty.replicated.upgrades.compatibility_check import CompatibilityCheck
 from casty.replicated.upgrades.migrations import Migrations
-from casty.replicated.upgrades.scanner import STEP_ROWS, StoreReader
+from casty.replicated.upgrades.scanner import STEP_ROWS, StoreScanner
 from casty.testing import Cluster
 from casty.testing.cluster import Setup
 from tests.cli.commands import PAUSE_SECONDS
@@ -169,12 +169,12 @@ async def test_an_option_accepts_the_findings(cluster: Cluster) -> None:
 
 
 def stall_complete_passes(patch: pytest.MonkeyPatch) -> None:
-    step = vars(StoreCheck)["_step"]
+    step = vars(CompatibilityCheck)["_step"]
 
     def stalled(check: Any, steps: object) -> Any:
         return 0.1 if check._reads_all else step(check, steps)
 
-    patch.setattr(StoreCheck, "_step", stalled)
+    patch.setattr(CompatibilityCheck, "_step", stalled)
 
 
 class Extended(Cart):
@@ -188,7 +188,9 @@ async def test_changed_class_waits_for_its_check(cluster: Cluster, monkeypatch: 
     deploy = await Deploy(cluster, Cart).start(carts=1)
     node, _ = await followers(cluster)
     with monkeypatch.context() as patch:
-        patch.setattr("casty.replicated.upgrades.compatibility_check.StoreCheck._step", lambda self, steps: 0.1)
+        patch.setattr(
+            "casty.replicated.upgrades.compatibility_check.CompatibilityCheck._step", lambda self, steps: 0.1
+        )
         await deploy.roll(Extended, node)
         assert not deploy.is_ready(node)
         report = await look(deploy.system)
@@ -208,7 +210,7 @@ async def test_deploy_does_not_wait_for_the_complete_pass(
     await asyncio.sleep(3)
     node, _ = await followers(cluster)
     stall_complete_passes(monkeypatch)
-    reads = calls_of(monkeypatch, StoreReader, "read")
+    reads = calls_of(monkeypatch, StoreScanner, "read")
     await deploy.roll(version, node)
     assert deploy.is_ready(node)
     assert len(reads) == decoded
@@ -241,7 +243,7 @@ async def test_filtered_pass_finds_a_rare_class_in_a_row(
     deploy = await Deploy(cluster, version("cents")).start(carts=20)
     await asyncio.sleep(3)
     stall_complete_passes(monkeypatch)
-    reads = calls_of(monkeypatch, StoreReader, "read")
+    reads = calls_of(monkeypatch, StoreScanner, "read")
     await deploy.roll(version("amount"), "n1")
     assert len(reads) == 1
     report = await wait_for_restart(deploy.system, "n1", "")
@@ -308,7 +310,7 @@ async def test_members_with_the_same_code_read_nothing_again(
     deploy = await Deploy(cluster, Cart).start()
     await deploy.ask("cart/large", 20 * STEP_ROWS)
     await asyncio.sleep(3)
-    reads = calls_of(monkeypatch, StoreReader, "read")
+    reads = calls_of(monkeypatch, StoreScanner, "read")
     await deploy.ask("cart/large")
     await asyncio.sleep(3)
     assert not reads
@@ -331,7 +333,7 @@ async def test_a_conversion_is_not_repeated_for_each_step(
     """CHECK-1: the time would be quadratic."""
     deploy = await Deploy(cluster, Cart).start(size=1)
     await deploy.ask("cart/large", 20 * STEP_ROWS)
-    reads = calls_of(monkeypatch, StoreReader, "read")
+    reads = calls_of(monkeypatch, StoreScanner, "read")
     await deploy.roll(WithDict, "n1")
     assert 2 <= len(reads) <= 4  # in the filtered pass, and again in the complete one
 

@@ -15,7 +15,7 @@ from casty.log.proposals import Done as Applied
 from casty.raft.types import ClusterId
 from casty.replicated.client.route import Route
 from casty.replicated.client.transport import OutgoingRequest
-from casty.replicated.leader.pipeline import OPEN_BATCHES_MAX, PipelineObserver
+from casty.replicated.leader.pipeline import MAX_BATCHES_IN_FLIGHT, PipelineObserver
 from casty.replicated.leader.sessions import SESSIONS_MAX, Session
 from casty.replicated.protocol.job_messages import take
 from casty.replicated.protocol.requests import EXPIRED, MESSAGE, OutcomeCallback, Response
@@ -147,7 +147,7 @@ class Engine(PipelineObserver):
             self._open.popleft()
         if runs:
             self._open.append(batch.revision)
-        if len(self._open) > OPEN_BATCHES_MAX + 1:  # the last transaction may not have fitted its batch
+        if len(self._open) > MAX_BATCHES_IN_FLIGHT + 1:  # the last transaction may not have fitted its batch
             self._world.violate("the open batches have a limit", f"{self._node.name} has {len(self._open)}")
 
     # ------------------------------------------------------------------------------------------------ faults

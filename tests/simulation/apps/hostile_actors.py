@@ -10,7 +10,7 @@ from functools import partial
 from itertools import count, cycle, islice
 
 from casty import ActorFailedError, Client, StoreFullError
-from casty.replicated.leader.delivery import SLOW_ATTEMPTS
+from casty.replicated.leader.delivery import MAX_TIMEOUTS
 from casty.replicated.protocol.requests import POISON_MESSAGE, TIME_LIMIT
 from casty.replicated.store import keys as store_keys
 from tests.replicated.inside import store_of
@@ -75,7 +75,7 @@ def _attack(world: World, act: str, way: str, times: int, failure: str | None) -
     effects = times if failure is None and way != "query" else 0
     _require_outcome(world, names, effects, [failure] * letters, repeats=way == "repeating timer")
     attempts = world.counts[f"hostile act: {act}"] - before
-    if failure == TIME_LIMIT and attempts < letters * SLOW_ATTEMPTS:
+    if failure == TIME_LIMIT and attempts < letters * MAX_TIMEOUTS:
         world.fail("a stored message gets three attempts", f"{what} have got {attempts}")
 
 
