@@ -14,7 +14,7 @@ def run() -> int:
     """
     is_service = sys.argv[1:2] in (["node"], ["worker"])
     if is_service:
-        signals.end_at_once()
+        signals.exit_on_signal()
     try:
         from casty.cli.main import main
 

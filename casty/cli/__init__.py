@@ -1,1 +1,1 @@
-"""The command-line programs: `casty node` and `casty demo`."""
+"""The `casty` command-line interface."""

@@ -13,7 +13,7 @@ from casty.cli.node.settings import LOG_LEVELS, SETTINGS, TLS_FILES, Setting
 
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
-    """Parses a command line. If it is invalid, prints why and exits with status 64 (spec/launch.md)."""
+    """Parse a command line, or print the error and exit with status 64 (spec/launch.md)."""
     return _parser().parse_args(arguments)
 
 
@@ -21,6 +21,8 @@ class _Parser(argparse.ArgumentParser):
     """An argument parser with the exit status that launchers expect."""
 
     def error(self, message: str) -> NoReturn:
+        if "argument command: invalid choice: 'transfer'" in message:
+            message = "the command 'transfer' has been renamed to 'transfer-leadership'"
         self.print_usage(sys.stderr)
         self.exit(EXIT_USAGE, f"{self.prog}: {message}\n")
 
@@ -30,51 +32,56 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"casty {__version__}")
     commands = parser.add_subparsers(dest="command", required=True)
     _add_node(commands.add_parser("node", help="run one node of your application, or of a key-value store"))
-    _add_worker(commands.add_parser("worker", help="run jobs of your application in a process of their own"))
-    _add_dev(commands.add_parser("dev", help="run three local nodes of your application, and kill them"))
-    _add_demo(commands.add_parser("demo", help="watch a cluster lose leaders and machines, but no data"))
+    _add_worker(commands.add_parser("worker", help="run your application's jobs in a separate process"))
+    _add_dev(commands.add_parser("dev", help="run your application on a local development cluster"))
+    _add_demo(commands.add_parser("demo", help="watch a cluster survive failures without losing data"))
     _add_operations(commands.add_parser)
-    _add_actors(commands.add_parser("actors", help="look at replicated actors and leases, and repair them"))
+    _add_actors(commands.add_parser("actors", help="inspect and repair replicated actors, jobs and leases"))
     _add_disaster_recovery(commands.add_parser)
-    _add_certificates(commands.add_parser("certificates", help="make or renew certificates with roles"))
+    _add_certificates(commands.add_parser("certificates", help="create or renew mTLS certificates"))
     return parser
 
 
 def _add_dev(dev: argparse.ArgumentParser) -> None:
     dev.epilog = (
         "While it runs, type: kill [NODE] or stop [NODE] (default: the leader), start [NODE] (default: all "
-        "that are down), restart [NODE] (default: one after the other, with your new code), status, quit."
+        "that are down), restart [NODE] (default: a rolling restart that loads your new code), status, quit."
     )
     dev.add_argument(
-        "app", metavar="APP", help="module:function; the function gets the system before its start"
+        "app", metavar="APP", help="setup function as module:function, called with the system before it starts"
     )
     dev.add_argument(
         "--nodes",
         type=int,
         choices=(1, 3),
         default=3,
-        help="how many nodes (3); 1 runs in this process for debuggers, and reads no typed commands",
+        help="number of nodes (3); a single node runs in-process for debugging and reads no typed commands",
     )
-    dev.add_argument("--port", type=int, default=8001, help="the first of three ports (8001; 0: free ones)")
-    dev.add_argument("--http", type=int, default=9401, help="the same for the nodes' pages (9401)")
     dev.add_argument(
-        "--persistence-dir", metavar="DIR", help="keep the data here (default: delete it at the end)"
+        "--port",
+        type=int,
+        default=8001,
+        help="first of the nodes' consecutive ports (8001; 0 picks free ports)",
+    )
+    dev.add_argument("--http", type=int, default=9401, help="first of the nodes' consecutive HTTP ports (9401)")
+    dev.add_argument(
+        "--persistence-dir", metavar="DIR", help="keep data in this directory (default: discard it on exit)"
     )
     dev.add_argument(
         "--run",
         action="append",
         default=[],
         metavar="CMD",
-        help="also run this command, with the addresses in CASTY_SEEDS; a failure or the last one ends all",
+        help="also run CMD with CASTY_SEEDS set; stop when any CMD fails or the last one listed exits",
     )
     dev.add_argument(
-        "--log-level", default="warning", choices=LOG_LEVELS, help="for Casty's own lines (warning)"
+        "--log-level", default="warning", choices=LOG_LEVELS, help="level of Casty's own log messages (warning)"
     )
 
 
 def _add_node(node: argparse.ArgumentParser) -> None:
     node.epilog = (
-        "Each setting may also be a variable: --persistence-dir is CASTY_PERSISTENCE_DIR, and APP is CASTY_APP."
+        "Settings can also come from environment variables, such as CASTY_PERSISTENCE_DIR and CASTY_APP."
     )
     for setting in SETTINGS.values():
         _add_setting(node, setting)
@@ -85,14 +92,14 @@ def _add_node(node: argparse.ArgumentParser) -> None:
 
 def _add_worker(worker: argparse.ArgumentParser) -> None:
     worker.epilog = (
-        "It waits until the cluster is up. At SIGTERM or SIGINT it lets its attempts end. The settings may "
-        "also be variables, as for a node."
+        "The worker waits for the cluster to come up, and shuts down gracefully on SIGTERM or SIGINT. "
+        "Settings can also come from environment variables, such as CASTY_SEEDS."
     )
     worker.add_argument(
         "app",
         nargs="?",
         metavar="APP",
-        help="module:function; the function declares workers on a client",
+        help="setup function as module:function, called with a client to register workers",
     )
     _add_connection(worker)
     for name in ("event_loop", "log_level", "exit_on_eof"):
@@ -100,7 +107,7 @@ def _add_worker(worker: argparse.ArgumentParser) -> None:
 
 
 def _add_setting(parser: argparse.ArgumentParser, setting: Setting) -> None:
-    """A flag that is not given is None, so that the environment and the file can set it."""
+    """Add a setting's flag. It defaults to None so that the environment or config file can supply it."""
     match setting.default:
         case None if setting.name == "app":
             parser.add_argument(setting.name, nargs="?", metavar=setting.metavar, help=setting.help)
@@ -129,36 +136,38 @@ class _Join(argparse.Action):
 
 
 def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
-    """The commands for a running cluster."""
-    status = command("status", help="show the nodes of a cluster, and what is wrong with it")
+    """Add the commands that operate on a running cluster."""
+    status = command("status", help="show the cluster's nodes and diagnose problems")
     status.add_argument(
         "address", nargs="*", metavar="HOST:PORT", help="a node of the cluster, instead of --seeds"
     )
-    status.add_argument("--json", action="store_true", help="print the answers of all nodes as JSON")
+    status.add_argument("--json", action="store_true", help="print every node's status as JSON")
     how_long = status.add_mutually_exclusive_group()
-    how_long.add_argument("--watch", action="store_true", help="repeat it until it is interrupted")
+    how_long.add_argument("--watch", action="store_true", help="refresh until interrupted")
     how_long.add_argument(
-        "--restarted", metavar="NODE", help="wait until a deploy may go on after this member (0), or not (1)"
+        "--restarted",
+        metavar="NODE",
+        help="wait for a restarted member; exit with 0 if the rolling upgrade can continue, or 1 if not",
     )
     members = command("members", help="add, remove or replace the members of a cluster")
     changes = members.add_subparsers(dest="change", required=True)
-    add = changes.add_parser("add", help="give running nodes the log, and then a vote")
-    add.add_argument("--learner", action="store_true", help="only a copy of the log, without a vote")
-    replace = changes.add_parser("replace", help="put a running node in the place of a member")
-    replace.add_argument("old", help="the member")
+    add = changes.add_parser("add", help="add running nodes, which become voters once they catch up")
+    add.add_argument("--learner", action="store_true", help="add them as non-voting replicas")
+    replace = changes.add_parser("replace", help="replace a member with a running node")
+    replace.add_argument("old", help="id of the member to replace")
     replace.add_argument("new", nargs="?", help="the new node (default: the old one, with an empty directory)")
-    remove = changes.add_parser("remove", help="take members out of the cluster")
-    promote = changes.add_parser("promote", help="give learners a vote")
-    demote = changes.add_parser("demote", help="make learners of voters")
+    remove = changes.add_parser("remove", help="remove members from the cluster")
+    promote = changes.add_parser("promote", help="promote learners to voters")
+    demote = changes.add_parser("demote", help="demote voters to learners")
     for parser in (add, remove, promote, demote):
         parser.add_argument("node", nargs="+", help="a node id")
     for parser in (remove, demote):
-        parser.add_argument("--yes", action="store_true", help="do not ask if fewer voters may fail afterwards")
-    transfer = command("transfer", help="let another node lead")
-    transfer.add_argument("to", nargs="?", help="its node id (default: the one with the newest log)")
+        parser.add_argument("--yes", action="store_true", help="do not prompt before reducing fault tolerance")
+    transfer = command("transfer-leadership", help="make another voter the leader")
+    transfer.add_argument("to", nargs="?", help="id of the new leader (default: the most up-to-date voter)")
     backup = command("backup", help="save the state of a running cluster in a file")
     backup.add_argument("file")
-    backup.add_argument("--verify", action="store_true", help="only check the file, and show what it holds")
+    backup.add_argument("--verify", action="store_true", help="check an existing backup and summarize it")
     erase = command("erase", help="remove deleted data from the disks of all members")
     erase.add_argument("--timeout", type=float, default=300.0, help="seconds to wait for all members (300)")
     for parser in (add, replace, remove, promote, demote, transfer):
@@ -169,48 +178,50 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
 
 def _add_actors(actors: argparse.ArgumentParser) -> None:
     actions = actors.add_subparsers(dest="action", required=True)
-    listing = actions.add_parser("list", help="print the names of the actors of one class")
-    listing.add_argument("name", metavar="NAME", help="the name that `replicate` got")
-    listing.add_argument("--prefix", default="", help="only the keys that begin with this")
+    listing = actions.add_parser("list", help="list the stored actors of one type")
+    listing.add_argument("name", metavar="NAME", help="actor type, as passed to `replicate`")
+    listing.add_argument("--prefix", default="", help="only list keys with this prefix")
     show = actions.add_parser("show", help="print an actor's state, rows, timers, jobs and dead letters")
     show.add_argument("actor", metavar="NAME/KEY")
     top = actions.add_parser("top", help="print the busiest and the largest actors")
-    outbox = actions.add_parser("outbox", help="print the messages that wait and why, and the dead letters")
+    outbox = actions.add_parser("outbox", help="list undelivered messages and dead letters")
     change = outbox.add_mutually_exclusive_group()
-    change.add_argument("--retry", metavar="ID", help="send this dead letter again")
+    change.add_argument("--retry", metavar="ID", help="retry this dead letter")
     change.add_argument("--drop", metavar="ID", help="delete this dead letter, waiting message or timer")
-    change.add_argument("--retry-all", action="store_true", help="send all dead letters again")
+    change.add_argument("--retry-all", action="store_true", help="retry all dead letters")
     change.add_argument("--drop-all", action="store_true", help="delete all dead letters")
-    outbox.add_argument("--name", help="with these two: only those for the actors of this name")
-    outbox.add_argument("--prefix", help="with --name: only those for the keys that begin with this")
+    outbox.add_argument("--name", help="limit --retry-all or --drop-all to this receiving actor type")
+    outbox.add_argument("--prefix", help="with --name, only match actor keys with this prefix")
     jobs = actions.add_parser("jobs", help="count the jobs of each class, or print the oldest of one class")
     choice = jobs.add_mutually_exclusive_group()
-    choice.add_argument("name", nargs="?", metavar="CLASS", help="as the table names it, such as shop:Charge")
+    choice.add_argument("name", nargs="?", metavar="CLASS", help="job class, such as shop:Charge")
     choice.add_argument("--cancel", metavar="ID", help="prevent further attempts; the actor gets Failed")
-    choice.add_argument("--retry", metavar="ID", help="send this dead letter again as a job")
+    choice.add_argument("--retry", metavar="ID", help="retry this dead letter as a job")
     choice.add_argument("--drop", metavar="ID", help="delete this dead letter")
-    choice.add_argument("--retry-all", metavar="CLASS", help="send all dead letters of this class again")
+    choice.add_argument("--retry-all", metavar="CLASS", help="retry all dead letters of this class")
     choice.add_argument("--drop-all", metavar="CLASS", help="delete all dead letters of this class")
     delete = actions.add_parser("delete", help="delete actors with their rows and timers, as ctx.stop() does")
     delete.add_argument("actor", metavar="NAME/KEY", help="one actor; with --prefix, only a NAME")
-    delete.add_argument("--prefix", help="all actors of NAME whose keys begin with this; '' is all of them")
+    delete.add_argument("--prefix", help="delete all actors of type NAME with this key prefix; '' matches all")
     setting = actions.add_parser("set", help="replace one attribute of an actor, and print its old value")
     setting.add_argument("actor", metavar="NAME/KEY")
     setting.add_argument("attribute", metavar="ATTRIBUTE")
     setting.add_argument("value", metavar="VALUE", help="as in Python: 7, None, [1, 2], 'a', Decimal('1.5')")
-    setting.add_argument("--force", action="store_true", help="also if the old value has another type")
-    migrate = actions.add_parser("migrate", help="store all actors of a name again, as the present code does")
-    migrate.add_argument("name", metavar="NAME", help="the name that `replicate` got")
-    pause = actions.add_parser("pause", help="hold timers, sent messages and jobs; clients are still served")
-    resume = actions.add_parser("resume", help="end a pause")
+    setting.add_argument("--force", action="store_true", help="allow the value's type to change")
+    migrate = actions.add_parser("migrate", help="rewrite all actors of a type in the current schema")
+    migrate.add_argument("name", metavar="NAME", help="actor type, as passed to `replicate`")
+    pause = actions.add_parser("pause", help="pause timers, outbox messages and jobs; clients are still served")
+    resume = actions.add_parser("resume", help="resume paused timers, outbox messages and jobs")
     for parser in (pause, resume):
-        parser.add_argument("name", nargs="?", default="", metavar="NAME", help="that of `replicate` (all)")
-    leases = actions.add_parser("leases", help="print the leases that are held, or break one")
+        parser.add_argument("name", nargs="?", default="", metavar="NAME", help="actor type (default: all)")
+    leases = actions.add_parser("leases", help="list held leases, or revoke one")
     broken = leases.add_mutually_exclusive_group()
-    broken.add_argument("--break", dest="lease", metavar="NAME", help="free it now; its holder may still act")
-    broken.add_argument("--break-singleton", metavar="NAME", help="the same for the lease of this singleton")
+    broken.add_argument(
+        "--break", dest="lease", metavar="NAME", help="revoke this lease now; its holder may still be running"
+    )
+    broken.add_argument("--break-singleton", metavar="NAME", help="revoke this singleton's lease")
     for parser in (outbox, jobs, delete, leases):
-        parser.add_argument("--yes", action="store_true", help="do not ask before a deletion or a break")
+        parser.add_argument("--yes", action="store_true", help="do not prompt for confirmation")
     for parser in (listing, show, top, outbox, jobs, delete, setting, migrate, pause, resume, leases):
         parser.add_argument("--json", action="store_true", help="print JSON")
         parser.add_argument("--timeout", type=float, default=10.0, help="seconds to wait for a leader (10)")
@@ -218,44 +229,50 @@ def _add_actors(actors: argparse.ArgumentParser) -> None:
 
 
 def _add_connection(parser: argparse.ArgumentParser) -> None:
-    """The options that lead to a cluster. The environment and the file of a node have them, too."""
+    """Add the options for connecting to a cluster, which are shared with `casty node`."""
     for name in ("seeds", "cluster", *TLS_FILES, "config"):
         _add_setting(parser, SETTINGS[name])
-    parser.add_argument("--node-id", help="name for the connection (default: the certificate's, and a number)")
+    parser.add_argument(
+        "--node-id", help="id to connect as (default: the certificate's name plus a random suffix)"
+    )
 
 
 def _add_disaster_recovery(command: Callable[..., argparse.ArgumentParser]) -> None:
-    """The commands that make a new cluster from the files of an old one."""
-    restore = command("restore", help="begin a new cluster with a backup")
-    restore.add_argument("file", help="a file that `casty backup` has written")
+    """Add the commands that create a new cluster from a backup or a surviving data directory."""
+    restore = command("restore", help="create a new cluster from a backup")
+    restore.add_argument("file", help="a file written by `casty backup`")
     restore.add_argument("directory", help="the data directory of the new cluster's first node")
     restore.add_argument("--node-id", required=True, help="the id of that node")
     recover = command(
         "recover",
-        help="begin a new cluster with the directory of one node, after a majority is lost for good",
-        description="The last resort: makes a new cluster of one stopped node. Commands that only the other "
+        help="create a new cluster from one node's data after a permanent loss of quorum",
+        description="As a last resort, turn one stopped node into a new cluster. Writes that only the other "
         "nodes had are lost. Choose the node with the highest COMMIT in `casty status`. Never start the others "
         "with their old directories again. The old directory is kept.",
     )
-    recover.add_argument("directory", help="the data directory of a node that has ended")
-    recover.add_argument("--new-cluster", action="store_true", required=True, help="give up the old cluster")
-    recover.add_argument("--yes", action="store_true", help="do not ask")
+    recover.add_argument("directory", help="the data directory of a stopped node")
+    recover.add_argument("--new-cluster", action="store_true", required=True, help="abandon the old cluster")
+    recover.add_argument("--yes", action="store_true", help="do not prompt for confirmation")
 
 
 def _add_certificates(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("directory", help="for all files; the first call makes it, with an authority")
+    parser.add_argument(
+        "directory", help="output directory; created with a new certificate authority (CA) on first use"
+    )
     for option, value, text in (
         ("--member", "NAME", "node ids of members"),
-        ("--administrator", "NAME", "they may change the members, back up and spawn"),
-        ("--worker", "NAME", "they may take jobs, and do what clients may"),
-        ("--client", "NAME", "they may call actors and hold leases"),
-        ("--host", "HOST", "more names or addresses for each certificate; {name} stands for its name"),
+        ("--administrator", "NAME", "identities that may change membership, take backups and spawn actors"),
+        ("--worker", "NAME", "identities that may run jobs and act as clients"),
+        ("--client", "NAME", "identities that may call actors and hold leases"),
+        ("--host", "HOST", "extra DNS names or IP addresses; {name} expands to the certificate's name"),
     ):
         parser.add_argument(option, nargs="+", action="extend", default=[], metavar=value, help=text)
     parser.add_argument("--days", type=int, default=365, help="how long the certificates are valid (365)")
     step = parser.add_mutually_exclusive_group()
-    step.add_argument("--new-authority", action="store_true", help="add one to ca.pem; it signs from now on")
-    step.add_argument("--drop-old-authorities", action="store_true", help="keep only the newest one in ca.pem")
+    step.add_argument(
+        "--new-authority", action="store_true", help="add a new CA to ca.pem and sign with it from now on"
+    )
+    step.add_argument("--drop-old-authorities", action="store_true", help="keep only the newest CA in ca.pem")
 
 
 def _add_demo(demo: argparse.ArgumentParser) -> None:

@@ -1,4 +1,4 @@
-"""`Child`: a process that a command starts, reads and ends. A node among them prints a READY line."""
+"""Start, monitor and stop the subprocesses of `casty dev` and `casty demo`."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from typing import Any, Final
 from casty.cli import supervisor
 
 PIPE_SECONDS: Final = 1.0
-"""How long `ended` waits for the rest of the output. A grandchild may keep the pipe open."""
+"""How long to wait for remaining output after a process exits; a grandchild may keep the pipe open."""
 
 
 @contextlib.contextmanager
 def temporary_folder(prefix: str) -> Generator[Path]:
-    """A folder for children. After `kill -9` of this process, it is deleted when they have ended."""
+    """Create a temporary directory for subprocesses that is removed even if this process is killed."""
     with (temporary := tempfile.TemporaryDirectory(prefix=prefix)) as folder:
         command = ["/bin/sh", "-c", 'read -r _; command -p rm -rf -- "$0"', folder]
         with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as cleaner:
@@ -38,18 +38,23 @@ def temporary_folder(prefix: str) -> Generator[Path]:
 
 
 class Child(asyncio.SubprocessProtocol):
-    """One run of a program under a supervisor, so neither it nor a descendant outlives this process. `show`
-    gets each line of both outputs, except READY."""
+    """A supervised subprocess. Neither it nor its descendants outlive this process.
+
+    `show` is called with each line of stdout and stderr, except the READY line that a node prints on
+    startup.
+    """
 
     _transport: asyncio.SubprocessTransport
 
     def __init__(self, show: Callable[[str], None]) -> None:
         loop = asyncio.get_running_loop()
         self.ready: asyncio.Future[dict[str, Any] | None] = loop.create_future()
-        """The fields of the READY line; None if the process has ended without one."""
+        """Resolves to the fields of the READY line, or None if the process exits without printing one."""
         self.ended: asyncio.Future[int] = loop.create_future()
-        """The exit status, after all output; the negative number of a signal that has ended it. Descendants
-        may run on until `end`."""
+        """Resolves to the exit status, or the negated signal number, once all output has been read.
+
+        Descendants may keep running until `end` is called.
+        """
         self.pid = 0
         self._show = show
         self._rest = b""
@@ -61,7 +66,7 @@ class Child(asyncio.SubprocessProtocol):
     async def start(
         cls, command: Sequence[str], environment: Mapping[str, str], show: Callable[[str], None]
     ) -> Child:
-        """Raises OSError."""
+        """Start `command` under a supervisor. Raises OSError if it cannot be started."""
         own = {supervisor.COMMAND: json.dumps(command), "CASTY_EXIT_ON_EOF": "1", "PYTHONUNBUFFERED": "1"}
         _, child = await asyncio.get_running_loop().subprocess_exec(
             lambda: cls(show),
@@ -73,20 +78,19 @@ class Child(asyncio.SubprocessProtocol):
         try:
             await child._has_reported.wait()
             if not child.pid:
-                raise OSError(f"{command[0]} has not started: {' '.join(child._reports)}")
+                raise OSError(f"{command[0]} failed to start: {' '.join(child._reports)}")
         except BaseException:
             await child.end()
             raise
         return child
 
     async def end(self, number: signal.Signals = signal.SIGTERM) -> None:
-        """Sends SIGTERM or SIGKILL to the process and its descendants, and waits until all have ended. It kills
-        those that do not end in time."""
+        """Signal the process tree and wait for it to exit, escalating to SIGKILL after a grace period."""
         self.send(number)
         await self._is_gone.wait()
 
     def send(self, number: signal.Signals) -> None:
-        """As `end`, but does not wait."""
+        """Send SIGTERM or SIGKILL to the process tree without waiting."""
         pipe = self._transport.get_pipe_transport(0)
         assert isinstance(pipe, asyncio.WriteTransport)
         if not pipe.is_closing():
@@ -98,7 +102,7 @@ class Child(asyncio.SubprocessProtocol):
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
         if fd == 2:
-            self._note_reports(data)
+            self._on_supervisor_output(data)
             return
         *lines, self._rest = (self._rest + data).split(b"\n")
         for line in lines:
@@ -107,13 +111,13 @@ class Child(asyncio.SubprocessProtocol):
             else:
                 self._show(line.decode(errors="replace"))
 
-    def _note_reports(self, data: bytes) -> None:
+    def _on_supervisor_output(self, data: bytes) -> None:
         self._reports += data.decode(errors="replace").splitlines()
         if self._reports[0].isdecimal():
             self.pid = int(self._reports[0])
         self._has_reported.set()
         if self._status is not None:
-            asyncio.get_running_loop().call_later(PIPE_SECONDS, self._note_end)
+            asyncio.get_running_loop().call_later(PIPE_SECONDS, self._on_exit)
 
     @property
     def _status(self) -> int | None:
@@ -123,7 +127,7 @@ class Child(asyncio.SubprocessProtocol):
             case _:
                 return None
 
-    def _note_end(self) -> None:
+    def _on_exit(self) -> None:
         if self._rest:
             self._show(self._rest.decode(errors="replace"))
             self._rest = b""
@@ -140,6 +144,6 @@ class Child(asyncio.SubprocessProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport.close()
-        self._note_end()
+        self._on_exit()
         self._has_reported.set()
         self._is_gone.set()

@@ -1,7 +1,7 @@
 """Standard streams for all programs of the project: `casty`, `conformance`, `wire-dump`, and the scripts.
 
-An output may lack characters, be closed or full, or lose its reader. No program may end with a traceback
-because of this.
+An output stream may have a limited encoding, be closed or full, or lose its reader. None of these should
+crash a program with a traceback.
 
 The library and the suite do not import each other, so `conformance/console.py` is a symbolic link to this file.
 It must import only the standard library.
@@ -61,16 +61,16 @@ PLAIN: Final = {
     "░": ".",
     "\N{NO-BREAK SPACE}": " ",
 }
-"""ASCII equivalents of the characters in our texts."""
+"""ASCII fallbacks for the non-ASCII characters that the programs print."""
 _LOST: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EBADF))
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 
 def program[**P](main: Callable[P, int]) -> Callable[P, int]:
-    """Decorates `main`, which returns an exit status, so that it works with any standard streams.
+    """Decorate a `main` function so that it tolerates broken standard streams.
 
-    If the reader of standard output stops reading, the program ends quietly with its own status or 0. If the
-    output cannot be written, the program reports this and returns 74.
+    On a broken pipe, the program exits quietly with its own status or 0. On other write errors, it reports
+    the error and exits with status 74.
     """
 
     @wraps(main)
@@ -79,20 +79,21 @@ def program[**P](main: Callable[P, int]) -> Callable[P, int]:
         try:
             status = main(*args, **kwargs)
         except SystemExit as end:
-            if lost := _end():
+            lost = _flush_output()
+            if lost:
                 raise SystemExit(lost) from end
             raise
         except OSError as error:
             if not is_lost(error):
                 raise
-            return _end(error)
-        return _end() or status
+            return _flush_output(error)
+        return _flush_output() or status
 
     return run
 
 
 def complain(text: str) -> None:
-    """Prints to standard error. Ignores errors of the stream."""
+    """Print to standard error, ignoring write errors."""
     try:
         print(text, file=sys.stderr, flush=True)
     except OSError:
@@ -100,33 +101,31 @@ def complain(text: str) -> None:
 
 
 def is_lost(error: BaseException) -> bool:
-    """Whether a standard stream caused the error. Errors about other files have a file name."""
+    """Return whether the error came from a standard stream. Errors from other files carry a file name."""
     if isinstance(error, BrokenPipeError):
         return True
     return isinstance(error, OSError) and error.filename is None and error.errno in _LOST
 
 
 def is_coloured(choice: str = "auto", stream: TextIO | None = None) -> bool:
-    """Whether to colour standard output or another stream. "auto" means on a terminal, unless NO_COLOR is set
-    (no-color.org).
-    """
+    """Return whether to use color. "auto" enables it on a terminal unless NO_COLOR is set (no-color.org)."""
     return choice == "always" or (choice == "auto" and is_live(stream) and not os.environ.get("NO_COLOR"))
 
 
 def is_live(stream: TextIO | None = None) -> bool:
-    """Whether standard output or another stream is a terminal with escape sequences."""
+    """Return whether the stream (stdout by default) is a terminal that supports escape sequences."""
     return (stream or sys.stdout).isatty() and os.environ.get("TERM") != "dumb"
 
 
 def json_text(value: Any) -> str:
-    """The value as JSON on one line, with escapes for characters that standard output lacks."""
+    """Format a value as one line of JSON, escaping characters that standard output cannot encode."""
     is_unicode = codecs.lookup(sys.stdout.encoding or "ascii").name.startswith("utf")
     text = json.dumps(value, ensure_ascii=not is_unicode)
     return json.dumps(value) if is_unicode and _SURROGATE.search(text) else text
 
 
 def argument(text: str) -> str:
-    """A text from the command line as UTF-8 in any locale. Other bytes become `\\xff`."""
+    """Decode a command-line argument as UTF-8 in any locale, escaping invalid bytes."""
     try:
         return os.fsencode(text).decode("utf-8", "backslashreplace")
     except UnicodeEncodeError:
@@ -137,22 +136,23 @@ def _prepare() -> None:
     for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         stream: Any = getattr(sys, name)
         if stream is None:
-            setattr(sys, name, _nowhere(descriptor))
+            setattr(sys, name, _open_null_stream(descriptor))
         elif descriptor and hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="casty.plain")
 
 
-def _nowhere(descriptor: int) -> Any:
-    """Replaces a stream that was closed before the program started. It takes the stream's descriptor, because
-    otherwise the next file to be opened would get it, and with it the output of child processes.
+def _open_null_stream(descriptor: int) -> Any:
+    """Open the null device in place of a standard stream that was closed at startup.
+
+    Otherwise the next file opened would reuse the descriptor and receive the output of child processes.
     """
     opened = os.open(os.devnull, os.O_RDWR)
     os.set_inheritable(opened, opened == descriptor)
     return open(opened, "w" if descriptor else "r", encoding="utf-8", errors="casty.plain")
 
 
-def _end(failure: OSError | None = None) -> int:
-    """Flushes standard output. Returns 74 if that fails, but 0 if only the reader is gone."""
+def _flush_output(failure: OSError | None = None) -> int:
+    """Flush standard output. Return 74 on a write error other than a broken pipe, and 0 otherwise."""
     try:
         sys.stdout.flush()
     except OSError as error:
@@ -165,7 +165,7 @@ def _end(failure: OSError | None = None) -> int:
 
 
 def _mute() -> None:
-    """Redirects broken streams to the null device, so that the interpreter can end."""
+    """Redirect broken streams to the null device, so that the interpreter can exit cleanly."""
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -176,13 +176,13 @@ def _mute() -> None:
 
 
 def _in_ascii(error: UnicodeError) -> tuple[str, int]:
-    """The error handler: replaces a character by its equivalent, or by its number."""
+    """Replace unencodable characters with ASCII fallbacks or escape sequences."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
-    return "".join(map(_instead, error.object[error.start : error.end])), error.end
+    return "".join(map(_ascii_fallback, error.object[error.start : error.end])), error.end
 
 
-def _instead(character: str) -> str:
+def _ascii_fallback(character: str) -> str:
     if character in PLAIN:
         return PLAIN[character]
     number = ord(character)

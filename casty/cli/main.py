@@ -13,7 +13,7 @@ from casty.cli.exit_status import EXIT_INTERRUPTED, EXIT_UNSUPPORTED
 
 @program
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs the command line and returns its exit status."""
+    """Run the command line and return its exit status."""
     parsed = parse(arguments)
     try:
         return _run(parsed)
@@ -22,7 +22,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _run(parsed: argparse.Namespace) -> int:
-    """Each command loads only what it needs."""
+    """Dispatch to a subcommand, importing it lazily to keep startup fast."""
     if parsed.command == "node":
         from casty.cli.node.run import run_node
 
@@ -41,7 +41,7 @@ def _run(parsed: argparse.Namespace) -> int:
         return run_demo(parsed)
     if parsed.command == "certificates":
         if find_spec("cryptography") is None:
-            complain("casty certificates needs the package cryptography: pip install 'casty[certificates]'")
+            complain("casty certificates needs the package cryptography: pip install cryptography")
             return EXIT_UNSUPPORTED
         from casty.cli.admin.certificates import run_certificates
 

@@ -1,12 +1,12 @@
-"""The program between a `Child` and its command. It ends all descendants, also after `kill -9` of its parent.
+"""A wrapper process that stops a command and all its descendants, even if its own parent is killed.
 
 It runs as a script, in a session of its own, and imports only the standard library, so it starts fast.
 
-- The variable `COMMAND` holds the command as JSON. As arguments, it would match a user's `pkill -f`.
-- Each byte of the standard input is a signal for all descendants. The end of the input means SIGTERM.
-- The standard error gets two lines: the process id of the command, and later its exit status.
-- It ends when no descendant is left. Linux makes it the parent of each orphan, so it finds them all. On
-  other systems it finds the process group of the command.
+- The command arrives as JSON in an environment variable, so that `pkill -f` does not match the supervisor.
+- Each byte on standard input is a signal number to send to all descendants. EOF means SIGTERM.
+- Two lines are written to standard error: the command's process id, and later its exit status.
+- The supervisor exits once no descendants remain. On Linux it adopts orphans, so it finds them all. On
+  other systems it tracks only the command's process group.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from typing import Final
 
 COMMAND: Final = "SUPERVISED_COMMAND"
 STOP_SECONDS: Final = 15.0
-"""From SIGTERM to SIGKILL. Longer than the actors of a node have by default."""
+"""Grace period between SIGTERM and SIGKILL. It exceeds a node's default shutdown timeout."""
 _POLL_SECONDS: Final = 0.05
 _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def _adopt_orphans() -> bool:
-    """False if this system cannot do that."""
+    """Become the parent of orphaned descendants. Return False if the platform does not support this."""
     is_linux = os.path.exists("/proc/self/stat") and os.uname().sysname == "Linux"
     return is_linux and ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1), 0, 0, 0) == 0
 
@@ -88,7 +88,7 @@ class _Supervisor:
                 self._end(self._deadline)
 
     def _reap(self) -> bool:
-        """Whether a descendant is left."""
+        """Reap exited children and return whether any descendants remain."""
         try:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._process.pid:

@@ -32,7 +32,7 @@ STEP = re.compile(
     r"(?:<!-- test: (?P<event>\w+) (?P<machines>[\w ]+) -->\n)?```console\n(?P<commands>.*?)```", re.DOTALL
 )
 COMMAND = re.compile(r"^(?P<machine>n\d)?\$ (?P<line>.*)\n(?P<output>(?:(?!(?:n\d)?\$ ).*\n)*)", re.MULTILINE)
-QUESTION = re.compile(r"( to go on: )(\w*\n)?")
+QUESTION = re.compile(r"( to continue: )(\w*\n)?")
 
 APPLICATION = """
 from casty import ReplicatedActor

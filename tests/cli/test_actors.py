@@ -20,7 +20,7 @@ import pytest
 
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table, Timer
 from casty.cli.admin.actors import run_actors
-from casty.cli.admin.status import look, shown
+from casty.cli.admin.status import fetch_report, format_report
 from casty.cli.arguments import parse
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError
 from casty.monitoring.report import OUTBOX_SECONDS
@@ -221,7 +221,7 @@ async def test_dropping_a_dead_letter_twice_leaves_its_timer(
     (letter,) = (await outbox(system))["letters"]
     await cluster.kill(await cluster.leader())
     await cluster.leader()
-    assert "is dropped" in await casty(system, f"casty actors outbox --drop {letter['id']}")
+    assert "was dropped" in await casty(system, f"casty actors outbox --drop {letter['id']}")
     for op in ("drop", "retry"):
         with pytest.raises(ChangeRefusedError, match="has the id"):
             await casty(system, f"casty actors outbox --{op} {letter['id']}")
@@ -242,7 +242,7 @@ async def test_a_change_without_an_answer_is_not_called_refused(
     monkeypatch.setattr(AdminService, "_change", lose_answer)
     await tell(system, "event/a", Hold("ann"), Pay(1))
     (waiting,) = (await outbox(system))["channels"]
-    with pytest.raises(CommitUncertainError, match="may have done it"):
+    with pytest.raises(CommitUncertainError, match="may have taken effect"):
         await casty(system, f"casty actors outbox --drop {waiting['id']}")
     assert (await outbox(system))["waiting"] == 0
 
@@ -252,8 +252,8 @@ async def test_the_status_says_when_the_outbox_needs_attention(system: Distribut
     """Its exit status stays 0, because a deploy that waits for it may be the remedy."""
 
     async def status() -> str:
-        report = await look(system)
-        text = shown(report, "")
+        report = await fetch_report(system)
+        text = format_report(report, "")
         assert report.summary()["outbox"]["needs_attention"] == ("attention" in text)
         return text
 
@@ -267,4 +267,4 @@ async def test_the_status_says_when_the_outbox_needs_attention(system: Distribut
     await tell(system, "event/a", 1.0)
     await asyncio.sleep(2)
     assert "0 waiting messages and 1 dead letter. It needs attention" in await status()
-    assert (await look(system)).exit_status == 0
+    assert (await fetch_report(system)).exit_status == 0

@@ -228,7 +228,7 @@ def test_verify_refuses_every_other_file(tmp_path: Path, capsys: pytest.CaptureF
         (b"a letter\n" * 100, "no backup"),
         *((good[:size], "no backup") for size in range(0, len(good), 17)),
         *((good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :], "damaged") for at in (0, 40, len(good) - 1)),
-        *((backup_of(path, store), "but its content is not") for store in invalid),
+        *((backup_of(path, store), "but the content is invalid") for store in invalid),
     ]:
         path.write_bytes(content)
         assert main(["backup", "--verify", str(path)]) == 78

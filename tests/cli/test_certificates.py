@@ -58,8 +58,8 @@ def test_mistakes_are_explained(
     (tmp_path / "both.pem").write_bytes((tmp_path / "n1.key").read_bytes())
     (tmp_path / "other.key").write_text("nonsense")
     for folder, words, status, text in (
-        (tmp_path, "--member a --client a", 64, "each name once"),
-        (tmp_path, "--member ca", 64, "neither ca"),
+        (tmp_path, "--member a --client a", 64, "names must be unique"),
+        (tmp_path, "--member ca", 64, "not 'ca' or 'authorities'"),
         (tmp_path, "--member ../a", 64, "a name is"),
         (tmp_path, "--days 0", 64, "--days is 0"),
         (tmp_path, "--member both", 64, "never overwritten"),
@@ -70,7 +70,7 @@ def test_mistakes_are_explained(
     (tmp_path / "authorities").rename(tmp_path / "away")
     assert (make(tmp_path, "--member n1"), "put it back" in capsys.readouterr().err) == (64, True)
     monkeypatch.setattr("casty.cli.main.find_spec", lambda name: None)
-    assert (make(tmp_path, ""), "casty[certificates]" in capsys.readouterr().err) == (127, True)
+    assert (make(tmp_path, ""), "pip install cryptography" in capsys.readouterr().err) == (127, True)
 
 
 @pytest.mark.extended
@@ -87,7 +87,7 @@ async def test_the_commands_obey_the_roles(tmp_path: Path, monkeypatch: pytest.M
     async with node(tmp_path, *ALONE, *tls("n1"), "--tls-check-node-id") as n1:
         await n1.ready()
         await casty_until(0, "status", n1.listen, *tls("web"))
-        monkeypatch.setattr("casty.cli.admin.certificates.EARLY", timedelta(6))
+        monkeypatch.setattr("casty.cli.admin.certificates.BACKDATE", timedelta(6))
         assert make(folder, "--member n1 --days 1") == 0
         status = await casty_until(1, "status", n1.listen, *tls("web"))
         assert "n1 needs a new certificate. It has a TLS certificate that expires in" in status.out

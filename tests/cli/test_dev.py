@@ -59,7 +59,7 @@ while True:
     time.sleep(0.1)
 """
 MISTAKES = [
-    ("shop.py", "", 64, "an application is module:function"),
+    ("shop.py", "", 64, "APP must be module:function"),
     ("shop.py:setup", "", 64, "such as shop:setup for shop.py"),
     ("absent.inner:setup", "", 64, "there is no module 'absent.inner'"),
     ("shop:other", "", 64, "shop.py has no function 'other'"),
@@ -72,12 +72,17 @@ MISTAKES = [
         "shop:setup",
         "import absent",
         70,
-        "No module named 'absent'\ncasty node: the import of 'shop' has failed",
+        "No module named 'absent'\ncasty node: failed to import 'shop'",
     ),
     ("shop:setup", "async def setup(system): open('absent')", 70, "in setup\n"),
     ("shop:setup", "async def setup(system): await system.wait_ready()", 70, "needs a started node"),
-    ("shop:setup", "def setup(system): raise SystemExit(0)", 70, "SystemExit: 0\ncasty node: shop:setup has"),
-    ("shop:setup", "raise SystemExit('no URL')", 70, "SystemExit: no URL\ncasty node: the import"),
+    (
+        "shop:setup",
+        "def setup(system): raise SystemExit(0)",
+        70,
+        "SystemExit: 0\ncasty node: shop:setup failed",
+    ),
+    ("shop:setup", "raise SystemExit('no URL')", 70, "SystemExit: no URL\ncasty node: failed to import"),
 ]
 
 
@@ -161,17 +166,17 @@ def test_the_commands_stop_start_and_deploy_nodes(shop: Path) -> None:
         assert asyncio.run(get(page, "/browse?view=actors"))[0] == 200
         run.say("", "the cluster is ready")
         for wrong, words in {
-            "dance": "is no command",
+            "dance": "is not a command",
             "kill n9": "no node 'n9'",
-            "start": "runs already",
+            "start": "already running",
         }.items():
             run.say(wrong, words)
         run.say("kill", "was killed")
         run.say("stop", "has stopped")
-        run.say("kill", "no node leads; name one")
+        run.say("kill", "there is no leader; name a node")
         run.say("status", "it accepts no commands")
         shop.write_text(SHOP + "raise ValueError('a typo')")
-        run.say("start", "ValueError: a typo", "has not started")
+        run.say("start", "ValueError: a typo", "failed to start")
         shop.write_text(SHOP + "import logging; logging.getLogger('shop').info('version two')")
         run.say("start", "is ready")
         run.say("restart", *(f"n{number} has stopped" for number in (1, 2, 3)), "INFO version two")
@@ -185,13 +190,13 @@ def test_the_commands_stop_start_and_deploy_nodes(shop: Path) -> None:
 def test_the_last_command_or_a_failed_one_ends_the_run_with_its_status(shop: Path) -> None:
     shop.with_name("ask.py").write_text(ASK)
     with dev("--run", "sh -c 'sleep 600 &'", "--run", "sleep 600", "--run", "python ask.py") as run:
-        assert "dev | run3 has ended with status 7" in run.process.communicate()[0]
+        assert "dev | run3 exited with status 7" in run.process.communicate()[0]
         assert run.process.returncode == 7
         assert not strays_of(run.mark)
     with dev("--run", "sh -c 'exit 3'", "--run", "sleep 600") as run:
         assert run.process.wait(60) == 3
     with dev("--port=65533", "--http=65533") as run:
-        assert "n1 has not started" in run.process.communicate()[0]
+        assert "n1 failed to start" in run.process.communicate()[0]
         assert run.process.returncode == 1
 
 
@@ -273,7 +278,7 @@ def test_dev_is_a_background_job_of_a_terminal(shop: Path) -> None:
         os.close(tty)
         run = Dev(shell, mark, keys, screen)
         run.say(f"stty tostop; {shlex.join(DEV)} --run 'sh -c \"sleep 1; echo $((6*7)); sleep 600\"' &", " 42")
-        run.say("fg\ndance", "is no command")
+        run.say("fg\ndance", "is not a command")
         run.say("quit\necho status $?", "status 130")
         shell.kill()
         shell.wait()
@@ -300,4 +305,4 @@ def test_dev_names_the_variables_that_its_nodes_inherit(shop: Path, monkeypatch:
     monkeypatch.setenv("CASTY_TLS_CERT", "n1.pem")
     monkeypatch.setenv("CASTY_SEEDS", "10.0.0.1:8001")
     with dev() as run:
-        run.say("", "from your environment: CASTY_TLS_CERT\n", "n1 has not started")
+        run.say("", "from your environment: CASTY_TLS_CERT\n", "n1 failed to start")

@@ -23,7 +23,7 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
 )
-from casty.cli.admin.status import look, shown
+from casty.cli.admin.status import fetch_report, format_report
 from casty.metrics import Collector
 from casty.monitoring.report import UNATTENDED_SECONDS
 from casty.replicated.jobs import queue_view
@@ -117,8 +117,8 @@ async def jobs(system: DistributedActorSystem, name: str) -> Any:
 
 async def findings(system: DistributedActorSystem) -> list[str]:
     """What `casty status` says about jobs. They never change its exit status, so a deploy can go on."""
-    report = await look(system)
-    found = [line for line in shown(report, "").splitlines() if "shop:" in line and "casty" not in line]
+    report = await fetch_report(system)
+    found = [line for line in format_report(report, "").splitlines() if "shop:" in line and "casty" not in line]
     assert report.exit_status == 0
     assert len(found) == sum(each["needs_attention"] for each in report.summary()["jobs"].values())
     return found
@@ -131,7 +131,7 @@ async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
         return re.sub(r"[-0-9a-f]{36}|\S+Z|\d+\.\d+|\d+ attempts|(?<=min)  +\d+| ", "", text)
 
     system = await cluster.start(1, setup)
-    assert await casty(system, "casty actors jobs") == "No job was enqueued so far.\n"
+    assert await casty(system, "casty actors jobs") == "No jobs have been enqueued yet.\n"
     name_jobs(system)
     system.worker(Charge, charge)
     system.worker(Mail, mail)
@@ -249,7 +249,7 @@ async def test_a_failed_job_is_sent_again_with_its_id_or_dropped(cluster: Cluste
     assert [after[key] for key in ("jobs", "letters", "dead", "attempts", "failures")] == [[], [], 0, 3, 2]
     assert store_of(cluster.systems[await cluster.leader()]).data.count(b"j") == 0
     for name in (first["id"], first["id"][1:], "nonsense"):
-        with pytest.raises(ChangeRefusedError, match="no open job has the id"):
+        with pytest.raises(ChangeRefusedError, match="no unfinished job has the id"):
             await casty(system, f"casty actors jobs --cancel {name}")
 
 
@@ -269,7 +269,7 @@ async def test_a_job_without_a_report_ends_at_its_deadline(cluster: Cluster) -> 
     assert (job["phase"], job["attempts"]) == ("running", 1)
     (timer,) = json.loads(await casty(system, "casty actors show $jobs/shop:Mail --json"))["timers"]
     for command, why in (
-        (f"jobs --drop {job['id']}", "only --cancel"),
+        (f"jobs --drop {job['id']}", "use --cancel"),
         (f"outbox --drop {timer['id']}", "has the id"),
     ):
         with pytest.raises(ChangeRefusedError, match=why):
@@ -277,7 +277,7 @@ async def test_a_job_without_a_report_ends_at_its_deadline(cluster: Cluster) -> 
     await cluster.advance(minutes=2)
     after = await jobs(system, "Mail")
     assert [after[key] for key in ("jobs", "age", "failing", "dead")] == [[], 0, 0, 1]
-    with pytest.raises(ChangeRefusedError, match="no open job"):
+    with pytest.raises(ChangeRefusedError, match="no unfinished job"):
         await casty(system, f"casty actors jobs --cancel {job['id']}")
 
 

@@ -65,7 +65,7 @@ BAD: dict[str, tuple[list[str], str]] = {
         ["--election-timeout", "0.3"],
         "the default heartbeat_interval must be less than --election-timeout, not 0.3 s and 0.3 s",
     ),
-    "log level": (["CASTY_LOG_LEVEL=loud"], "CASTY_LOG_LEVEL: a log level is one of debug, info"),
+    "log level": (["CASTY_LOG_LEVEL=loud"], "CASTY_LOG_LEVEL: the log level must be one of debug, info"),
     "snapshots": (["--snapshot-every", "-1"], "--snapshot-every must be a whole number from 0"),
     "entry to skip": (
         ["--skip-entries", "5:x"],
@@ -78,16 +78,16 @@ BAD: dict[str, tuple[list[str], str]] = {
     ),
     "event loop": (
         ["CASTY_EVENT_LOOP=trio"],
-        "CASTY_EVENT_LOOP: an event loop is one of auto, uvloop, asyncio",
+        "CASTY_EVENT_LOOP: the event loop must be one of auto, uvloop, asyncio",
     ),
     "seed": (["CF_SEED=many"], "CF_SEED must be a whole number from"),
     "a certificate alone": (
         ["--tls-cert", "{}/a", "CF_TLS_CA={}/c"],
-        "tls_cert, tls_key, tls_ca belong together: tls_key missing",
+        "tls_cert, tls_key, tls_ca must be set together: tls_key missing",
     ),
     "nothing to check names with": (
         ["--tls-check-node-id"],
-        "tls_cert, tls_key, tls_ca belong together: tls_cert, tls_key, tls_ca missing",
+        "tls_cert, tls_key, tls_ca must be set together: tls_cert, tls_key, tls_ca missing",
     ),
     "no such certificate": (
         ["--tls-cert", "{}/a", "--tls-key", "{}/b", "--tls-ca", "{}/c"],
@@ -95,8 +95,8 @@ BAD: dict[str, tuple[list[str], str]] = {
     ),
     "check of names": (["CF_TLS_CHECK_NODE_ID=yes"], "CF_TLS_CHECK_NODE_ID must be 0 or 1, not 'yes'"),
     "end of file": (["CF_EXIT_ON_EOF=yes"], "CF_EXIT_ON_EOF must be 0 or 1, not 'yes'"),
-    "no file": (["--config", "{}/none"], "{}/none must be a file that can be read: No such file"),
-    "a directory for a file": (["CF_CONFIG={}"], "{} must be a file that can be read: Is a directory"),
+    "no file": (["--config", "{}/none"], "{}/none must be a readable file: No such file"),
+    "a directory for a file": (["CF_CONFIG={}"], "{} must be a readable file: Is a directory"),
 }
 
 BAD_FILES: dict[str, tuple[bytes | object, str]] = {

@@ -1,4 +1,4 @@
-"""`casty members` and `casty transfer` look at the cluster before they change it."""
+"""`casty members` and `casty transfer-leadership` look at the cluster before they change it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from casty import ChangeRefusedError
 from casty.cli.admin.members import change_members, loss_of_tolerance, transfer
-from casty.cli.admin.status import look
+from casty.cli.admin.status import fetch_report
 from casty.cli.arguments import parse
 from casty.monitoring.report import Report
 from casty.testing import Cluster
@@ -51,7 +51,7 @@ async def test_a_vote_is_only_taken_after_a_yes(
             await change_members(system, arguments)
     else:
         await change_members(system, arguments)
-    assert (await look(system)).voters[1] == voters
+    assert (await fetch_report(system)).voters[1] == voters
 
 
 async def test_a_command_that_cannot_reach_the_leader_says_that_nothing_was_done(virtual_time: None) -> None:
@@ -60,4 +60,10 @@ async def test_a_command_that_cannot_reach_the_leader_says_that_nothing_was_done
     await system.transfer_leadership("n1")
     nodes.computers.network.cut(ADDRESS, nodes.computers.hosts[0].address)
     with pytest.raises(ChangeRefusedError, match="cannot reach the leader, n1"):
-        await transfer(system, parse(["transfer", "n2"]))
+        await transfer(system, parse(["transfer-leadership", "n2"]))
+
+
+def test_old_transfer_command_fails_with_its_new_name(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="64"):
+        parse(["transfer", "n2"])
+    assert "renamed to 'transfer-leadership'" in capsys.readouterr().err

@@ -36,11 +36,11 @@ async def test_what_is_wrong_is_said_and_changes_nothing(tmp_path: Path) -> None
         for arguments, status, text in (
             (("members", "add", "n9", "--timeout", "0.2"), 1, "n9 is not connected to n1, which leads. Check"),
             (("members", "remove", "n1"), 1, "the cluster would have 0 voters"),
-            (("members", "remove", "n9"), 1, "n9 is no member; the members are n1"),
-            (("members", "replace", "n9", "n1"), 1, "n9 is no member"),
+            (("members", "remove", "n9"), 1, "n9 is not a member; the members are n1"),
+            (("members", "replace", "n9", "n1"), 1, "n9 is not a member"),
             (("members", "add", "n 1"), 64, "a node id is 1 to 64"),
-            (("transfer", "n9"), 1, "n9 is no member"),
-            (("transfer", "--timeout", "-1"), 64, "timeout"),
+            (("transfer-leadership", "n9"), 1, "n9 is not a member"),
+            (("transfer-leadership", "--timeout", "-1"), 64, "timeout"),
             (("backup", str(tmp_path / "none" / "file")), 74, "No such file or directory"),
             (("backup", str(tmp_path / "pipe")), 64, "expected a new file"),  # nor does it replace /dev/null
             (("backup", str(tmp_path / "notes")), 64, "expected a new file or an older backup"),
@@ -76,7 +76,7 @@ async def test_a_node_without_operations_can_take_over(tmp_path: Path) -> None:
             await n2.ready()
             while "n1    leader" not in (await casty("status", n1.listen)).out:
                 pass
-            done = await casty("transfer", "n2", "--seeds", n1.listen)
+            done = await casty("transfer-leadership", "n2", "--seeds", n1.listen)
             assert (done.status, done.out, done.err) == (0, "n2 leads\n", "")
 
 
@@ -94,7 +94,7 @@ async def test_a_learner_gets_a_vote_and_loses_it(tmp_path: Path) -> None:
                 assert (done.status, done.err) == (0, ""), done
                 assert f"\nn2    {role} " in done.out
             done = await casty("members", "replace", "n2", "n1", *seeds)  # that would take the vote of n1
-            assert (done.status, "n1 is a member already" in done.err) == (1, True)
+            assert (done.status, "n1 is already a member" in done.err) == (1, True)
 
 
 @pytest.mark.extended
@@ -112,7 +112,7 @@ async def test_no_command_acts_on_one_of_two_clusters(tmp_path: Path) -> None:
         )
         assert f"has a leader, and is at entry 1: x1 ({x1.listen})" in done.out
         assert json.loads((await casty("status", "--json", *seeds)).out)["leader"] is None
-        for command in (("backup", str(tmp_path / "file")), ("members", "add", "x1"), ("transfer",)):
+        for command in (("backup", str(tmp_path / "file")), ("members", "add", "x1"), ("transfer-leadership",)):
             done = await casty(*command, *seeds)
             assert (done.status, "nothing was done. The nodes belong to 2" in done.err) == (1, True)
         assert not (tmp_path / "file").exists()

@@ -24,7 +24,7 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
 )
-from casty.cli.admin.status import look, shown
+from casty.cli.admin.status import fetch_report, format_report
 from casty.errors import ActorNotFoundError, ChangeRefusedError, SerializationError, StoreFullError
 from casty.monitoring import metrics
 from casty.replicated.admin import repairs
@@ -203,7 +203,7 @@ async def test_set_refuses_a_wrong_value(cluster: Cluster, system: DistributedAc
         ("it/a rows {}", ChangeRefusedError, "is a Table"),
         ("it/a value \"'2'\"", ChangeRefusedError, "value is 1, and '2' has another type"),
         ("it/a value True", ChangeRefusedError, "another type"),
-        ("it/a value ann", ValueError, "needs quotes"),
+        ("it/a value ann", ValueError, "Quote strings twice"),
         ("'$lease/a' token 1", SerializationError, "not the name of replicated actors"),
     ):
         with pytest.raises(error, match=text):
@@ -241,13 +241,13 @@ async def test_a_pause_holds_timers_and_messages_through_a_failover(
         await ask(system, address, note("client"))
     other = ["sent", "timer", "client"] if name else ["client"]
     assert [await ask(system, each, NOTES) for each in addresses] == [["client"], ["client"], other]
-    report, parts = await look(system), node_parts(await leader_of(cluster))
-    assert f"casty actors resume {name}".strip() in shown(report, "")
-    assert "attention" not in shown(report, "")
+    report, parts = await fetch_report(system), node_parts(await leader_of(cluster))
+    assert f"casty actors resume {name}".strip() in format_report(report, "")
+    assert "attention" not in format_report(report, "")
     assert "its receiver is paused" in await casty(system, "casty actors outbox")
     metrics.measure(parts.node.registry, parts)
     assert metrics.of_node(parts)["paused"] == {"*": 0} | {name or "*": 1}
-    with pytest.raises(ChangeRefusedError, match="another pause"):
+    with pytest.raises(ChangeRefusedError, match="a different pause"):
         await casty(system, f"casty actors resume {'' if name else 'it'}")
     await casty(system, f"casty actors resume {name}")
     await asyncio.sleep(0.1)
@@ -304,7 +304,7 @@ async def test_no_worker_takes_a_held_job(cluster: Cluster, system: DistributedA
     assert store.revision == revision
     assert sent == ["running", *["free"] * 2 * bool(name)]
     assert await ask(system, "a/running", 0) == 0
-    assert not any(figures["needs_attention"] for figures in (await look(system)).jobs.values())
+    assert not any(figures["needs_attention"] for figures in (await fetch_report(system)).jobs.values())
     await casty(system, f"casty actors resume {name}")
     await asyncio.sleep(2)
     assert [await ask(system, each, 0) for each in ("a/running", "a/held", "b/free")] == [1, 301, 2]
@@ -331,7 +331,7 @@ async def test_dead_letters_are_sent_again_and_dropped_in_bulk(
     for address in ("it/a1", "it/a2", "it/b", "it-2/a"):
         await ask(system, address, do(start))
     await asyncio.sleep(1)
-    assert await casty(system, "casty actors outbox --retry-all") == "20 dead letters sent again\n"
+    assert await casty(system, "casty actors outbox --retry-all") == "20 dead letters queued for retry\n"
     await ask(system, "it/a1", ADD)
     assert "10 dead letters" in await casty(system, "casty actors outbox --retry-all --name it --prefix a")
     assert await ask(system, "it/a1", NOTES) == [0, 1, 2, 3, 4]
@@ -374,7 +374,7 @@ async def test_the_next_holder_of_a_broken_lease_has_a_higher_token(
     await until(lambda: tokens)
     began = now()
     assert re.search(rf"report +\S+ +{tokens[0]} +100 s", await casty(system, "casty actors leases"))
-    assert "Two holders may act" in await casty(system, "casty actors leases --break report --yes")
+    assert "Two holders may be active" in await casty(system, "casty actors leases --break report --yes")
     async with cluster.connect() as client, client.lease("report", timeout=1) as lease:
         assert lease.token > tokens[0]
         again = {"op": "break", "name": "report", "token": tokens[0]}

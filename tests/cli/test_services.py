@@ -69,11 +69,11 @@ async def test_an_invalid_request_is_definitely_without_effect() -> None:
             ({}, "op must be one of put"),
             ({"op": "fly"}, "not 'fly'"),
             ({"op": "put", "key": "k"}, "put needs value"),
-            ({"op": "put", "key": 1, "value": 1}, "a key is a str, not int"),
+            ({"op": "put", "key": 1, "value": 1}, "the key must be a str, not int"),
             ({"op": "put", "key": "k", "value": []}, "value must be nil"),
             (
                 {"op": "put", "key": "k", "value": msgpack.ExtType(13, b"\x01" + bytes(8))},
-                "does not fit 64 bits",
+                "does not fit in 64 bits",
             ),
         ):
             answer = await kv(peer, **request)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from casty import CommitUncertainError, DistributedActorSystem
-from casty.cli.admin.status import look, shown, wait_for_restart
+from casty.cli.admin.status import fetch_report, format_report, wait_for_restart
 from casty.errors import ChangeRefusedError
 from casty.monitoring.report import State
 from casty.network.duplicate_ids import FORGET_SECONDS
@@ -40,7 +40,7 @@ async def system(cluster: Cluster) -> DistributedActorSystem:
     """The test's own node, beside three members of which n1 leads."""
     system = await cluster.start(3, Members(Faulty))
     await system.transfer_leadership("n1")
-    assert (await look(system)).exit_status == 0
+    assert (await fetch_report(system)).exit_status == 0
     return system
 
 
@@ -57,7 +57,7 @@ def test_seeds_with_other_addresses_than_the_nodes_do_not_disturb(seed: int) -> 
         for number in range(3):
             async with DistributedActorSystem(ADDRESS, 0, seeds, member=False, node_id=f"c{number}") as system:
                 await system.lookup("$cluster")
-                report = await look(system)
+                report = await fetch_report(system)
                 assert (report.exit_status, report.relays) == (0, {})
 
     run(main, seed=seed)
@@ -70,12 +70,12 @@ async def test_nodes_that_only_the_command_cannot_reach_are_asked_through_anothe
     for node in ("n1", "n2"):
         cluster.computers.network.cut(ADDRESS, host_of(cluster, node).address)
     for _ in range(3):  # also when the command has given up its connections
-        report = await look(system)
+        report = await fetch_report(system)
         assert (report.exit_status, report.leader, report.relays) == (0, "n1", {"n1": "n3", "n2": "n3"})
         await asyncio.sleep(3)
-    assert f"This command cannot reach n1 at 127.1.1.1:{PORT}, so n3 has asked it." in shown(report, "")
+    assert f"This command cannot reach n1 at 127.1.1.1:{PORT}, so n3 has asked it." in format_report(report, "")
     await cluster.kill("n2")
-    report = await look(system)
+    report = await fetch_report(system)
     assert (report.exit_status, report.troubles) == (1, {"n2": State.AWAY})
 
 
@@ -85,26 +85,26 @@ async def test_members_that_cannot_reach_each_other_are_cut_off(
     """They elect no leader, and no disk is lost."""
     cluster.partition(["n1", "n2"], ["n3"])
     await asyncio.sleep(2.5)  # the connections have not ended yet
-    report = await look(system)
+    report = await fetch_report(system)
     assert (report.exit_status, report.troubles) == (1, {"n3": State.CUT_OFF})
     cluster.partition(["n1"], ["n2"])
     await asyncio.sleep(10)
-    report = await look(system)
+    report = await fetch_report(system)
     assert (report.exit_status, {*report.troubles.values()}) == (2, {State.CUT_OFF})
-    assert "it accepts no commands" in shown(report, "")
-    assert "recover" not in shown(report, "")
+    assert "it accepts no commands" in format_report(report, "")
+    assert "recover" not in format_report(report, "")
 
 
 async def test_a_disk_that_hangs_is_named(cluster: Cluster, system: DistributedActorSystem) -> None:
     """Also if the write has only just begun. Its member does not count for a majority."""
     host_of(cluster, "n3").disk.stalled_until = cluster.computers.clock.now + 20
     await commit(cluster, "a")
-    report = await look(system)
+    report = await fetch_report(system)
     assert (report.exit_status, report.troubles, report.spare) == (1, {"n3": State.HANGS}, 0)
     await asyncio.sleep(20)
-    assert (await look(system)).troubles == {"n3": State.SLOW}
+    assert (await fetch_report(system)).troubles == {"n3": State.SLOW}
     await asyncio.sleep(20)
-    assert (await look(system)).exit_status == 0
+    assert (await fetch_report(system)).exit_status == 0
 
 
 async def test_a_failed_snapshot_is_reported_until_the_next_one(
@@ -113,12 +113,12 @@ async def test_a_failed_snapshot_is_reported_until_the_next_one(
     await commit(cluster, "no snapshots")
     with pytest.raises(ValueError, match="no snapshots"):
         await cluster.run_on("n1", lambda node: node.create_snapshot())
-    report = await look(system)
+    report = await fetch_report(system)
     assert (report.exit_status, report.troubles, report.spare) == (1, {"n1": State.UNSAVED}, 1)
-    assert "The last one raised ValueError('no snapshots')." in shown(report, "")
+    assert "The last one raised ValueError('no snapshots')." in format_report(report, "")
     await commit(cluster, "a")
     await cluster.run_on("n1", lambda node: node.create_snapshot())
-    assert (await look(system)).exit_status == 0
+    assert (await fetch_report(system)).exit_status == 0
 
 
 async def test_a_member_that_lacks_a_class_is_named(cluster: Cluster, system: DistributedActorSystem) -> None:
@@ -127,16 +127,16 @@ async def test_a_member_that_lacks_a_class_is_named(cluster: Cluster, system: Di
 
     for node in ("n1", "n2"):
         await cluster.run_on(node, add)
-    report = await look(system)
+    report = await fetch_report(system)
     assert (report.exit_status, report.troubles) == (1, {"n3": State.MISSING_CODE})
-    assert "n3 lacks code. Other members have the replicated actors 'more'." in shown(report, "")
+    assert "n3 lacks code. Other members have the replicated actors 'more'." in format_report(report, "")
     assert report.lets_deploy_go_on("n1")
     await cluster.run_on("n3", add)
-    assert (await look(system)).exit_status == 0
+    assert (await fetch_report(system)).exit_status == 0
 
 
 async def test_a_deploy_waits_for_all_members(cluster: Cluster, system: DistributedActorSystem) -> None:
-    with pytest.raises(ChangeRefusedError, match="n4 is no member; the members are n1, n2, n3"):
+    with pytest.raises(ChangeRefusedError, match="n4 is not a member; the members are n1, n2, n3"):
         await wait_for_restart(system, "n4", "")
     await cluster.kill("n3")
     waits = [asyncio.create_task(wait_for_restart(system, node, "")) for node in ("n2", "n3")]
@@ -150,7 +150,7 @@ async def test_a_callback_that_hangs_does_not_catch_up(
 ) -> None:
     with pytest.raises(CommitUncertainError, match="10 s"):
         await commit(cluster, "hang", timeout=10)
-    report = await look(system)
+    report = await fetch_report(system)
     assert (report.exit_status, {*report.troubles.values()}) == (2, {State.STUCK})
 
 
@@ -163,11 +163,11 @@ async def test_a_second_process_with_the_id_of_a_member_is_reported_while_it_run
     async with DistributedActorSystem(ADDRESS, 5000, seeds, node_id=duplicate_of):
         for _ in range(10):
             await asyncio.sleep(4)
-            report = await look(system)
+            report = await fetch_report(system)
             assert (report.exit_status, report.troubles, report.spare) == (1, {duplicate_of: State.TWICE}, 1)
-        assert f"Stop the one at {ADDRESS}:5000." in shown(report, "")
+        assert f"Stop the one at {ADDRESS}:5000." in format_report(report, "")
     await asyncio.sleep(FORGET_SECONDS + 2)
-    assert (await look(system)).exit_status == 0
+    assert (await fetch_report(system)).exit_status == 0
 
 
 async def test_a_member_that_restarts_is_not_there_twice(
@@ -176,4 +176,4 @@ async def test_a_member_that_restarts_is_not_there_twice(
     for node in ("n1", "n2", "n3"):
         await cluster.kill(node)
         await cluster.restart(node)
-        assert (await look(system)).exit_status == 0
+        assert (await fetch_report(system)).exit_status == 0

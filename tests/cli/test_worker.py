@@ -136,13 +136,13 @@ async def test_it_waits_for_the_cluster_and_ends_its_attempt_at_a_signal(
             await office.ask("letter", timeout=BOUND)
             assert await printer.line() == "letter\n"
             printer.signal(signal.SIGTERM)
-            await until(lambda: "ends its attempts" in printer.log)
+            await until(lambda: "is finishing its running jobs" in printer.log)
             printer.tell("printed")
             assert await printer.ended() == 0
             async with asyncio.timeout(BOUND):
                 results = await anext(each async for each in office.observe(Results()) if each)
             assert results == ["printed for ann in attempt 1"]
-        assert "takes the jobs Print" in printer.log
+        assert "is accepting jobs: Print" in printer.log
         assert printer.log.endswith("has shut down\n")
 
 
@@ -176,11 +176,11 @@ async def test_mistakes_are_explained(tmp_path: Path, monkeypatch: pytest.Monkey
         return f"--tls-cert {tmp_path / name}.pem --tls-key {tmp_path / name}.key --tls-ca {tmp_path}/ca.pem"
 
     for words, status, text in (
-        (seeds, 64, "name the function"),
+        (seeds, 64, "no application given"),
         (f"{__name__}:work", 64, "--seeds HOST:PORT"),
         (f"{__name__}:idle {seeds}", 64, "idle has declared no worker"),
         (f"{__name__}:print_and_read {seeds}", 64, "one argument, the client"),
-        (f"{__name__}:setup {seeds}", 70, "setup has failed, so the worker does not start"),
+        (f"{__name__}:setup {seeds}", 70, "setup failed, so the worker cannot start"),
         (f"{__name__}:work {seeds} {tls('web')}", 64, "has the role client"),
         (f"{__name__}:work {seeds} {tls('ops')}", 64, "has the role administrator"),
         (f"{__name__}:work {seeds} {tls('missing')}", 64, "missing.pem"),

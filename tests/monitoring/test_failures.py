@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from casty import ApplicationError, CastyError, Client, DistributedActorSystem, Job, JobContext
-from casty.cli.admin.status import look, shown
+from casty.cli.admin.status import fetch_report, format_report
 from casty.metrics import Collector
 from casty.otel import Spans
 from casty.replicated.leader import client_writes
@@ -218,7 +218,9 @@ async def test_a_timer_that_waits_is_overdue_and_no_failure(watched: Watched) ->
     assert await watched.overdue() == 0
     await asyncio.sleep(400 - (watched.cluster.now - began).total_seconds())
     assert await watched.overdue() == pytest.approx(300, abs=2)
-    assert "A timer is 5 min overdue. It needs attention" in shown(await look(watched.system), "")
+    assert "A timer is 5 min overdue. It needs attention" in format_report(
+        await fetch_report(watched.system), ""
+    )
     oldest, _ = json.loads(await casty(watched.system, "casty actors outbox --json"))["channels"]
     await casty(watched.system, f"casty actors outbox --drop {oldest['id']}")
     await asyncio.sleep(2)

@@ -110,8 +110,8 @@ FORKS = """
 import os, signal, sys
 from casty.cli.node import signals
 
-signals.end_at_once()
-with signals.heard(lambda: print("told", flush=True)):
+signals.exit_on_signal()
+with signals.handled_by(lambda: print("told", flush=True)):
     child = os.fork()
     if child == 0:
         os.kill(os.getpid(), getattr(signal, sys.argv[1]))

@@ -21,7 +21,7 @@ import pytest
 import casty
 from casty import ApplicationError, Client, DistributedActorSystem, JobContext
 from casty.cli.admin import repairs
-from casty.cli.admin.status import look, shown, wait_for_restart
+from casty.cli.admin.status import fetch_report, format_report, wait_for_restart
 from casty.testing import Cluster, run
 from stress.deploys.page import CLAIMS, CODE
 from stress.deploys.rows import ROWS
@@ -94,10 +94,10 @@ class Simulated:
 
     async def status(self, restarted: str | None = None) -> tuple[int, str]:
         if restarted is None:
-            report = await look(self.operator)
-            return report.exit_status, shown(report, "")
+            report = await fetch_report(self.operator)
+            return report.exit_status, format_report(report, "")
         report = await wait_for_restart(self.operator, restarted, "")
-        return int(not report.lets_deploy_go_on(restarted)), shown(report, "")
+        return int(not report.lets_deploy_go_on(restarted)), format_report(report, "")
 
     async def migrate(self, name: str) -> None:
         await repairs._migrate(self.operator, Namespace(name=name, timeout=10, json=False))

@@ -218,8 +218,8 @@ def test_jobs_and_idempotency_keys_are_counted(
     assert (counts["jobs"], counts["idempotency keys"]) == (3, 3)
     assert verify(backup_of_jobs) == 0
     assert capsys.readouterr().out.splitlines()[-5:-1] == [
-        "replicated actors 'order': 3, with a feed of changes",
-        "open jobs 'Charge': 2",
+        "replicated actors 'order': 3, with a change feed",
+        "unfinished jobs 'Charge': 2",
         "outbox: 0 waiting messages, 1 dead letter, 0 timers",
         "idempotency keys: 3",
     ]

@@ -92,7 +92,7 @@ class Cluster:
 
         await expect(ready, f"^{len(NAMES)}$")
         await expect(self.alerts, r"\A\Z")
-        await expect(lambda: self.casty("transfer", "n1"), "n1 leads")
+        await expect(lambda: self.casty("transfer-leadership", "n1"), "n1 leads")
         await expect(lambda: self.casty("status"), r"(?s)n1 +leader.*: 1 may fail\.\n\Z")
 
 
@@ -157,7 +157,7 @@ async def nearly_full_disk(cluster: Cluster) -> AsyncIterator[None]:
 @asynccontextmanager
 async def expiring_certificate(cluster: Cluster) -> AsyncIterator[None]:
     """The files of a running node are replaced."""
-    with patch("casty.cli.admin.certificates.EARLY", timedelta(days=30)):  # it must be near its end
+    with patch("casty.cli.admin.certificates.BACKDATE", timedelta(days=30)):  # it must be near its end
         main(["certificates", str(cluster.nodes.folder / "tls"), "--member=n2", "--days=5"])
     yield
     cluster.certify("n2", "member")

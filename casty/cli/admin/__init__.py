@@ -1,1 +1,1 @@
-"""The commands of operators: status, members, transfer, backup, restore and recover."""
+"""Operator commands for inspecting, reconfiguring, repairing and backing up a cluster."""

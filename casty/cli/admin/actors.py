@@ -1,4 +1,4 @@
-"""`casty actors`: lists replicated actors, shows their stored state, and works on the outbox and on jobs."""
+"""`casty actors`: inspect replicated actors, and manage the outbox and job queues."""
 
 from __future__ import annotations
 
@@ -20,29 +20,34 @@ from casty.replicated.store.keys import UNKNOWN_SUFFIX, address_of
 
 
 class Change(NamedTuple):
-    """The texts of an op that changes something."""
+    """How the output describes an operation's target and its successful outcome."""
 
     target: str
     done: str
 
 
 CHANGES: Final = {
-    "retry": Change("dead letter", "is sent again"),
-    "drop": Change("message, timer or dead letter", "is dropped"),
-    "cancel": Change("open job", "is cancelled; a running attempt may still succeed"),
+    "retry": Change("dead letter", "was queued for retry"),
+    "drop": Change("message, timer or dead letter", "was dropped"),
+    "cancel": Change("unfinished job", "was canceled; a running attempt may still succeed"),
 }
 
 
 async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
-    """Runs one of the commands. Raises ActorNotFoundError, ChangeRefusedError, NotExecutedError if no leader
-    answers, and CommitUncertainError."""
-    if (repair := repair_for(arguments)) is not None:
+    """Run a `casty actors` subcommand and return its exit status.
+
+    Raises ActorNotFoundError, ChangeRefusedError, CommitUncertainError, or NotExecutedError if no leader
+    responds.
+    """
+    repair = repair_for(arguments)
+    if repair is not None:
         await repair(system, arguments)
     elif ops := [op for op in CHANGES if getattr(arguments, op, None) is not None]:
-        op, name = ops[0], getattr(arguments, ops[0])
+        op = ops[0]
+        name = getattr(arguments, op)
         if arguments.action == "jobs" and op != "cancel" and not name.startswith(DEAD_LETTER_PREFIX):
             raise ChangeRefusedError(
-                f"{name!r} is not the id of a dead letter; an open job takes only --cancel"
+                f"{name!r} is not the id of a dead letter; use --cancel for an unfinished job"
             )
         missing = f"no {CHANGES[op].target} has the id {name!r}"
         await change_one(system, {"op": op, "id": name}, missing, arguments.timeout)
@@ -67,7 +72,8 @@ async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespa
 
 
 async def _jobs(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
-    name, options = arguments.name, arguments.options
+    name = arguments.name
+    options = arguments.options
     answer = await ask(system, {"op": "jobs", "class": name}, arguments.timeout)
     classes = answer["classes"]
     if name is None:
@@ -86,20 +92,21 @@ def _print(answer: Message, lines: Callable[[Message], Iterator[str]], arguments
 
 
 async def _list(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
-    """Prints each name as it arrives, so a long list needs no memory."""
+    """Print actor addresses as they arrive, so that long listings use constant memory."""
     count = 0
     async for key in system.keys(arguments.name, prefix=arguments.prefix, timeout=arguments.timeout):
-        address, count = address_of(arguments.name, key), count + 1
+        address = address_of(arguments.name, key)
+        count = count + 1
         print(json.dumps(address) if arguments.json else printable(address))
     if not count:
-        complain(f"casty actors: no stored actor begins with {f'{arguments.name}/{arguments.prefix}'!r}")
+        complain(f"casty actors: no stored actor has the prefix {f'{arguments.name}/{arguments.prefix}'!r}")
 
 
 # ------------------------------------------------------------------------------------- the answers as JSON
 
 
 def _decoded(item: Message) -> Message:
-    """A message, a timer or a dead letter, with its value and its time as text."""
+    """Render the payload and timestamp of a message, timer or dead letter as text."""
     return item | {"message": value_text(item["message"]), "time": time_text(item["time"])}
 
 
@@ -166,14 +173,14 @@ def _top_lines(top: Message) -> Iterator[str]:
 def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:
     yield outbox_summary(outbox)
     if outbox["channels"]:
-        yield from ("", "Waiting, the first from each sender to each receiver:")
+        yield from ("", "Waiting messages (the oldest for each sender and receiver):")
     for item in outbox["channels"]:
         what = f"timer of {item['receiver']}, due" if item["timer"] else f"{_route(item)}, sent"
         behind = f", {item['size'] - 1:,} more behind it" if item["size"] > 1 else ""
         yield f"  {item['id']}  {what} {item['time']}{behind}"
         yield f"    {clipped(item['message'])}"
         why = "its receiver is paused" if item.get("held") else item["problem"]
-        yield f"    {why or 'no error so far: it is on its way, or `receive` has not returned'}"
+        yield f"    {why or 'no error so far: it is in flight, or `receive` has not returned'}"
     listed = sum(item["size"] for item in outbox["channels"] if not item["timer"])
     yield from _more("  ", outbox["waiting"] - listed)
     yield from _letter_lines(outbox["letters"], outbox["dead"], "outbox", options)
@@ -187,40 +194,44 @@ def _letter_lines(letters: list[Message], count: int, action: str, options: str)
         yield f"  {item['id']}  {_route(item)}, failed {item['time']}"
         yield from (f"    {clipped(item['message'])}", f"    {item['error']}")
     yield from _more("  ", count - len(letters))
-    yield from ("", "Remove the cause, and send a dead letter again. Or drop it:")
+    yield from ("", "Fix the cause and retry the dead letter, or drop it:")
     yield from (f"  casty actors {action} --{op} ID{options}" for op in ("retry", "drop"))
 
 
 def _class_lines(classes: Message, options: str) -> Iterator[str]:
     if not classes:
-        yield "No job was enqueued so far."
+        yield "No jobs have been enqueued yet."
         return
-    yield from _figure_lines(classes)
-    yield from ("", "The oldest jobs of a class, with their errors:", f"  casty actors jobs CLASS{options}")
+    yield from _statistics_lines(classes)
+    yield from ("", "To list a class's oldest jobs and their errors:", f"  casty actors jobs CLASS{options}")
 
 
-def _figure_lines(classes: Message) -> Iterator[str]:
+def _statistics_lines(classes: Message) -> Iterator[str]:
     yield from aligned(job_rows(classes))
-    if findings := [text for name, figures in classes.items() for text in job_findings(name, figures)]:
+    findings = [text for name, stats in classes.items() for text in job_findings(name, stats)]
+    if findings:
         yield from ("", *findings)
 
 
 def _job_lines(answer: Message, name: str, options: str) -> Iterator[str]:
-    figures, jobs = answer["classes"][name], answer["jobs"]
-    yield from _figure_lines(answer["classes"])
+    stats = answer["classes"][name]
+    jobs = answer["jobs"]
+    yield from _statistics_lines(answer["classes"])
     if jobs:
-        yield from ("", "Open jobs, the oldest first:")
+        yield from ("", "Unfinished jobs, oldest first:")
     for item in jobs:
         yield from _open_job_lines(item)
-    yield from _more("  ", figures["waiting"] + figures["running"] + figures["paused"] - len(jobs))
+    yield from _more("  ", stats["waiting"] + stats["running"] + stats["paused"] - len(jobs))
     if any(item["error"] for item in jobs):
-        yield from ("", "A job is repeated by itself, so remove the cause. Or give it up:")
+        yield from ("", "Jobs are retried automatically. Fix the cause, or cancel the job:")
         yield f"  casty actors jobs --cancel ID{options}"
-    yield from _letter_lines(answer["letters"], figures["dead"], "jobs", options)
+    yield from _letter_lines(answer["letters"], stats["dead"], "jobs", options)
 
 
 def _open_job_lines(job: Message) -> Iterator[str]:
-    progress = f"{job['phase']}, {counted(job['attempts'], 'attempt')}, {duration(job['age'])} old"
+    # On the wire, a job that is backing off between attempts has the phase "paused".
+    phase = "waiting to retry" if job["phase"] == "paused" else job["phase"]
+    progress = f"{phase}, {counted(job['attempts'], 'attempt')}, {duration(job['age'])} old"
     yield f"  {job['id']}  {_route(job)}, {progress}"
     yield f"    {clipped(job['message'])}"
     if job["error"]:

@@ -1,7 +1,7 @@
-"""`casty certificates`: makes an authority, and certificates with roles.
+"""`casty certificates`: create a certificate authority (CA) and issue certificates with roles.
 
-DIR/ca.pem has the trusted authorities, and DIR/NAME.pem and DIR/NAME.key are for each name. The keys of the
-authorities are in DIR/authorities, so that a copy of the files in DIR leaves them out. The newest one signs.
+DIR/ca.pem lists the trusted CAs, and each identity gets DIR/NAME.pem and DIR/NAME.key. CA keys live in
+DIR/authorities, so copying the files in DIR does not leak them. The newest CA signs new certificates.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from casty.network.roles import Role
 
 AUTHORITY_DAYS: Final = 3650
 
-EARLY: Final = timedelta(hours=1)
-"""A certificate is valid from so long before it is made, for clocks that are behind."""
+BACKDATE: Final = timedelta(hours=1)
+"""How far certificates are backdated to tolerate clock skew."""
 
 type Key = ec.EllipticCurvePrivateKey
 type Period = tuple[datetime, datetime]
 
 
 class Authority(NamedTuple):
-    """It signs certificates that pass strict verification, the default from Python 3.13 on."""
+    """A certificate authority whose certificates pass strict verification, the default since Python 3.13."""
 
     certificate: x509.Certificate
     key: Key
@@ -47,7 +47,7 @@ class Authority(NamedTuple):
         return cls(builder.sign(key, hashes.SHA256()), key)
 
     def issue(self, name: str, role: Role, key: Key, period: Period, hosts: Iterable[str] = ()) -> bytes:
-        """A certificate in PEM. All roles may dial and be dialled."""
+        """Issue a PEM certificate that is valid for both client and server authentication."""
         fields = (NameOID.ORGANIZATIONAL_UNIT_NAME, role.unit), (NameOID.COMMON_NAME, name)
         subject = x509.Name([x509.NameAttribute(*field) for field in fields])
         builder = _builder(subject, key, period, is_authority=False).issuer_name(self.certificate.subject)
@@ -82,7 +82,7 @@ def _host(text: str) -> x509.GeneralName:
 
 
 def run_certificates(arguments: argparse.Namespace) -> int:
-    """Runs the command. Returns its exit status."""
+    """Run `casty certificates` and return its exit status."""
     try:
         for line in _make(Path(arguments.directory), arguments):
             print(line)
@@ -96,17 +96,20 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
     wanted = [(name, role) for role in Role for name in getattr(arguments, str(role))]
     names = ["ca", "authorities", *(name.lower() for name, _ in wanted)]
     if len(set(names)) < len(names) or not all(map(is_node_id, names)):
-        raise ValueError(f"give each name once, and neither ca nor authorities; a name is {NODE_ID_FORM}")
+        raise ValueError(f"names must be unique and not 'ca' or 'authorities'; a name is {NODE_ID_FORM}")
     if not 1 <= arguments.days <= AUTHORITY_DAYS:
         raise ValueError(f"--days is {arguments.days}; expected 1 to {AUTHORITY_DAYS}")
-    own, trusted, now = folder / "authorities", folder / "ca.pem", datetime.now(UTC)
+    own = folder / "authorities"
+    trusted = folder / "ca.pem"
+    now = datetime.now(UTC)
     number = max((int(path.stem) for path in own.glob("[0-9]*.pem")), default=0)
     if not number and trusted.exists() and not arguments.new_authority:
         raise ValueError(f"{own} has no authority for {trusted}: put it back, or add one with --new-authority")
     if arguments.new_authority or not number:
         number += 1
         own.mkdir(0o700, parents=True, exist_ok=True)
-        name, period = f"Casty authority {os.urandom(4).hex()}", (now - EARLY, now + timedelta(AUTHORITY_DAYS))
+        name = f"Casty authority {os.urandom(4).hex()}"
+        period = (now - BACKDATE, now + timedelta(AUTHORITY_DAYS))
         pem = Authority.new(name, _key(own / f"{number}.key"), period).certificate.public_bytes(Encoding.PEM)
         _write(trusted, (trusted.read_bytes() + b"\n" if trusted.exists() else b"") + pem)
         _write(own / f"{number}.pem", pem)
@@ -117,8 +120,9 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
     if wanted and end <= now:
         raise ValueError("the authority has expired: add one with --new-authority")
     for name, role in wanted:
-        key, hosts = _key(folder / f"{name}.key"), [host.replace("{name}", name) for host in arguments.host]
-        _write(folder / f"{name}.pem", authority.issue(name, role, key, (now - EARLY, end), hosts))
+        key = _key(folder / f"{name}.key")
+        hosts = [host.replace("{name}", name) for host in arguments.host]
+        _write(folder / f"{name}.pem", authority.issue(name, role, key, (now - BACKDATE, end), hosts))
         yield f"{folder / name}.pem, {name}.key: {role}, until {end:%Y-%m-%d}"
     if arguments.drop_old_authorities:
         _write(trusted, pem)
@@ -126,7 +130,7 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
 
 
 def _key(path: Path) -> Key:
-    """The key in the file. If there is no file, it makes one that only its owner can read."""
+    """Load a private key, first generating it with owner-only permissions if the file is missing."""
     if not path.exists():
         key = ec.generate_private_key(ec.SECP256R1())
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
@@ -145,7 +149,7 @@ def _read_key(path: Path) -> Key:
 
 
 def _write(path: Path, pem: bytes) -> None:
-    """Replaces the file in one step, because a running node may read it."""
+    """Replace a certificate file atomically, because a running node may be reading it."""
     if path.exists() and b"PRIVATE KEY" in path.read_bytes():
         raise ValueError(f"{path} holds a private key, which is never overwritten; move the file away")
     path.with_suffix(".new").write_bytes(pem)

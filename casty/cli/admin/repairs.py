@@ -1,4 +1,4 @@
-"""The repairs of `casty actors`: delete, set, migrate, pause and resume, dead letters in bulk, and leases."""
+"""The `casty actors` subcommands that repair state, pause work, clear dead letters and revoke leases."""
 
 from __future__ import annotations
 
@@ -40,8 +40,9 @@ from casty.values.value_codec import CodecMode, ValueCodec
 type Repair = Callable[[DistributedActorSystem, argparse.Namespace], Awaitable[None]]
 
 PROGRESS_SECONDS: Final = 0.2
+"""Interval between polls for a migration's progress."""
 LINE_SECONDS: Final = 5.0
-"""A migration is asked for its progress so often. Without a terminal, that is printed less often."""
+"""Interval between progress lines when standard error is not a terminal."""
 
 _CALLS: Final[dict[str, Callable[..., object]]] = {
     "Decimal": Decimal,
@@ -52,8 +53,8 @@ _CALLS: Final[dict[str, Callable[..., object]]] = {
 }
 
 
-def _encoded(text: str) -> bytes:
-    """The stored form of a Python literal, or of one of `_CALLS` with literals. Raises ValueError."""
+def _encode_literal(text: str) -> bytes:
+    """Encode a Python literal, or a call such as `Decimal('1.5')`, for storage. Raises ValueError."""
     try:
         match node := ast.parse(text.strip(), mode="eval").body:
             case ast.Call(ast.Name(name), arguments, keywords) if name in _CALLS:
@@ -64,12 +65,15 @@ def _encoded(text: str) -> bytes:
         return ValueCodec(TypeRegistry(), CodecMode.STATE).encode(value)
     except (SyntaxError, ValueError, TypeError, ArithmeticError, AttributeError, SerializationError):
         examples = "7, None, [1, 2], Decimal('1.5') or date('2027-01-04')"
-        quotes = """A text needs quotes inside those of the shell: "'ann'\""""
+        quotes = """Quote strings twice, for the shell and for Python: "'ann'\""""
         raise ValueError(f"the value is {text!r}; expected a literal such as {examples}. {quotes}") from None
 
 
 def repair_for(arguments: argparse.Namespace) -> Repair | None:
-    """The function for this command line; None if another module has it. Raises ValueError."""
+    """Return the handler for a repair subcommand, or None for other subcommands.
+
+    Raises ValueError for an invalid combination of options.
+    """
     is_bulk = any(getattr(arguments, name, None) for name in ("retry_all", "drop_all"))
     if arguments.action == "outbox" and arguments.name is not None and not is_bulk:
         raise ValueError("--name needs --retry-all or --drop-all")
@@ -84,7 +88,7 @@ def repair_for(arguments: argparse.Namespace) -> Repair | None:
 
 
 async def ask(system: DistributedActorSystem, request: Message, seconds: float) -> Message:
-    """The answer of the leader to a request that changes nothing."""
+    """Send a read-only request to the leader, retrying for up to `seconds`, and return the response."""
     leader = parts_of(system).leader
 
     async def attempt() -> Message:
@@ -95,13 +99,14 @@ async def ask(system: DistributedActorSystem, request: Message, seconds: float) 
 
 class _Outcome(NamedTuple):
     answer: Message
-    is_repeated: bool
-    """An earlier attempt got no answer, and may have had its effect."""
+    was_retried: bool
+    """Whether an earlier attempt went unanswered and may already have taken effect."""
 
 
 async def _change(system: DistributedActorSystem, request: Message, seconds: float) -> _Outcome:
-    """Repeats the request until a leader answers. Raises ChangeRefusedError and CommitUncertainError."""
-    leader, unanswered = parts_of(system).leader, 0
+    """Retry a write request until a leader responds. Raises ChangeRefusedError or CommitUncertainError."""
+    leader = parts_of(system).leader
+    unanswered = 0
 
     async def attempt() -> Message:
         nonlocal unanswered
@@ -117,39 +122,40 @@ async def _change(system: DistributedActorSystem, request: Message, seconds: flo
     try:
         return _Outcome(await leader.retry(attempt, seconds), unanswered > 0)
     except NotExecutedError as error:
-        raise _failure(str(error), is_repeated=unanswered > 0) from None
+        raise _failure(str(error), was_retried=unanswered > 0) from None
 
 
-def _failure(why: str, *, is_repeated: bool) -> Exception:
-    if is_repeated:
-        return CommitUncertainError(f"an attempt got no answer, and may have done it; now {why}")
+def _failure(why: str, *, was_retried: bool) -> Exception:
+    if was_retried:
+        return CommitUncertainError(f"an unanswered attempt may have taken effect; on retry, {why}")
     return ChangeRefusedError(why)
 
 
 async def change_one(system: DistributedActorSystem, request: Message, missing: str, seconds: float) -> None:
-    """Like `_change`. `missing` is the text of the error if the leader does not find the target."""
-    answer, is_repeated = await _change(system, request, seconds)
+    """Ask the leader to change one item, and fail with the message `missing` if it does not exist."""
+    answer, was_retried = await _change(system, request, seconds)
     if not answer["found"]:
-        raise _failure(missing, is_repeated=is_repeated)
+        raise _failure(missing, was_retried=was_retried)
 
 
 async def _change_all(
     system: DistributedActorSystem, request: Message, total: int, done: str, arguments: argparse.Namespace
 ) -> None:
-    """Repeats a request for many keys until its end, and prints how many it has changed."""
+    """Run a bulk operation page by page and print the number of items changed."""
     thing = "actor" if request["op"] == "delete" else "dead letter"
-    count, start = 0, b""
+    count = 0
+    start = b""
     is_exact = True
     while True:
         try:
-            answer, is_repeated = await _change(system, request | {"start": start}, arguments.timeout)
+            answer, was_retried = await _change(system, request | {"start": start}, arguments.timeout)
         except (ChangeRefusedError, CommitUncertainError) as error:
             if not count:
                 raise
-            text = f"{count:,} of {counted(total, thing)} {done}; repeat the command for the rest: {error}"
+            text = f"{count:,} of {counted(total, thing)} {done}; rerun the command for the rest: {error}"
             raise CommitUncertainError(text) from None
         count += answer["done"]
-        is_exact &= not is_repeated
+        is_exact &= not was_retried
         if sys.stderr.isatty():
             progress = "" if answer["next"] is None else f"{count:,} of {total:,}"
             print(f"\r\x1b[K{progress}", end="", file=sys.stderr, flush=True)
@@ -172,7 +178,7 @@ async def _confirm(warning: str, arguments: argparse.Namespace) -> None:
     if not arguments.json:
         print("\n".join(map(printable, warning.split("\n"))))
     elif not arguments.yes:
-        raise ValueError("--json needs --yes, because this command asks first")
+        raise ValueError("--json needs --yes, because this command prompts for confirmation")
     await confirm(arguments)
 
 
@@ -180,19 +186,20 @@ async def _confirm(warning: str, arguments: argparse.Namespace) -> None:
 
 
 async def _delete(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
-    name, prefix = arguments.actor, arguments.prefix
+    name = arguments.actor
+    prefix = arguments.prefix
     if actor_type_of(name) in BUILT_IN:
         raise ChangeRefusedError(
-            f"{name!r} belongs to Casty; see `casty actors jobs` and `casty actors leases`"
+            f"{name!r} is a built-in actor; see `casty actors jobs` and `casty actors leases`"
         )
     selection = {"actor": name} if prefix is None else {"name": name, "prefix": prefix}
     total = (await ask(system, {"op": "count", **selection}, arguments.timeout))["actors"]
     what = name if prefix is None else f"{name}/{prefix}*"
     if not total:
-        hint = "; --prefix '' selects all actors of a name" if prefix is None and not has_key(name) else ""
+        hint = "; --prefix '' selects all actors of a type" if prefix is None and not has_key(name) else ""
         raise ActorNotFoundError(f"no replicated actor {what!r} is stored{hint}")
     await _confirm(
-        f"This deletes {counted(total, 'actor')} for good, with all rows and timers: {what}", arguments
+        f"This deletes {counted(total, 'actor')} permanently, with all rows and timers: {what}", arguments
     )
     await _change_all(system, {"op": "delete", **selection}, total, "deleted", arguments)
 
@@ -205,46 +212,49 @@ async def _change_letters(system: DistributedActorSystem, arguments: argparse.Na
         selection = {"name": arguments.name, "prefix": arguments.prefix or ""}
     found = await ask(system, {"op": "count", **selection}, arguments.timeout)
     if arguments.drop_all and found["letters"]:
-        await _confirm(f"This deletes {counted(found['letters'], 'dead letter')} for good.", arguments)
-    op, done = ("drop_all", "dropped") if arguments.drop_all else ("retry_all", "sent again")
+        await _confirm(f"This deletes {counted(found['letters'], 'dead letter')} permanently.", arguments)
+    op, done = ("drop_all", "dropped") if arguments.drop_all else ("retry_all", "queued for retry")
     await _change_all(
         system, {"op": op, "until": found["until"], **selection}, found["letters"], done, arguments
     )
 
 
 async def _set(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
-    address, name = arguments.actor, arguments.attribute
-    value = _encoded(arguments.value)
+    address = arguments.actor
+    name = arguments.attribute
+    value = _encode_literal(arguments.value)
     request = {"op": "set", "actor": address, "attribute": name, "value": value, "force": arguments.force}
-    answer, is_repeated = await _change(system, request, arguments.timeout)
-    old, new = answer["old"] and value_text(answer["old"]), value_text(value)
+    answer, was_retried = await _change(system, request, arguments.timeout)
+    old = answer["old"] and value_text(answer["old"])
+    new = value_text(value)
     if "refusal" in answer:
         known = printable(", ".join(answer.get("attributes", ())))
         reasons = {
             "actor": f"no replicated actor {address!r} is stored",
             "attribute": f"{address} has no attribute {name!r}; it has: {known}",
-            "table": f"{name} is a Table; only a message changes its rows",
+            "table": f"{name} is a Table; send the actor a message to change its rows",
             "type": f"{name} is {old}, and {new} has another type. If the class expects that, add --force",
-            "size": f"the attributes of {address} would not fit an entry of the log",
+            "size": f"the attributes of {address} would be too large for a log entry",
         }
-        raise _failure(reasons[answer["refusal"]], is_repeated=is_repeated)
+        raise _failure(reasons[answer["refusal"]], was_retried=was_retried)
     result = {"actor": address, "attribute": name, "old": old, "new": new, "readable": answer["readable"]}
     _print(result, [f"{address}: {name} was {old or 'not stored'}, and is now {new}"], arguments)
-    if is_repeated:
+    if was_retried:
         complain("casty actors: an earlier attempt got no answer, so the old value may be its result")
     if not answer["readable"]:
         complain(f"casty actors: the leader still cannot read {address}; see `casty actors show`")
 
 
 async def _migrate(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
-    name, time = arguments.name, asyncio.get_running_loop().time
+    name = arguments.name
+    time = asyncio.get_running_loop().time
     request: Message = {"op": "migrate", "name": name, "begin": False}
-    answer, is_repeated = await _change(system, request | {"begin": True}, arguments.timeout)
+    answer, was_retried = await _change(system, request | {"begin": True}, arguments.timeout)
     printed_at = time()
     while not answer.get("ended"):
         if "refusal" in answer:
-            raise _failure(answer["refusal"], is_repeated=is_repeated)
-        waits = f"; it waits: {printable(answer['problem'])}" if answer["problem"] else ""
+            raise _failure(answer["refusal"], was_retried=was_retried)
+        waits = f"; blocked: {printable(answer['problem'])}" if answer["problem"] else ""
         progress = f"{answer['done'] + answer['skipped']:,} of about {answer['total']:,}{waits}"
         if sys.stderr.isatty():
             print(f"\x1b[K{progress}", end="\r", file=sys.stderr, flush=True)
@@ -256,26 +266,28 @@ async def _migrate(system: DistributedActorSystem, arguments: argparse.Namespace
             answer = await ask(system, request, arguments.timeout)
         except NotExecutedError as error:
             raise CommitUncertainError(
-                f"the migration goes on; repeat the command to see it: {error}"
+                f"the migration continues; rerun the command to follow it: {error}"
             ) from None
-    done, skipped = answer["done"], answer["skipped"]
+    done = answer["done"]
+    skipped = answer["skipped"]
     text = f"{name} is migrated: {done:,} actors, timers, messages, jobs and idempotency keys"
     _print({"op": "migrate", "name": name, "done": done, "skipped": skipped}, [text], arguments)
     if skipped:
         why = "they cannot be read, or have become too large; see `casty status`"
-        raise ChangeRefusedError(f"it has skipped {skipped:,}, so the old code must stay: {why}")
+        raise ChangeRefusedError(f"skipped {counted(skipped, 'record')}, so keep the migration code: {why}")
 
 
 async def _pause(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
-    op, name = arguments.action, arguments.name
-    answer, is_repeated = await _change(system, {"op": op, "name": name}, arguments.timeout)
+    op = arguments.action
+    name = arguments.name
+    answer, was_retried = await _change(system, {"op": op, "name": name}, arguments.timeout)
     paused: dict[str, str] = answer["paused"]
     if op == "pause" and name not in paused:
-        raise ActorNotFoundError(f"no replicated actors have the name {name!r}")
+        raise ActorNotFoundError(f"there is no replicated actor type named {name!r}")
     lines = [line for text in pause_findings(paused, arguments.options) for line in text.split("\n")]
-    is_still_held = paused and (not name or "" in paused)
-    if op == "resume" and not (answer["found"] or is_repeated) and is_still_held:
-        raise ChangeRefusedError("\n".join(["nothing was changed, because that is another pause.", *lines]))
+    is_still_paused = paused and (not name or "" in paused)
+    if op == "resume" and not (answer["found"] or was_retried) and is_still_paused:
+        raise ChangeRefusedError("\n".join(["nothing was changed, because a different pause applies.", *lines]))
     _print({"paused": paused}, lines or ["Nothing is paused now."], arguments)
 
 
@@ -286,19 +298,20 @@ async def _leases(system: DistributedActorSystem, arguments: argparse.Namespace)
     if name is None:
         _print(answer, _lease_lines(answer), arguments)
         return
-    if (lease := next((each for each in answer["leases"] if each["name"] == name), None)) is None:
+    lease = next((each for each in answer["leases"] if each["name"] == name), None)
+    if lease is None:
         raise ActorNotFoundError(f"the lease {name!r} is not held")
     seconds = lease["millis"] / 1000
     warning = (
         f"{lease['holder']} holds {name} with the token {lease['token']}. Another node can take it at once.\n"
-        f"If the holder runs, it goes on until its next renewal, within {RENEW * seconds:,g} s.\n"
-        f"If it is cut off, it goes on for up to {seconds:,g} s.\n"
-        "Two holders may act in that time. Only a check of the token stops the old one."
+        f"A connected holder keeps working until its next renewal, within {RENEW * seconds:,g} s.\n"
+        f"A partitioned holder keeps working for up to {seconds:,g} s.\n"
+        "Two holders may be active meanwhile. Only checking the fencing token stops the old one."
     )
     await _confirm(warning, arguments)
     request = {"op": "break", "name": name, "token": lease["token"]}
     await change_one(system, request, f"the lease {name!r} no longer has that token", arguments.timeout)
-    _print({"op": "break", **lease}, [f"{name} is broken; its next token is higher"], arguments)
+    _print({"op": "break", **lease}, [f"{name} was revoked; its next token will be higher"], arguments)
 
 
 def _lease_lines(answer: Message) -> list[str]:

@@ -1,4 +1,4 @@
-"""`casty backup --verify`: checks a backup without a cluster, and says what it holds."""
+"""`casty backup --verify`: check a backup file offline and summarize its contents."""
 
 from __future__ import annotations
 
@@ -37,9 +37,10 @@ from casty.storage import snapshots
 
 
 def verify(path: Path) -> int:
-    """Prints the contents of a backup. Raises OSError, also if the file is no intact backup."""
+    """Print a summary of a backup. Raises OSError if the file is unreadable or corrupt."""
     snapshot, _ = snapshots.read_file(path)
-    read, store = snapshots.data_reader(path), Store()
+    read = snapshots.data_reader(path)
+    store = Store()
     try:
         contents = read_contents(read, snapshot.size)
         store.load(read_chunks(read, *contents.store))()
@@ -47,7 +48,7 @@ def verify(path: Path) -> int:
         last = _date(store.time / 1000) if store.time else "none"
     except (ValueError, TypeError, LookupError, OverflowError) as error:
         raise UnusableStorageError(
-            f"{path}: its checksums are right, but its content is not: {error}"
+            f"{path}: the checksums match, but the content is invalid: {error}"
         ) from None
     cluster = snapshot.configuration
     lines = [
@@ -64,14 +65,14 @@ def verify(path: Path) -> int:
 
 
 def _actor_lines(data: SortedMap) -> Iterator[str]:
-    """Raises ValueError, TypeError or LookupError for a value of another form."""
+    """Summarize the stored actors. Raises ValueError, TypeError or LookupError for a malformed record."""
     names = Counter(actor_type_of(key[1:].decode()) for key, _ in data.with_prefix(ACTORS))
     for name, count in names.items():
         if name + "/" not in (PREFIX, job_messages.PREFIX):
-            feed = "" if FeedState.find(data, name) is None else ", with a feed of changes"
+            feed = "" if FeedState.find(data, name) is None else ", with a change feed"
             yield f"replicated actors {name!r}: {count:,}{feed}"
     for queue in StoredQueue.all_in(data):
-        yield f"open jobs {queue.name!r}: {sum(1 for _ in queue.jobs()):,}"
+        yield f"unfinished jobs {queue.name!r}: {sum(1 for _ in queue.jobs()):,}"
     for key, value in data.with_prefix(TIMERS):
         TimerRecord.decode(key, value)
     for space, decode in (

@@ -1,2 +1,1 @@
-"""`casty demo`: kills leaders, replaces every machine of a cluster, and proves that no transaction and
-no job was lost or repeated."""
+"""`casty demo`: kill leaders and replace every node, then verify that no work was lost or duplicated."""

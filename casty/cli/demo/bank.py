@@ -22,7 +22,7 @@ ACCOUNTS = [f"account/{number}" for number in range(50)]
 OPENING_BALANCE = 1000
 
 type Statement = tuple[int, dict[int, int]]
-"""The balance of an account, and how often it was told that the receipt of each transfer is sent."""
+"""An account's balance, and the number of receipt confirmations it received for each transfer."""
 
 
 @dataclass(frozen=True)
@@ -50,14 +50,14 @@ class GetStatement(Query[Statement]):
 
 @dataclass(frozen=True)
 class GetTotals(Query[tuple[int, int]]):
-    """The coins, and the receipts that are not sent yet."""
+    """Query the number of coins and the number of unsent receipts."""
 
 
 type Message = Transfer | Deposit | Done[SendReceipt] | GetStatement | GetTotals
 
 
 class Account(ReplicatedActor[Message]):
-    """Pays another account in one transaction, and sends a receipt with a job. It has no code for failures."""
+    """A bank account that transfers coins transactionally and sends receipts through jobs."""
 
     def __init__(self) -> None:
         self.balance = OPENING_BALANCE
@@ -83,7 +83,7 @@ class Account(ReplicatedActor[Message]):
 
 
 class Bank(ReplicatedActor[GetTotals]):
-    """Reads all accounts at one moment."""
+    """An actor that reads a consistent total across all accounts."""
 
     async def receive(self, msg: GetTotals, ctx: ReplicatedContext[GetTotals]) -> None:
         totals = [await ctx.ref(name, Account).ask(msg) for name in ACCOUNTS]
@@ -92,12 +92,12 @@ class Bank(ReplicatedActor[GetTotals]):
 
 @dataclass(frozen=True)
 class Audit(Request[list[Statement]]):
-    """Replies with the statements of all accounts, as the auditor's own node stores them."""
+    """Request all account statements as stored on the auditor's own node."""
 
 
 @dataclass(frozen=True)
 class Compact(Request[bool]):
-    """The auditor's node takes a snapshot."""
+    """Ask the auditor's node to take a snapshot."""
 
 
 class Auditor(Actor[Audit | Compact]):
@@ -112,7 +112,7 @@ class Auditor(Actor[Audit | Compact]):
 
 
 async def setup(system: DistributedActorSystem) -> None:
-    """The application that each node of the demonstration runs."""
+    """Register the demo's actors on a node."""
     system.replicate("account", Account)
     system.replicate("bank", Bank)
     await system.spawn(Auditor, name="auditor", node=system)

@@ -1,4 +1,4 @@
-"""The load of the demonstration: transfers between accounts, their receipts, and counts of all coins."""
+"""The demo's workload: transfers between accounts, receipt jobs, and audits of the total balance."""
 
 from __future__ import annotations
 
@@ -10,34 +10,34 @@ from collections import Counter
 from casty import DistributedActorSystem, JobContext
 from casty.cli.demo.bank import ACCOUNTS, Account, Bank, GetTotals, SendReceipt, Transfer
 
-LANES = 8
+CONCURRENCY = 8
 """Number of simultaneous transfers."""
 
 MAIL_SECONDS = 0.3
-"""The mail server takes so long, so many jobs run when a leader dies."""
+"""Simulated mail server latency, long enough that many jobs are running when a leader dies."""
 
 MAIL_FAILURES = 10
-"""The mail server fails at one of so many attempts."""
+"""The simulated mail server fails once in this many attempts."""
 
 COUNT_SECONDS = 0.2
-"""Between two counts of the coins."""
+"""Interval between audits of the total balance."""
 
 CALL_SECONDS = 60.0
-"""Many elections take less."""
+"""Timeout for each call, long enough to span several elections."""
 
 
 class Load:
-    """Asks for numbered transfers. It never repeats one, and does not know which node leads."""
+    """A generator of numbered transfers that leaves retries and leader discovery to Casty."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         self.acknowledged: set[int] = set()
         self.mailed: dict[str, int] = {}
-        """The number of each receipt by the id of its job, as a mail server with idempotency keys has them."""
+        """Receipt numbers by job id, deduplicated as by a mail server with idempotency keys."""
         self.failed_attempts = 0
         self.sums = Counter[int]()
-        """How often each sum of all coins was counted."""
+        """How many times each total balance was observed."""
         self.open_receipts = 0
-        """At the last count."""
+        """Number of unsent receipts at the last audit."""
         self._system = system
         self._numbers = itertools.count()
         self._attempts = itertools.count()
@@ -46,16 +46,16 @@ class Load:
 
     def start(self) -> None:
         self._system.worker(SendReceipt, self._send_receipt, concurrency=1000)
-        self._tasks = [asyncio.create_task(self._transfer()) for _ in range(LANES)]
+        self._tasks = [asyncio.create_task(self._transfer()) for _ in range(CONCURRENCY)]
         self._tasks.append(asyncio.create_task(self._keep_counting()))
 
     async def stop(self) -> None:
-        """Waits for the running transfers, and stops. Raises the error of a transfer that has failed."""
+        """Stop once the transfers in flight have finished, and raise the error of any that failed."""
         self._running = False
         await asyncio.gather(*self._tasks)
 
     def cancel(self) -> None:
-        """Ends the running transfers at once. Has no effect after `stop`."""
+        """Cancel the transfers in flight, if any."""
         for task in self._tasks:
             task.cancel()
 

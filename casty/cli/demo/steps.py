@@ -29,10 +29,10 @@ from casty.errors import CastyError
 APP = "casty.cli.demo.bank:setup"
 
 FLAGS = ("--heartbeat-interval=0.1", "--election-timeout=0.4", "--kept-entries=0")
-"""Elections are quick, and a node that was down needs a snapshot as soon as the others have taken one."""
+"""Node flags that speed up elections and force a lagging node to catch up from a snapshot."""
 
 FIRST = ("n1", "n2", "n3")
-"""The machines at the beginning. At the end others have taken their places."""
+"""The initial nodes, all of which are replaced during the demo."""
 
 PERIOD = 0.1
 """Seconds between two status requests to the nodes."""
@@ -49,7 +49,7 @@ class DemoFailedError(Exception):
 
 
 def run_demo(arguments: argparse.Namespace) -> int:
-    """Runs the demonstration. Returns 0 only if every check succeeded."""
+    """Run the demonstration. Returns 0 only if every check succeeded."""
     logging.disable(logging.WARNING)  # the view shows what happens
     view = open_view(plain=arguments.plain)
     with contextlib.ExitStack() as stack:
@@ -82,7 +82,7 @@ async def _run(folder: Path, view: View) -> str:
         await _start(cluster, others, folder, view)
         seeds = cluster.seeds.split(",")
         async with DistributedActorSystem("127.0.0.1", 0, seeds, node_id="demo", member=False) as system:
-            return await _Show(system, cluster, folder, view).play()
+            return await _Demo(system, cluster, folder, view).play()
     finally:
         await cluster.stop()
 
@@ -93,7 +93,7 @@ def _log(folder: Path, name: str, line: str) -> None:
 
 
 async def _start(cluster: LocalCluster, nodes: Sequence[LocalNode], folder: Path, view: View) -> None:
-    """Starts the nodes at the same time, on free ports: another program may have taken their old ones."""
+    """Start the nodes concurrently on free ports, since their old ports may have been taken."""
 
     async def start(node: LocalNode) -> None:
         verb = "started" if node.pid is None else "is back"
@@ -110,8 +110,8 @@ async def _start(cluster: LocalCluster, nodes: Sequence[LocalNode], folder: Path
     await asyncio.gather(*map(start, nodes))
 
 
-class _Show:
-    """Runs the steps in order, and polls the nodes meanwhile."""
+class _Demo:
+    """The demo script, which runs each step while polling the nodes' status."""
 
     def __init__(self, system: DistributedActorSystem, cluster: LocalCluster, folder: Path, view: View) -> None:
         self._system = system
@@ -128,7 +128,7 @@ class _Show:
         return {node.name: node for node in self._cluster.nodes}
 
     async def play(self) -> str:
-        looking = asyncio.create_task(self._look())
+        polling = asyncio.create_task(self._poll_nodes())
         try:
             await self._form()
             await self._begin_transfers()
@@ -142,10 +142,10 @@ class _Show:
                 await asyncio.sleep(self._pause)
                 await step()
             await self._load.stop()
-            return await self._prove()
+            return await self._verify()
         finally:
             self._load.cancel()
-            looking.cancel()
+            polling.cancel()
 
     # ------------------------------------------------------------------------------------------- steps
 
@@ -157,11 +157,11 @@ class _Show:
         self._load.start()
         self._view.event(f"{len(ACCOUNTS)} accounts are replicated actors, with {OPENING_BALANCE} coins each")
         self._view.event("a transfer changes two of them in one transaction, and enqueues a receipt")
-        self._view.event(f"a worker mails the receipts; one of {MAIL_FAILURES} attempts fails")
+        self._view.event(f"a worker mails the receipts; one in {MAIL_FAILURES} attempts fails")
         await self._until(lambda: len(self._load.acknowledged) >= 300, "300 transfers")
 
     async def _fail_over(self, how: str, *, compact: bool) -> None:
-        """Kills the leader under load, checks that the others continue, and starts it again."""
+        """Kill the leader under load, check that the cluster keeps working, and restart the node."""
         victim = self._leader()
         if victim is None:
             raise DemoFailedError("there was no leader to kill")
@@ -177,7 +177,7 @@ class _Show:
         self._view.event(f"{self._leader()} leads now, in term {self._term()}", "good")
         await asyncio.sleep(self._pause)
         await self._until(lambda: len(self._load.acknowledged) >= before + 300, "300 more transfers")
-        self._view.event("the work went on: 300 more transfers acknowledged without it")
+        self._view.event("the cluster kept working: 300 more transfers acknowledged without it")
         if compact:
             await self._compact()
         await _start(self._cluster, [node], self._folder, self._view)
@@ -188,22 +188,22 @@ class _Show:
         self._view.event(f"{victim} {how}{f' that ends at entry {base}' if compact else ''}", "good")
 
     async def _compact(self) -> None:
-        """Makes the running nodes drop the log entries that the killed one would need."""
-        for who, node in self._nodes.items():
+        """Compact the running nodes' logs, so that the killed node needs a snapshot to catch up."""
+        for node_id, node in self._nodes.items():
             if node.runs:
-                await self._system.ref("auditor", Auditor, node=who).ask(Compact())
+                await self._system.ref("auditor", Auditor, node=node_id).ask(Compact())
         self._view.event("the log was compacted into snapshots; the dead node's next entry is gone")
 
     async def _lose_machine(self, new: str) -> None:
-        """Destroys a node with its disk, and puts a new one in its place."""
+        """Destroy a node and its data, and replace it with a new node."""
         lost = next(node for node in self._cluster.nodes if node.name != self._leader())
         await self._end(lost, signal.SIGKILL)
         await asyncio.to_thread(shutil.rmtree, self._folder / lost.name)
-        self._view.event(f"the machine of {lost.name} is lost for good: its disk is deleted", "bad")
+        self._view.event(f"the machine of {lost.name} is permanently lost: its disk is deleted", "bad")
         await self._start_new([new])
         await self._system.change_members([new], [lost.name], timeout=STEP_SECONDS)
         self._cluster.nodes.remove(lost)
-        self._view.event(f"{new} has got the log from the others, and takes the place of {lost.name}", "good")
+        self._view.event(f"{new} has copied the log from the others and replaces {lost.name}", "good")
 
     async def _grow(self, *new: str) -> None:
         await self._start_new(new)
@@ -211,7 +211,7 @@ class _Show:
         self._view.event(f"the cluster has grown to {len(self._nodes)}: {', '.join(self._nodes)}", "good")
 
     async def _shrink(self) -> None:
-        """Removes the machines that are left of the first ones."""
+        """Remove the remaining initial nodes from the cluster."""
         old = [node for node in self._cluster.nodes if node.name in FIRST]
         await self._system.change_members(remove=[node.name for node in old], timeout=STEP_SECONDS)
         for node in old:
@@ -229,27 +229,29 @@ class _Show:
         await self._cluster.end(node, number)
         self._statuses.pop(node.name, None)
 
-    async def _prove(self) -> str:
-        """Checks that all nodes have the same accounts, and that each transfer and job has counted once."""
-        load, coins = self._load, OPENING_BALANCE * len(ACCOUNTS)
+    async def _verify(self) -> str:
+        """Verify that all nodes agree, and that each transfer and job took effect exactly once."""
+        load = self._load
+        coins = OPENING_BALANCE * len(ACCOUNTS)
         end = asyncio.get_running_loop().time() + STEP_SECONDS
         await load.count()
         while load.open_receipts > 0:
             if asyncio.get_running_loop().time() > end:
-                raise DemoFailedError(f"{load.open_receipts} jobs are still open after {STEP_SECONDS:g} s")
+                raise DemoFailedError(f"{load.open_receipts} jobs are unfinished after {STEP_SECONDS:g} s")
             await asyncio.sleep(PERIOD)
             await load.count()
         if list(load.sums) != [coins]:
             raise DemoFailedError(f"the accounts had {list(load.sums)} coins; expected always {coins}")
-        statements, *others = [await self._statements(who) for who in self._nodes]
+        statements, *others = [await self._statements(node_id) for node_id in self._nodes]
         if any(other != statements for other in others):
             raise DemoFailedError(f"the accounts on {', '.join(self._nodes)} differ")
         done = Counter(load.acknowledged)
         results = sum((Counter(receipts) for _, receipts in statements), Counter[int]())
         for what, found in (("receipts", Counter(load.mailed.values())), ("results of jobs", results)):
             if found != done:
-                lost, extra = (done - found).total(), (found - done).total()
-                raise DemoFailedError(f"{lost} {what} were lost, and {extra} repeated")
+                lost = (done - found).total()
+                extra = (found - done).total()
+                raise DemoFailedError(f"{lost} {what} were lost, and {extra} duplicated")
         return (
             f"\n{len(done)} transfers were acknowledged, and each took effect exactly once.\n"
             f"The accounts had {coins} coins at each of {load.sums[coins]} counts.\n"
@@ -259,12 +261,12 @@ class _Show:
             f"{hashlib.sha256(repr(statements).encode()).hexdigest()[:16]}…"
         )
 
-    async def _statements(self, who: str) -> list[Statement]:
-        return await self._system.ref("auditor", Auditor, node=who).ask(Audit(), timeout=STEP_SECONDS)
+    async def _statements(self, node_id: str) -> list[Statement]:
+        return await self._system.ref("auditor", Auditor, node=node_id).ask(Audit(), timeout=STEP_SECONDS)
 
     # ------------------------------------------------------------------------------------ node status
 
-    async def _look(self) -> None:
+    async def _poll_nodes(self) -> None:
         while True:
             for node in [*self._cluster.nodes]:
                 status = await node.status()
@@ -273,7 +275,7 @@ class _Show:
             leader = self._leader()
             if leader is not None and self._leaders[-1:] != [leader]:
                 self._leaders.append(leader)
-            self._view.update([self._row(who) for who in self._nodes], self._progress())
+            self._view.update([self._row(node_id) for node_id in self._nodes], self._progress())
             await asyncio.sleep(PERIOD)
 
     def _progress(self) -> str:
@@ -281,30 +283,31 @@ class _Show:
         coins = ", ".join(map(str, load.sums)) or "–"
         return f"transfers: {len(load.acknowledged)}   receipts mailed: {len(load.mailed)}   coins: {coins}"
 
-    def _row(self, who: str) -> Row:
-        node = self._nodes[who]
+    def _row(self, node_id: str) -> Row:
+        node = self._nodes[node_id]
         if not node.runs and node.pid is not None:
-            return Row(who, "killed")
-        status = self._statuses.get(who)
+            return Row(node_id, "killed")
+        status = self._statuses.get(node_id)
         if status is None:
-            return Row(who, "starting")
+            return Row(node_id, "starting")
         if status["state"] == "fresh" and status["role"] == "follower":
-            return Row(who, "waiting")
-        figures = (status[name] for name in ("term", "commit", "applied", "snapshot"))
-        return Row(who, status["role"], *figures)
+            return Row(node_id, "waiting")
+        stats = (status[name] for name in ("term", "commit", "applied", "snapshot"))
+        return Row(node_id, status["role"], *stats)
 
     def _leader(self) -> str | None:
-        """The node that reports to be leader in the highest term; None if none does."""
-        leading = [(s["term"], who) for who, s in self._statuses.items() if s["role"] == "leader"]
+        """Return the node that claims leadership in the highest term, if any."""
+        leading = [(s["term"], node_id) for node_id, s in self._statuses.items() if s["role"] == "leader"]
         return max(leading)[1] if leading else None
 
     def _term(self) -> int:
         return max(int(status["term"]) for status in self._statuses.values())
 
-    def _has_caught_up(self, who: str) -> bool:
-        if who not in self._statuses or self._leader() is None:
+    def _has_caught_up(self, node_id: str) -> bool:
+        if node_id not in self._statuses or self._leader() is None:
             return False
-        mine, leader = self._statuses[who], self._statuses[self._leader() or who]
+        mine = self._statuses[node_id]
+        leader = self._statuses[self._leader() or node_id]
         return bool(mine["applied"] > 0 and leader["commit"] - mine["applied"] <= 200)
 
     async def _until(self, condition: Callable[[], bool], what: str) -> None:
@@ -313,4 +316,4 @@ class _Show:
                 while not condition():
                     await asyncio.sleep(PERIOD / 2)
         except TimeoutError:
-            raise DemoFailedError(f"waited {STEP_SECONDS:g} s for {what}") from None
+            raise DemoFailedError(f"timed out after {STEP_SECONDS:g} s waiting for {what}") from None

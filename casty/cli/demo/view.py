@@ -15,11 +15,11 @@ from casty.cli.console import is_coloured, is_live
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """The row of one node."""
+    """One node's row in the status table."""
 
     node_id: str
     state: str
-    """leader, follower, candidate, or the state of the process."""
+    """The node's Raft role, or a process state such as "starting" or "killed"."""
     term: int | None = None
     commit: int | None = None
     applied: int | None = None
@@ -27,21 +27,21 @@ class Row:
 
 
 class View(Protocol):
-    """Shows the events and nodes of the demonstration."""
+    """Show the events and nodes of the demonstration."""
 
     def event(self, text: str, kind: str = "") -> None:
-        """Shows an event."""
+        """Show an event."""
         ...
 
     def update(self, rows: Sequence[Row], progress: str) -> None:
-        """Shows the current state of the nodes, and a line about the work."""
+        """Show the nodes' current state and the workload's progress."""
         ...
 
     def close(self) -> None: ...
 
 
 class PlainView:
-    """Prints one line for each event, and the nodes when more than their counters has changed."""
+    """A line-oriented view that prints events and changes in the nodes' roles or terms."""
 
     def __init__(self, out: TextIO) -> None:
         self._out = out
@@ -53,7 +53,7 @@ class PlainView:
         self._out.flush()
 
     def update(self, rows: Sequence[Row], progress: str) -> None:
-        now = [_in_words(row) for row in rows]
+        now = [_describe(row) for row in rows]
         if now != self._shown:
             self._shown = now
             self.event("    " + "   ".join(now))
@@ -62,16 +62,16 @@ class PlainView:
         self._out.flush()
 
 
-def _in_words(row: Row) -> str:
+def _describe(row: Row) -> str:
     term = f" (term {row.term})" if row.term is not None else ""
     return f"{row.node_id} {row.state}{term}"
 
 
-def _figure(number: int | None) -> str:
+def _format_number(number: int | None) -> str:
     return "–" if number is None else str(number)
 
 
-_COLOURS = {
+_COLORS = {
     "leader": "\x1b[1;32m",
     "follower": "\x1b[36m",
     "candidate": "\x1b[33m",
@@ -84,14 +84,14 @@ _COLOURS = {
     "step": "\x1b[1m",
 }
 _OFF = "\x1b[0m"
-_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
+_COLOR = re.compile(r"\x1b\[[0-9;]*m")
 _EVENTS_SHOWN = 14
 _WIDTH_MIN = 60
 """Minimum width for the table. A wrapped line could not be redrawn."""
 
 
 class LiveView:
-    """Redraws the table in place, with the events below it."""
+    """A terminal view that redraws the status table in place, with recent events below it."""
 
     def __init__(self, out: TextIO) -> None:
         self._out = out
@@ -108,7 +108,8 @@ class LiveView:
         self._draw()
 
     def update(self, rows: Sequence[Row], progress: str) -> None:
-        self._rows, self._progress = rows, progress
+        self._rows = rows
+        self._progress = progress
         self._draw()
 
     def close(self) -> None:
@@ -119,7 +120,7 @@ class LiveView:
         width = shutil.get_terminal_size((100, 30)).columns
         lines = self._lines(width)
         if not self._is_coloured:
-            lines = [_COLOUR.sub("", line) for line in lines]
+            lines = [_COLOR.sub("", line) for line in lines]
         up = f"\x1b[{self._drawn}A" if self._drawn else ""
         self._out.write(up + "".join(f"\r{line}\x1b[K\n" for line in lines) + "\x1b[J")
         self._out.flush()
@@ -129,19 +130,19 @@ class LiveView:
         head = f"  {'node':<6}{'role':<15}{'term':>6}{'commit':>9}{'applied':>9}{'snapshot':>10}"
         lines = ["", f"\x1b[1m{head[:width]}{_OFF}"]
         for row in self._rows:
-            colour = _COLOURS.get(row.state, "")
-            mark = "●" if row.state == "leader" else "✗" if row.state == "killed" else "○"
-            figures = f"{_figure(row.term):>6}{_figure(row.commit):>9}"
-            figures += f"{_figure(row.applied):>9}{_figure(row.snapshot):>10}"
-            lines.append(f"  {row.node_id:<6}{colour}{mark} {row.state:<13}{_OFF}{figures}")
+            color = _COLORS.get(row.state, "")
+            mark = {"leader": "●", "killed": "✗"}.get(row.state, "○")
+            stats = f"{_format_number(row.term):>6}{_format_number(row.commit):>9}"
+            stats += f"{_format_number(row.applied):>9}{_format_number(row.snapshot):>10}"
+            lines.append(f"  {row.node_id:<6}{color}{mark} {row.state:<13}{_OFF}{stats}")
         lines += ["", f"  {self._progress}"[:width], ""]
         for at, text, kind in self._events[-_EVENTS_SHOWN:]:
             room = max(1, width - 13)
-            lines.append(f"  \x1b[2m{at:6.2f} s{_OFF}  {_COLOURS.get(kind, '')}{text[:room]}{_OFF}")
+            lines.append(f"  \x1b[2m{at:6.2f} s{_OFF}  {_COLORS.get(kind, '')}{text[:room]}{_OFF}")
         return lines
 
 
 def open_view(*, plain: bool) -> View:
-    """The live view on a terminal, else plain lines."""
+    """Return the live view on a wide enough terminal, and the plain view otherwise."""
     is_wide = shutil.get_terminal_size((100, 30)).columns >= _WIDTH_MIN
     return LiveView(sys.stdout) if is_wide and is_live() and not plain else PlainView(sys.stdout)

@@ -10,14 +10,14 @@ _reported: set[str] = set()
 
 
 def environment() -> dict[str, str]:
-    """Returns the environment variables that make `breakpoint()` call `skip` in a subprocess."""
+    """Return the environment variables that make `breakpoint()` call `skip` in a subprocess."""
     if os.environ.get("PYTHONBREAKPOINT") == "0":
         return {}
     return {"PYTHONBREAKPOINT": f"{__name__}.{skip.__name__}"}
 
 
 def skip(*_args: object, **_kwargs: object) -> None:
-    """Lets the caller of `breakpoint()` carry on, and explains why once per call site."""
+    """Skip a `breakpoint()` call, explaining why once per call site."""
     caller = traceback.extract_stack(limit=2)[0]
     location = f"{caller.filename}:{caller.lineno}"
     if location not in _reported:

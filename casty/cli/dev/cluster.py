@@ -1,4 +1,4 @@
-"""`LocalCluster`: processes `casty node APP` on this machine, for `casty dev` and `casty demo`."""
+"""A cluster of local `casty node` processes, used by `casty dev` and `casty demo`."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ SIZE: Final = 3
 """The smallest cluster that survives the loss of a node."""
 HELP: Final = "type: kill [NODE], stop [NODE], start [NODE], restart [NODE], status or quit"
 READY_SECONDS: Final = 30.0
-"""How long a command waits until a node has caught up, or until one leads."""
+"""How long a command waits for a node to catch up or for a leader to be elected."""
 SLOW_START_SECONDS: Final = 10.0
-"""A node that has not started by then is reported, because it prints nothing while the application hangs."""
+"""Delay before warning about a slow start. A node prints nothing while its setup function hangs."""
 POLL_SECONDS: Final = 0.1
 
 
 class CommandError(Exception):
-    """A command cannot be carried out. The text says why."""
+    """An operation on the local cluster failed. The message is shown to the user."""
 
 
 def check_size(stored: int, requested: int) -> None:
-    """Raises CommandError if a single node was given the data of a larger cluster, or the reverse.
+    """Raise CommandError if a single node was given the data of a larger cluster, or the reverse.
 
     Args:
         stored: The number of members in the node's data; 0 if the cluster has not formed yet.
@@ -49,7 +49,7 @@ def check_size(stored: int, requested: int) -> None:
 
 @dataclass(slots=True)
 class LocalNode:
-    """A port 0 becomes the real one at the first start."""
+    """One node of the local cluster. A port of 0 is replaced by the assigned port on first start."""
 
     name: str
     port: int = 0
@@ -63,11 +63,11 @@ class LocalNode:
 
     @property
     def pid(self) -> int | None:
-        """Of its latest process."""
+        """The id of the node's most recent process."""
         return self.child.pid if self.child is not None else None
 
     async def status(self) -> dict[str, Any]:
-        """What its HTTP port says; empty if it does not answer."""
+        """Fetch the node's status over HTTP, or return an empty dict if it does not respond."""
         return await run_in_thread(self._status) if self.runs else {}
 
     def _status(self) -> dict[str, Any]:
@@ -83,7 +83,11 @@ class LocalNode:
 
 
 class LocalCluster:
-    """Begins with `size` nodes that do not run yet. The caller may add others to `nodes`."""
+    """A cluster of `size` local nodes, initially stopped. Callers may append more to `nodes`.
+
+    `show` is called with a process name (or "dev") and a line of output. `flags` are passed to every node.
+    `port` and `http` each start a range of consecutive ports; 0 picks free ports.
+    """
 
     def __init__(
         self,
@@ -96,8 +100,6 @@ class LocalCluster:
         http: int = 0,
         size: int = SIZE,
     ) -> None:
-        """`show` gets the name of a process, or "dev", and a line. Each node gets the `flags`. `port` and
-        `http` are the first of consecutive ports; 0 takes free ones."""
         self.nodes = [LocalNode(f"n{at + 1}", port and port + at, http and http + at) for at in range(size)]
         self._size = size
         self._app = app
@@ -109,8 +111,8 @@ class LocalCluster:
     def seeds(self) -> str:
         return ",".join(f"127.0.0.1:{node.port}" for node in self.nodes if node.port)
 
-    async def obey(self, words: list[str]) -> None:
-        """Carries out one command. Raises CommandError."""
+    async def execute(self, words: list[str]) -> None:
+        """Run one interactive command, such as `kill n1`. Raises CommandError."""
         match words:
             case ["kill" | "stop" as verb, *names]:
                 for node in self._named(names) or [await self.leader()]:
@@ -130,24 +132,25 @@ class LocalCluster:
                 finally:
                     await child.end()
             case _:
-                raise CommandError(f"{' '.join(words)!r} is no command; {HELP}")
+                raise CommandError(f"{' '.join(words)!r} is not a command; {HELP}")
 
     def _named(self, names: list[str]) -> list[LocalNode]:
         known = {node.name: node for node in self.nodes}
-        if unknown := [name for name in names if name not in known]:
+        unknown = [name for name in names if name not in known]
+        if unknown:
             raise CommandError(f"there is no node {unknown[0]!r}; the nodes are {', '.join(known)}")
         return [known[name] for name in names]
 
     async def start(self, nodes: list[LocalNode]) -> None:
-        """Starts the nodes one after the other, and waits until they are ready, if a majority runs."""
+        """Start the nodes in order and, if a majority is running, wait until they are ready."""
         if not nodes or any(node.runs for node in nodes):
-            raise CommandError("that runs already; `restart` loads new code")
+            raise CommandError("already running; use `restart` to load new code")
         for node in nodes:
             await self.launch(node)
             status = await node.status()
             check_size(len(status.get("members", ())), self._size)
         if sum(node.runs for node in self.nodes) < 2:
-            self._show("dev", f"{nodes[0].name} runs, and waits for a second node")
+            self._show("dev", f"{nodes[0].name} is running and waiting for a second node")
             return
         end = asyncio.get_running_loop().time() + READY_SECONDS
         for node in nodes:
@@ -160,7 +163,7 @@ class LocalCluster:
             self._show("dev", f"{node.name} is ready; its page is http://127.0.0.1:{node.http}/")
 
     def arguments_for(self, node: LocalNode) -> list[str]:
-        """Returns the `casty` command line that starts the node."""
+        """Return the `casty` command line that starts the node."""
         command = ["node", self._app, *self._flags]
         command += [f"--node-id={node.name}", f"--persistence-dir={self._folder / node.name}"]
         command += ["--host=127.0.0.1", f"--port={node.port}", f"--http={node.http}"]
@@ -170,7 +173,7 @@ class LocalCluster:
         return command
 
     async def launch(self, node: LocalNode) -> None:
-        """Starts the process, and waits until it listens. Raises CommandError."""
+        """Start a node's process and wait until it is listening. Raises CommandError."""
         command = [sys.executable, "-X", CHECKS, "-m", "casty", *self.arguments_for(node)]
         if node.child is not None:
             await node.child.end()  # a node that has crashed may have left descendants
@@ -179,19 +182,23 @@ class LocalCluster:
         await asyncio.wait([child.ready], timeout=SLOW_START_SECONDS)
         if not child.ready.done():
             self._show("dev", f"{node.name} is still starting; check that {self._app} returns")
-        if (ready := await asyncio.shield(child.ready)) is None:
-            raise CommandError(f"{node.name} has not started, for the reason above")
+        ready = await asyncio.shield(child.ready)
+        if ready is None:
+            raise CommandError(f"{node.name} failed to start; see the error above")
         node.port, node.http = (int(ready[name].rpartition(":")[2]) for name in ("listen", "http"))
-        child.ended.add_done_callback(lambda ended: self._show("dev", f"{node.name} {_how(ended.result())}"))
+        child.ended.add_done_callback(
+            lambda ended: self._show("dev", f"{node.name} {_describe_exit(ended.result())}")
+        )
 
     async def leader(self) -> LocalNode:
-        """Waits for an election, if a majority runs."""
+        """Return the leader, waiting for an election if a majority is running. Raises CommandError."""
         end = asyncio.get_running_loop().time() + READY_SECONDS
         while sum(node.runs for node in self.nodes) >= 2 and asyncio.get_running_loop().time() < end:
-            if (node := await self._leading()) is not None:
+            node = await self._leading()
+            if node is not None:
                 return node
             await asyncio.sleep(POLL_SECONDS)
-        raise CommandError("no node leads; name one, or `start` those that are down")
+        raise CommandError("there is no leader; name a node, or `start` the nodes that are down")
 
     async def _leading(self) -> LocalNode | None:
         for node in self.nodes:
@@ -200,22 +207,27 @@ class LocalCluster:
         return None
 
     async def announce_leaders(self, known: LocalNode | None) -> None:
-        """Shows each change of the leader, until it is cancelled."""
+        """Print every leader change until canceled."""
         while True:
             await asyncio.sleep(5 * POLL_SECONDS)
-            if (node := await self._leading()) is not known:
-                self._show("dev", f"{node.name} leads" if node is not None else "no node leads")
+            node = await self._leading()
+            if node is not known:
+                self._show("dev", f"{node.name} leads" if node is not None else "there is no leader")
                 known = node
 
     async def end(self, node: LocalNode, number: signal.Signals) -> None:
-        """Sends the signal, and waits for the end. Raises CommandError."""
+        """Signal a node and wait for it to exit. Raises CommandError if it is not running."""
         if node.child is None or not node.runs:
-            raise CommandError(f"{node.name} does not run")
+            raise CommandError(f"{node.name} is not running")
         await node.child.end(number)
 
     async def stop(self) -> None:
         await asyncio.gather(*(node.child.end() for node in self.nodes if node.child is not None))
 
 
-def _how(status: int) -> str:
-    return "was killed" if status < 0 else f"has ended with status {status}" if status else "has stopped"
+def _describe_exit(status: int) -> str:
+    if status < 0:
+        return "was killed"
+    if status > 0:
+        return f"exited with status {status}"
+    return "has stopped"

@@ -1,4 +1,4 @@
-"""Makes pdb and signals behave under `casty dev --nodes 1`, where the event loop may be paused at any time."""
+"""Make pdb and signals behave under `casty dev --nodes 1`, where the event loop may be paused at any time."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, NoReturn
 
-from casty.cli.node.process import TOLD_SECONDS
+from casty.cli.node.process import SIGNAL_GRACE_SECONDS
 from casty.cluster.loop_watchdog import end_process
 
 _PROMPT_CODE = pdb.Pdb.interaction.__code__
 
 
 def exit_now(status: int) -> NoReturn:
-    """Exits without a graceful shutdown.
+    """Exit without a graceful shutdown.
 
     Committed data is already on disk. The supervisors stop the `--run` commands, and the temporary directory
     is removed after them.
@@ -33,7 +33,7 @@ def exit_now(status: int) -> NoReturn:
 
 
 def adapt_pdb(quit_status: int) -> None:
-    """Makes quitting pdb exit the process with `quit_status`, and keeps pdb from taking over Ctrl-C."""
+    """Make quitting pdb exit the process with `quit_status`, and keep pdb from taking over Ctrl-C."""
 
     class Debugger(pdb.Pdb):
         def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -70,9 +70,11 @@ def add_signal_handler(number: signal.Signals, callback: Callable[[], None], sta
         _thread.start_new_thread(exit_unless, (delivered,))
 
     def exit_unless(delivered: asyncio.Event) -> None:
-        time.sleep(TOLD_SECONDS)
+        time.sleep(SIGNAL_GRACE_SECONDS)
         if not delivered.is_set():
-            end_process(f"the event loop is still blocked {TOLD_SECONDS:g} s after {number.name}", status)
+            end_process(
+                f"the event loop is still blocked {SIGNAL_GRACE_SECONDS:g} s after {number.name}", status
+            )
 
     signal.signal(number, handle)
     os.register_at_fork(after_in_child=lambda: signal.signal(number, signal.SIG_DFL))

@@ -47,7 +47,7 @@ class InProcessNode:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self, failed: Callable[[BaseException], None]) -> dict[str, Any]:
-        """Starts the node, waits until it leads, and returns the fields of its READY line.
+        """Start the node, wait until it is the leader, and return the fields of its READY line.
 
         Args:
             failed: Called with the error if the node fails, now or later. It should cancel a pending start.
@@ -68,7 +68,7 @@ class InProcessNode:
         await system.wait_ready()
 
     async def stop(self) -> None:
-        """Shuts the node down gracefully."""
+        """Shut the node down gracefully."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])

@@ -27,7 +27,7 @@ from casty.cli.node.application import SetupError, checked_name
 from casty.cli.node.settings import SETTINGS
 from casty.storage.directory import is_data_directory
 
-COLOURS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
+COLORS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
 _OWN_SETTINGS: Final = {
     "app",
     "node_id",
@@ -41,22 +41,22 @@ _OWN_SETTINGS: Final = {
     "log_level",
     "exit_on_eof",
 }
-"""`casty dev` gives these to each node, so their variables have no effect."""
+"""Settings that `casty dev` passes to every node, overriding their environment variables."""
 _DATE: Final = re.compile(r"^\d{4}-\d\d-\d\d (?=\d\d:)")
 
 
 def run_dev(arguments: argparse.Namespace) -> int:
-    """Returns the exit status of the `--run` command that has ended the run, or 1 if the cluster has not
-    started. Any other end gives 128 and a signal with `--run`, and 0 without it."""
+    """Run `casty dev` and return its exit status.
+
+    The status is that of the `--run` command that stopped the session, or 1 if the cluster failed to start.
+    An interrupted session returns 128 plus the signal number with `--run`, and 0 without it.
+    """
     try:
         checked_name(arguments.app)
-        commands = [_words(text) for text in arguments.run]
-        given = (
-            None
-            if arguments.persistence_dir is None
-            else absolute(arguments.persistence_dir, "--persistence-dir")
-        )
-        if given is not None:
+        commands = [_split_command(text) for text in arguments.run]
+        given = None
+        if arguments.persistence_dir is not None:
+            given = absolute(arguments.persistence_dir, "--persistence-dir")
             _check_layout(given)
         for flag, port in (("--port", arguments.port), ("--http", arguments.http)):
             if not 0 <= port <= 65533:
@@ -77,7 +77,7 @@ def run_dev(arguments: argparse.Namespace) -> int:
 
 
 def _check_layout(directory: Path) -> None:
-    """Refuses a node's own data directory, inside which `casty dev` would start an empty cluster."""
+    """Refuse a node's own data directory, inside which `casty dev` would start an empty cluster."""
     if is_data_directory(directory) and not is_data_directory(directory / "n1"):
         raise ValueError(
             f"--persistence-dir {directory} is the data directory of one node, but casty dev expects a "
@@ -93,15 +93,20 @@ def _report(error: BaseException) -> None:
         complain(f"casty dev: {error}")
 
 
-def _words(text: str) -> list[str]:
-    """A command without a shell. `python`, and the programs beside it, are those of this environment."""
+def _split_command(text: str) -> list[str]:
+    """Split a `--run` command into arguments, preferring programs from the current Python environment."""
     words = shlex.split(text)
     if not words:
         raise ValueError("--run needs a command")
     beside = Path(sys.executable).parent / words[0]
-    first = sys.executable if words[0] == "python" else str(beside) if beside.is_file() else words[0]
+    if words[0] == "python":
+        first = sys.executable
+    elif beside.is_file():
+        first = str(beside)
+    else:
+        first = words[0]
     if shutil.which(first) is None:
-        raise ValueError(f"--run finds no program {words[0]!r}; for variables or pipes, use sh -c '...'")
+        raise ValueError(f"--run cannot find program {words[0]!r}; for variables or pipes, use sh -c '...'")
     return [first, *words[1:]]
 
 
@@ -119,13 +124,13 @@ class _Run:
         )
         self._children: list[Child] = []
         self._status: asyncio.Future[int] | None = None
-        self._is_ending = False
+        self._is_stopping = False
         self._has_commands = bool(arguments.run)
 
     def _show(self, name: str, line: str) -> None:
-        if self._is_ending and name == "dev":
+        if self._is_stopping and name == "dev":
             return
-        label = f"\x1b[{COLOURS.get(name, 32)}m{name} |\x1b[0m" if is_coloured() else f"{name} |"
+        label = f"\x1b[{COLORS.get(name, 32)}m{name} |\x1b[0m" if is_coloured() else f"{name} |"
         try:
             print(label, _DATE.sub("", line), flush=True)
         except OSError:  # the reader has gone
@@ -135,7 +140,7 @@ class _Run:
         self._finish(self._status_after(number))
 
     def _status_after(self, number: signal.Signals) -> int:
-        """A script must not take an aborted command for one that has succeeded."""
+        """Return the exit status for a signal. With `--run` it is nonzero, so scripts notice the abort."""
         return 128 + number if self._has_commands else 0
 
     def _finish(self, status: int) -> None:
@@ -143,8 +148,8 @@ class _Run:
             self._status.set_result(status)
 
     def _interrupt(self) -> None:
-        """The first Ctrl-C ends the run in order. One during that end kills all processes."""
-        if self._is_ending:
+        """Handle Ctrl-C: shut down gracefully, or kill all processes if already shutting down."""
+        if self._is_stopping:
             for child in (*self._children, *(node.child for node in self._cluster.nodes)):
                 if child is not None:
                     child.send(signal.SIGKILL)
@@ -166,7 +171,7 @@ class _Run:
         finally:
             work.cancel()
             await asyncio.wait([work])
-            self._is_ending = True
+            self._is_stopping = True
             await asyncio.gather(*(child.end() for child in self._children))
             await self._stop_nodes()
             if not work.cancelled():
@@ -181,14 +186,15 @@ class _Run:
     def _show_inherited_settings(self) -> None:
         others = [SETTINGS[name] for name in SETTINGS.keys() - _OWN_SETTINGS]
         variables = [name for each in others for name in (each.variable, each.suite_variable)]
-        if inherited := sorted(filter(os.environ.get, variables)):
+        inherited = sorted(filter(os.environ.get, variables))
+        if inherited:
             self._show("dev", f"the nodes take settings from your environment: {', '.join(inherited)}")
 
     async def _start_commands(self, commands: list[list[str]], seeds: str) -> None:
         for number, words in enumerate(commands, 1):
             child = await Child.start(words, {"CASTY_SEEDS": seeds}, partial(self._show, f"run{number}"))
             self._children.append(child)
-            child.ended.add_done_callback(partial(self._note_end, number, number == len(commands)))
+            child.ended.add_done_callback(partial(self._on_exit, number, number == len(commands)))
 
     async def _work(self, commands: list[list[str]]) -> None:
         cluster = self._cluster
@@ -208,18 +214,20 @@ class _Run:
             group.create_task(cluster.announce_leaders(leader))
             if not takes_input:
                 return
-            async for words in _typed():
+            async for words in _read_commands():
                 if words in (["quit"], ["exit"]):
                     self._abort(signal.SIGINT)
                     break
                 try:
-                    await cluster.obey(words)
+                    await cluster.execute(words)
                 except CommandError as error:
                     self._show("dev", str(error))
 
-    def _note_end(self, number: int, is_last: bool, ended: asyncio.Future[int]) -> None:
-        status = ended.result() if ended.result() >= 0 else 128 - ended.result()  # as a shell reports a signal
-        self._show("dev", f"run{number} has ended with status {status}")
+    def _on_exit(self, number: int, is_last: bool, ended: asyncio.Future[int]) -> None:
+        status = ended.result()
+        if status < 0:
+            status = 128 - status  # the shell convention for death by signal
+        self._show("dev", f"run{number} exited with status {status}")
         if is_last or status:
             self._finish(status)
 
@@ -240,7 +248,7 @@ class _InProcessRun(_Run):
     @override
     def _interrupt(self) -> None:
         super()._interrupt()
-        if self._is_ending:
+        if self._is_stopping:
             debugger.exit_now(self._status_after(signal.SIGINT))
 
     @override
@@ -263,8 +271,8 @@ class _InProcessRun(_Run):
         self._finish(EXIT_REFUSED)
 
 
-async def _typed() -> AsyncIterator[list[str]]:
-    """The words of each line of the standard input that is not empty."""
+async def _read_commands() -> AsyncIterator[list[str]]:
+    """Yield the words of each non-blank line of standard input."""
     rest = b""
     while data := await _read():
         *lines, rest = (rest + data).split(b"\n")
@@ -273,7 +281,7 @@ async def _typed() -> AsyncIterator[list[str]]:
 
 
 async def _read() -> bytes:
-    """Empty at the end of the standard input."""
+    """Read a chunk of standard input, or return empty bytes at EOF."""
     while True:
         try:
             return await run_in_thread(os.read, 0, 4096)

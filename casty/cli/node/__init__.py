@@ -1,1 +1,1 @@
-"""`casty node`: one node with a replicated key-value store."""
+"""The long-running server commands, `casty node` and `casty worker`."""

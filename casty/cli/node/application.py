@@ -1,4 +1,4 @@
-"""`Application`: the user's function that prepares a node or a worker, found by its name `module:function`."""
+"""Load and call the user's setup function, given as `module:function`."""
 
 from __future__ import annotations
 
@@ -15,15 +15,14 @@ from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_APPLICATION
 
 OPTIONS: Final = "casty_options"
-"""The name of the module's dict with more keywords for the system or the client."""
+"""Name of the optional dict in the user's module that holds extra arguments for the system or client."""
 
 
 class SetupError(Exception):
-    """The application's own code has raised. The cause has its traceback."""
+    """The application raised an exception during import or setup. `__cause__` holds the original."""
 
     def report(self, command: str) -> int:
-        """Prints the traceback, without the frames that only load and call the application. Returns the exit
-        status."""
+        """Print the application's traceback without Casty's loader frames, and return the exit status."""
         shown = traceback.TracebackException.from_exception(self.__cause__ or self)
         shown.stack[:] = [
             frame for frame in shown.stack if frame.filename != __file__ and "importlib" not in frame.filename
@@ -33,9 +32,9 @@ class SetupError(Exception):
 
 
 def checked_name(name: str) -> str:
-    """The same text. Raises ValueError unless it has the form `module:function`."""
+    """Return `name` if it has the form `module:function`, and raise ValueError otherwise."""
     if not re.fullmatch(r"\w+(\.\w+)*:\w+", name) or name.partition(":")[0].endswith(".py"):
-        raise ValueError(f"an application is module:function, such as shop:setup for shop.py, not {name!r:.80}")
+        raise ValueError(f"APP must be module:function, such as shop:setup for shop.py, not {name!r:.80}")
     return name
 
 
@@ -45,32 +44,36 @@ class Application(NamedTuple):
     options: Mapping[str, Any]
 
     async def prepare(self, argument: object, what: str) -> None:
-        """Calls the function of a "node" or a "worker". Raises SetupError."""
+        """Call the setup function. On failure, raise a SetupError that names `what` ("node" or "worker")."""
         try:
             if inspect.isawaitable(done := self.setup(argument)):
                 await done
         except (Exception, SystemExit) as error:
-            raise SetupError(f"{self.name} has failed, so the {what} does not start") from error
+            raise SetupError(f"{self.name} failed, so the {what} cannot start") from error
 
 
 def is_inside_setup() -> bool:
-    """For a signal handler: whether it has interrupted the application's function, which may block the loop."""
+    """Return whether the calling signal handler interrupted the setup function, which may block the loop."""
     frames = traceback.walk_stack(inspect.currentframe())
     return any(frame.f_code is Application.prepare.__code__ for frame, _ in frames)
 
 
 def load(name: str, argument: str) -> Application:
-    """Imports the module, also from the working directory. Raises ValueError if the name leads to no function
-    with one parameter, and SetupError if the import fails. `argument` is what the errors call it."""
+    """Import the application `module:function`, searching the working directory first.
+
+    Raises ValueError unless it is a function of one parameter, which error messages call `argument`. Raises
+    SetupError if importing the module raises an exception.
+    """
     module_name, _, function = name.partition(":")
     sys.path.insert(0, os.getcwd())
     try:
         module = import_module(module_name)
     except (Exception, SystemExit) as error:
         if isinstance(error, ModuleNotFoundError) and f"{module_name}.".startswith(f"{error.name}."):
-            raise ValueError(f"there is no module {module_name!r} in {os.getcwd()}, or installed") from None
-        raise SetupError(f"the import of {module_name!r} has failed") from error
-    setup, options = getattr(module, function, None), getattr(module, OPTIONS, {})
+            raise ValueError(f"there is no module {module_name!r} in {os.getcwd()} or on sys.path") from None
+        raise SetupError(f"failed to import {module_name!r}") from error
+    setup = getattr(module, function, None)
+    options = getattr(module, OPTIONS, {})
     if not callable(setup):
         raise ValueError(f"{module.__file__} has no function {function!r}")
     try:

@@ -1,6 +1,6 @@
-"""The event loop of `casty node`: uvloop's if it is installed, else asyncio's own.
+"""Select the event loop for `casty node`: uvloop if installed, otherwise asyncio's.
 
-Only the program chooses. A system in another program runs on the loop of that program.
+This applies only to the command line. An embedded system runs on its host program's loop.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ CANCEL_SECONDS: Final = 3.0
 
 
 def checked_choice(choice: str) -> str:
-    """Returns the choice. Raises ValueError if it is unknown, and for uvloop if that is not installed."""
+    """Validate an `--event-loop` value. Raises ValueError if it is unknown or not installed."""
     if choice not in CHOICES:
-        msg = f"an event loop is one of {', '.join(CHOICES)}, not {choice[:80]!r}"
+        msg = f"the event loop must be one of {', '.join(CHOICES)}, not {choice[:80]!r}"
         raise ValueError(msg)
     if choice == "uvloop" and _uvloop() is None:
         msg = "uvloop is not installed: pip install uvloop"
@@ -31,34 +31,39 @@ def checked_choice(choice: str) -> str:
 
 
 def run(main: Coroutine[object, object, None], choice: str) -> None:
-    """Like `asyncio.run`, on the chosen event loop. But a task that ignores its cancellation is left behind."""
-    loop = ((_uvloop() if choice != "asyncio" else None) or asyncio.new_event_loop)()
+    """Run `main` on the chosen event loop. Unlike `asyncio.run`, abandon tasks that ignore cancellation."""
+    new_loop = asyncio.new_event_loop
+    if choice != "asyncio":
+        new_loop = _uvloop() or new_loop
+    loop = new_loop()
     asyncio.set_event_loop(loop)
     with closing(loop):
         try:
             loop.run_until_complete(main)
         finally:
-            loop.run_until_complete(_end_other_tasks())
+            loop.run_until_complete(_cancel_other_tasks())
 
 
-async def _end_other_tasks() -> None:
+async def _cancel_other_tasks() -> None:
     loop = asyncio.get_running_loop()
     tasks = asyncio.all_tasks() - {asyncio.current_task()}
     for task in tasks:
         task.cancel()
-    if tasks and (left := (await asyncio.wait(tasks, timeout=CANCEL_SECONDS))[1]):
-        logger.warning("the process ends, although these tasks have ignored their cancellation: %s", left)
+    if tasks:
+        _, pending = await asyncio.wait(tasks, timeout=CANCEL_SECONDS)
+        if pending:
+            logger.warning("exiting without waiting for tasks that ignored cancellation: %s", pending)
     await loop.shutdown_asyncgens()
     await loop.shutdown_default_executor()
 
 
 def name_of(loop: asyncio.AbstractEventLoop) -> str:
-    """`uvloop` or `asyncio`, for the log."""
+    """Return the name of the loop's implementation, "uvloop" or "asyncio"."""
     return type(loop).__module__.partition(".")[0]
 
 
 def _uvloop() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """The function that makes a loop of uvloop; None if it is not installed."""
+    """Return uvloop's loop factory, or None if uvloop is not installed."""
     try:
         make: Callable[[], asyncio.AbstractEventLoop] = import_module("uvloop").new_event_loop
     except ImportError:

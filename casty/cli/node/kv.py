@@ -27,13 +27,13 @@ _FIELDS: dict[str, tuple[str, ...]] = {
 
 
 class BadRequestError(ValueError):
-    """The request is invalid and has had no effect. The text says why."""
+    """A key-value request was invalid and had no effect."""
 
 
 def checked(request: object) -> dict[str, Any]:
-    """The request, reduced to the fields of its op. Raises BadRequestError if it is invalid."""
+    """Validate a request and drop the fields that its operation does not use. Raises BadRequestError."""
     if not _is_map(request):
-        msg = f"a request is a map with an op, not {type(request).__name__}"
+        msg = f"a request must be a map with an op, not {type(request).__name__}"
         raise BadRequestError(msg)
     fields = request
     op = fields.get("op")
@@ -45,7 +45,7 @@ def checked(request: object) -> dict[str, Any]:
         msg = f"{op} needs {' and '.join(missing)}"
         raise BadRequestError(msg)
     if not isinstance(fields["key"], str):
-        msg = f"a key is a str, not {type(fields['key']).__name__}"
+        msg = f"the key must be a str, not {type(fields['key']).__name__}"
         raise BadRequestError(msg)
     for name in ("value", "expect"):
         if name in _FIELDS[op]:
@@ -54,7 +54,7 @@ def checked(request: object) -> dict[str, Any]:
 
 
 def _packed(data: dict[str, Scalar]) -> bytes:
-    """The snapshot, packed pair by pair. A single call for a large state would block all other threads."""
+    """Encode a snapshot pair by pair, since one large msgpack call would block all other threads."""
     pairs = (msgpack.packb(pair) for pair in sorted(data.items()))
     return b"".join([_packed_header(len(data)), *pairs])
 
@@ -64,7 +64,7 @@ def _packed_header(count: int) -> bytes:
 
 
 def _unpacked(data: bytes) -> dict[str, Scalar]:
-    """The state in a snapshot, read pair by pair. Raises ValueError, TypeError and UnpackException."""
+    """Decode a snapshot pair by pair. Raises ValueError, TypeError or UnpackException if it is malformed."""
     unpacker = msgpack.Unpacker(BytesIO(data))
     count = unpacker.read_array_header()
     end = unpacker.tell()
@@ -74,9 +74,11 @@ def _unpacked(data: bytes) -> dict[str, Scalar]:
     for number in range(count):
         key, value = unpacker.unpack()
         checked({"op": "put", "key": key, "value": value})
-        begin, end = end, unpacker.tell()
+        begin = end
+        end = unpacker.tell()
         is_exact = is_exact and data[begin:end] == msgpack.packb((key, value)) and (key > last or number == 0)
-        found[key], last = value, key
+        found[key] = value
+        last = key
     if not is_exact or end != len(data):
         raise ValueError("its pairs are not in the required order and form (KV-5)")
     return found
@@ -87,7 +89,7 @@ def _check_scalar(name: str, value: object) -> None:
         msg = f"{name} must be nil, bool, integer, float, str or bin, not {type(value).__name__}"
         raise BadRequestError(msg)
     if isinstance(value, int) and not _fits(value):
-        msg = f"{name} is {shown(value)}, which does not fit 64 bits"
+        msg = f"{name} is {shown(value)}, which does not fit in 64 bits"
         raise BadRequestError(msg)
     if isinstance(value, float) and isnan(value):  # its bytes differ between processors
         msg = f"{name} is NaN, which is not allowed"
@@ -103,7 +105,7 @@ def _is_map(value: object) -> TypeGuard[dict[Any, Any]]:
 
 
 class KeyValue:
-    """The state: a dictionary. The same commands in the same order give the same state on every node."""
+    """A deterministic key-value state machine."""
 
     def __init__(self) -> None:
         self._data: dict[str, Scalar] = {}
@@ -115,8 +117,7 @@ class KeyValue:
         return self._data.get(key)
 
     def apply(self, command: dict[str, Any]) -> Scalar:
-        """Applies a checked request and returns its result. Raises BadRequestError; the state is then
-        unchanged."""
+        """Apply a validated request and return its result, or raise BadRequestError and change nothing."""
         key = cast("str", command["key"])
         before = self._data.get(key)
         match command["op"]:
@@ -144,11 +145,11 @@ class KeyValue:
                 raise BadRequestError(msg)
 
     def snapshot(self) -> bytes:
-        """The whole state as bytes. Equal states give equal bytes."""
+        """Serialize the state canonically, so that equal states produce equal bytes."""
         return _packed(self._data)
 
     def restore(self, data: bytes) -> None:
-        """Replaces the state by that of a snapshot. Raises ValueError for bytes that are no snapshot."""
+        """Replace the state with a snapshot. Raises ValueError if the snapshot is malformed."""
         try:
             self._data = _unpacked(data)
         except (ValueError, TypeError, msgpack.UnpackException) as error:
@@ -156,13 +157,13 @@ class KeyValue:
             raise ValueError(msg) from error
 
     def copy(self) -> KeyValue:
-        """A copy of the state, from which a thread can make a snapshot. Values never change."""
+        """Return a copy that another thread can snapshot. A shallow copy is enough: values are immutable."""
         other = KeyValue()
         other._data = self._data.copy()
         return other
 
     def digest(self) -> str:
-        """The SHA-256 of the snapshot. It is equal if, and only if, the states are equal."""
+        """Return the SHA-256 of the snapshot, for comparing state between nodes."""
         return hashlib.sha256(self.snapshot()).hexdigest()
 
 
@@ -186,13 +187,13 @@ def _sum(before: Scalar, by: Scalar) -> int | float:
     try:
         after = before + by
     except OverflowError:  # the integer is too large for a float
-        msg = f"{before} and {by} have no sum"
+        msg = f"cannot add {before} and {by}"
         raise BadRequestError(msg) from None
     if isinstance(after, int) and not _fits(after):
-        msg = f"the sum {after} does not fit 64 bits"
+        msg = f"the sum {after} does not fit in 64 bits"
         raise BadRequestError(msg)
     if isinstance(after, float) and isnan(after):
-        msg = f"{before} and {by} have no sum"
+        msg = f"cannot add {before} and {by}"
         raise BadRequestError(msg)
     return after
 

@@ -1,4 +1,4 @@
-"""Tells systemd how the node is, with the protocol of sd_notify(3). Without `NOTIFY_SOCKET` it does nothing."""
+"""Report the node's state to systemd through sd_notify(3), if `NOTIFY_SOCKET` is set."""
 
 from __future__ import annotations
 
@@ -15,24 +15,26 @@ logger = logger_of(__name__)
 
 
 def notify(text: str) -> None:
-    """Sends one message. It never waits, and a failure is only logged."""
-    if path := os.environ.get("NOTIFY_SOCKET"):
+    """Send a notification to systemd without blocking. Failures are only logged."""
+    path = os.environ.get("NOTIFY_SOCKET")
+    if path:
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
                 sender.setblocking(False)
                 sender.sendto(text.encode(errors="replace"), f"\0{path[1:]}" if path[0] == "@" else path)
         except OSError as error:
-            logger.debug("systemd at %s was not told %r: %s", path, text, error)
+            logger.debug("could not notify systemd at %s of %r: %s", path, text, error)
 
 
 async def report_to_systemd(health: Callable[[], NodeHealth], must_wait: Callable[[float], bool]) -> NoReturn:
-    """Says that the node has started, then its health until it is cancelled, and then that it stops.
+    """Report startup to systemd, then the node's health until canceled, and finally shutdown.
 
-    `must_wait` gets the seconds since the call, and delays READY. The start then has no time limit, because
-    systemd would end a node that still votes.
+    READY is delayed while `must_wait(elapsed_seconds)` is true. The start timeout is extended meanwhile,
+    because systemd would otherwise kill a node that is already voting.
     """
     time = asyncio.get_running_loop().time
-    began, has_started = time(), False
+    began = time()
+    has_started = False
     watchdog = os.environ.get("WATCHDOG_USEC", "")
     seconds = min(1.0, int(watchdog) / 2e6) if watchdog.isdecimal() and int(watchdog) else 1.0
     try:

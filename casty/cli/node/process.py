@@ -1,4 +1,4 @@
-"""What the processes of `casty node` and `casty worker` share: their log, and how they are told to end."""
+"""Logging and shutdown handling shared by `casty node` and `casty worker`."""
 
 from __future__ import annotations
 
@@ -21,67 +21,67 @@ from casty.cluster.loop_watchdog import end_process
 
 logger = logger_of(__name__)
 
-TOLD_SECONDS = 3.0
-"""A blocked event loop has so long to hear of a signal."""
+SIGNAL_GRACE_SECONDS = 3.0
+"""How long a blocked event loop has to react to a signal before the process is forced to exit."""
 
 
 def start_logging(settings: Settings) -> None:
-    """Logs to standard error, unless the program has a handler already."""
+    """Log to standard error, unless the program has a handler already."""
     if not logging.root.handlers:
         logging.basicConfig(stream=sys.stderr, level="INFO", format="%(asctime)s %(levelname)s %(message)s")
         logging.getLogger("casty").setLevel(settings.log_level.upper())
 
 
-def run(life: Coroutine[Any, Any, None], settings: Settings, ended: Callable[[], object]) -> None:
-    """Runs `life`, and cancels it when the process is told to end. That may also happen while it starts.
+def run(main: Coroutine[Any, Any, None], settings: Settings, on_stopped: Callable[[], object]) -> None:
+    """Run the coroutine `main`, canceling it when shutdown is requested, even during startup.
 
-    It calls `ended` afterwards, while a further signal still has no effect.
+    `on_stopped` is called afterward, while further signals are still harmless.
     """
-    event_loop.run(_serve(life, settings, ended), settings.event_loop)
+    event_loop.run(_serve(main, settings, on_stopped), settings.event_loop)
 
 
-async def _serve(life: Coroutine[Any, Any, None], settings: Settings, ended: Callable[[], object]) -> None:
-    told = asyncio.Event()
+async def _serve(main: Coroutine[Any, Any, None], settings: Settings, on_stopped: Callable[[], object]) -> None:
+    stop_requested = asyncio.Event()
     signal_numbers = itertools.count(1)
     loop = asyncio.get_running_loop()
-    logger.info("the event loop is that of %s", event_loop.name_of(loop))
+    logger.info("event loop: %s", event_loop.name_of(loop))
 
-    def hear() -> None:
+    def on_signal() -> None:
         if is_inside_setup():
             os._exit(0)  # the loop may never run again, and nothing has started
-        loop.call_soon_threadsafe(told.set)
+        loop.call_soon_threadsafe(stop_requested.set)
         if next(signal_numbers) == 1:
-            _thread.start_new_thread(end_unless_told, ())  # `threading` takes locks that this thread may hold
+            _thread.start_new_thread(exit_if_blocked, ())  # `threading` takes locks that this thread may hold
 
-    def end_unless_told() -> None:
-        for _ in range(10):  # so a pause of the process counts only as one step
-            time.sleep(TOLD_SECONDS / 10)
-        if not told.is_set():
-            end_process(f"the event loop has not run for {TOLD_SECONDS:g} s after the signal", 0)
+    def exit_if_blocked() -> None:
+        for _ in range(10):  # short sleeps, so that a suspended process does not use up its grace period
+            time.sleep(SIGNAL_GRACE_SECONDS / 10)
+        if not stop_requested.is_set():
+            end_process(f"the event loop has not run for {SIGNAL_GRACE_SECONDS:g} s after the signal", 0)
 
-    with signals.heard(hear):  # asyncio's own handler would end the loop too early
+    with signals.handled_by(on_signal):  # asyncio's own handler would end the loop too early
         if settings.exit_on_eof:
-            _watch_standard_input(loop, told)
-        living = asyncio.create_task(life)
-        hearing = asyncio.create_task(told.wait())
-        await asyncio.wait([living, hearing], return_when=asyncio.FIRST_COMPLETED)
-        hearing.cancel()
-        living.cancel()
+            _watch_standard_input(loop, stop_requested)
+        main_task = asyncio.create_task(main)
+        stop_task = asyncio.create_task(stop_requested.wait())
+        await asyncio.wait([main_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
+        stop_task.cancel()
+        main_task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
-            await living
-        ended()
+            await main_task
+        on_stopped()
 
 
-def _watch_standard_input(loop: asyncio.AbstractEventLoop, told: asyncio.Event) -> None:
-    """Ends the process when its standard input ends, so that it does not outlive a launcher that was killed."""
+def _watch_standard_input(loop: asyncio.AbstractEventLoop, stop_requested: asyncio.Event) -> None:
+    """Request shutdown at EOF on standard input, so that the process does not outlive its launcher."""
     try:
         descriptor = sys.stdin.fileno()
-        loop.add_reader(descriptor, _read, descriptor, loop, told)
+        loop.add_reader(descriptor, _read, descriptor, loop, stop_requested)
     except (AttributeError, OSError, ValueError):  # closed, or a file, which ends at once
-        told.set()
+        stop_requested.set()
 
 
-def _read(descriptor: int, loop: asyncio.AbstractEventLoop, told: asyncio.Event) -> None:
+def _read(descriptor: int, loop: asyncio.AbstractEventLoop, stop_requested: asyncio.Event) -> None:
     try:
         more = os.read(descriptor, 4096)
     except BlockingIOError:
@@ -90,4 +90,4 @@ def _read(descriptor: int, loop: asyncio.AbstractEventLoop, told: asyncio.Event)
         more = b""
     if not more:
         loop.remove_reader(descriptor)
-        told.set()
+        stop_requested.set()

@@ -28,7 +28,7 @@ logger = logger_of(__name__)
 IMPLEMENTATION = f"casty/{__version__}"
 
 LEADER_SECONDS = 5.0
-"""A member that restarts in a running cluster knows its leader much sooner."""
+"""How long to wait for a leader at startup. A member rejoining a live cluster finds one much sooner."""
 
 
 def description() -> dict[str, Any]:
@@ -40,9 +40,9 @@ type Prepare = Callable[[DistributedActorSystem], Awaitable[None]]
 
 
 def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> int:
-    """Runs one node until a signal or the end of its standard input. Returns the exit status.
+    """Run a node until it is asked to shut down, and return the exit status.
 
-    `prepare` gets the started system before the READY line, for example to spawn more actors.
+    `prepare` is called with the started system before READY is printed, for example to spawn more actors.
     """
     if arguments.describe:
         print(json.dumps(description()), flush=True)
@@ -62,7 +62,9 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
         complain(f"casty node: unsupported capabilities: {', '.join(unsupported)}")
         return EXIT_UNSUPPORTED
     try:
-        process.run(serve(system, settings, app, prepare, _print_ready), settings, partial(_log_end, system))
+        process.run(
+            serve(system, settings, app, prepare, _print_ready), settings, partial(_log_shutdown, system)
+        )
     except SetupError as error:
         return error.report("node")
     except UnusableStorageError as error:
@@ -77,12 +79,12 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
     return 0
 
 
-def _log_end(system: DistributedActorSystem) -> None:
+def _log_shutdown(system: DistributedActorSystem) -> None:
     logger.info("node %s has shut down", system.node_id, extra={"node": system.node_id})
 
 
 def create_system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorSystem:
-    """Builds an unstarted system. Raises ValueError for invalid settings or application `options`."""
+    """Build an unstarted system. Raises ValueError for invalid settings or application `options`."""
     create = partial(
         DistributedActorSystem,
         host=settings.host,
@@ -106,7 +108,8 @@ def create_system(settings: Settings, options: Mapping[str, Any]) -> Distributed
         skip_entries=settings.skip_entries,
         tls=settings.tls,
     )
-    if taken := sorted(create.keywords.keys() & options.keys()):
+    taken = sorted(create.keywords.keys() & options.keys())
+    if taken:
         raise ValueError(f"{OPTIONS} has {taken[0]!r}, which is a setting of the node: see casty node --help")
     try:
         with seeded(settings.random_seed):
@@ -126,7 +129,7 @@ async def serve(
     prepare: Prepare | None,
     announce: Callable[[dict[str, Any]], None],
 ) -> None:
-    """Runs the node until cancelled. Once it has started, `announce` gets the fields of the READY line."""
+    """Run the node until cancelled. Once it has started, `announce` gets the fields of the READY line."""
     http: dict[str, str] = {}
     if settings.http:
         address = await system.serve_http(settings.http, hosts=settings.http_hosts, browse=settings.http_browse)
@@ -135,7 +138,7 @@ async def serve(
         try:
             await app.prepare(system, "node")
         except BaseException:
-            await system.shutdown()  # its actors stop in order
+            await system.shutdown()  # gracefully stop any actors that setup has spawned
             raise
     async with system:
         parts_of(system).end_process_if_blocked()
@@ -153,9 +156,10 @@ async def serve(
 
 
 def is_checking(system: DistributedActorSystem, seconds: float) -> bool:
-    """Whether systemd must wait for the check of the store, so long after the start.
+    """Return whether systemd should still wait for the compatibility check, `seconds` after startup.
 
-    The check needs a leader, but the first node of a cluster must start before the others.
+    The check needs a leader. Without one the wait is bounded, or the first node could never finish
+    starting.
     """
     parts = parts_of(system)
     may_find_leader = parts.raft_host.cluster.configuration is not None and seconds < LEADER_SECONDS

@@ -48,14 +48,14 @@ CAPABILITIES = (
 
 
 class Echo(Actor[Any]):
-    """Replies with the message."""
+    """An actor that replies with the message it receives."""
 
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:
         ctx.reply(msg)
 
 
 class Sleep(Actor[int | float]):
-    """Replies with a number of seconds after that time. Several asks wait at the same time."""
+    """An actor that replies after the requested number of seconds. Requests wait concurrently."""
 
     async def receive(self, msg: int | float, ctx: Context[int | float]) -> None:
         if isinstance(msg, bool) or not 0 <= msg <= SLEEP_MAX:
@@ -71,7 +71,7 @@ SLEEP_MAX = 3600
 
 
 class Probe(Actor[dict[str, Any]]):
-    """An actor that `$probes` spawns for other nodes. It joins groups and ends as it is told."""
+    """A test actor, spawned by `$probes`, that joins groups, leaves them and stops on request."""
 
     def __init__(self, value: Any = None) -> None:
         self._value = value
@@ -94,7 +94,7 @@ class Probe(Actor[dict[str, Any]]):
 
 
 class Probes(Actor[dict[str, Any]]):
-    """Spawns a probe, and replies with its address."""
+    """An actor that spawns a `Probe` and replies with its address."""
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         match msg:
@@ -110,7 +110,7 @@ class Probes(Actor[dict[str, Any]]):
 
 @dataclass(frozen=True, slots=True)
 class Get(Query[int]):
-    """Asks a counter for its value."""
+    """Ask a counter for its value."""
 
 
 class Counter(ReplicatedActor[list[Any] | Get]):
@@ -128,7 +128,7 @@ class Counter(ReplicatedActor[list[Any] | Get]):
                 ctx.reply(self.value)
             case ["fail"]:
                 self.value += 1
-                raise ValueError("as it was told")
+                raise ValueError("failed as requested")
             case ["reject"]:
                 self.value += 1
                 raise ApplicationError("no")
@@ -143,21 +143,21 @@ type Result = tuple[Scalar | BadRequestError, LogPosition]
 
 
 class Replica:
-    """The replicated store on one node."""
+    """One node's replica of the key-value state machine."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         self.state = KeyValue()
         self._system = system
         self._results: dict[bytes, Result | None] = {}
-        """By the ids of the commands that this node appends now (KV-4); None until one is applied."""
+        """Results of this node's in-flight commands by command id (KV-4); None until applied."""
         system.set_apply_callback(self._apply)
         system.set_snapshot_callbacks(lambda: self.state.copy().snapshot, self._restore)
 
     async def run(self, request: dict[str, Any]) -> tuple[Scalar, Index, Term | None] | None:
-        """Applies a checked request on all nodes, or reads. Returns its result, index and term here; None if
-        this node is not the leader.
+        """Execute a validated request. Return its result, log index and term, or None if not the leader.
 
-        Raises BadRequestError if the state does not allow the request, and the errors of `append_command`.
+        Raises BadRequestError if the key's current value does not permit the operation. Errors from
+        `append_command` propagate.
         """
         if request["op"] == "get":
             return await self._read(request["key"])
@@ -172,12 +172,12 @@ class Replica:
         value, at = result
         if isinstance(value, BadRequestError):
             raise BadRequestError(
-                f"the present value of {shown(request['key'])} does not allow this {request['op']}"
+                f"the current value of {shown(request['key'])} does not allow this {request['op']}"
             )
         return value, Index(at.index), Term(at.term)
 
     async def _read(self, key: str) -> tuple[Scalar, Index, Term | None] | None:
-        """Reads without an entry in the log, if this node leads."""
+        """Read a key linearizably without a log entry. Return None if this node is not the leader."""
         if not self._system.is_leader:
             return None
         try:
@@ -195,8 +195,7 @@ class Replica:
         await run_in_thread(self.state.restore, data)
 
     def _apply(self, command: object, at: LogPosition) -> None:
-        """Applies a command. It is checked again, because another implementation may have appended it
-        (KV-4)."""
+        """Apply a command, revalidating it because another implementation may have appended it (KV-4)."""
         value: Scalar | BadRequestError
         try:
             value = self.state.apply(checked(command))
@@ -210,14 +209,14 @@ class Replica:
 
 
 ID_BYTES = 8
-"""Random ids of this size do not repeat among the commands that wait at one time."""
+"""Size of a random command id, large enough to avoid collisions among in-flight commands."""
 
 SECONDS = 5.0
 """How long a request may take."""
 
 
 class KV(Service):
-    """Answers requests to the store. Several requests are in the log at the same time."""
+    """The `$kv` service, which handles key-value requests concurrently."""
 
     def __init__(self, system: DistributedActorSystem, replica: Replica) -> None:
         super().__init__()
@@ -231,27 +230,27 @@ class KV(Service):
         try:
             done = await self._replica.run(checked(request))
         except BadRequestError as error:
-            return self._no("bad_request", definite=True, text=str(error))
+            return self._error_reply("bad_request", definite=True, text=str(error))
         except CommitUncertainError as error:
-            return self._no("uncertain", definite=False, text=str(error))
+            return self._error_reply("uncertain", definite=False, text=str(error))
         except NotExecutedError as error:
-            return self._no("overloaded", definite=True, text=str(error))
+            return self._error_reply("overloaded", definite=True, text=str(error))
         except (SerializationError, MessageTooLargeError) as error:
-            return self._no("bad_request", definite=True, text=str(error))
+            return self._error_reply("bad_request", definite=True, text=str(error))
         except (StorageError, ApplyError, SystemStoppedError) as error:
-            return self._no("stopped", definite=False, text=str(error))
+            return self._error_reply("stopped", definite=False, text=str(error))
         if done is None:
-            return self._no("not_leader", definite=True, text="ask the leader")
+            return self._error_reply("not_leader", definite=True, text="ask the leader")
         value, index, term = done
         return {"ok": True, "value": value, "index": index, "term": term}
 
-    def _no(self, code: str, *, definite: bool, text: str) -> dict[str, Any]:
+    def _error_reply(self, code: str, *, definite: bool, text: str) -> dict[str, Any]:
         leader = self._system.leader_id
         return {"ok": False, "code": code, "definite": definite, "leader": leader, "text": text}
 
 
 class Introspection(Actor[dict[str, Any]]):
-    """Reports the state of the node's Raft (spec KV-3)."""
+    """The `$raft` service, which reports the node's Raft state (spec KV-3)."""
 
     def __init__(self, system: DistributedActorSystem, replica: Replica) -> None:
         self._system = system
@@ -268,7 +267,8 @@ class Introspection(Actor[dict[str, Any]]):
                 ctx.reply(await self._log(first, last))
             case {"op": "digest"}:
                 await self._catch_up()
-                applied, state = self._system.last_applied, self._replica.state.copy()
+                applied = self._system.last_applied
+                state = self._replica.state.copy()
                 ctx.reply({"last_applied": applied, "sha256": await run_in_thread(state.digest)})
             case {"op": "snapshot"}:
                 ctx.reply({"ok": await self._system.create_snapshot()})
@@ -277,7 +277,7 @@ class Introspection(Actor[dict[str, Any]]):
                 raise ValueError(error)
 
     async def _catch_up(self) -> None:
-        """Waits until all committed entries are applied, or a callback that they need is missing."""
+        """Wait until all committed entries are applied, or a callback that they need is missing."""
         applier = parts_of(self._system).raft_host.applier
         applied = applier.applied(Index(self._system.commit_index))
         while not applied.done() and applier.missing is None:
@@ -286,9 +286,11 @@ class Introspection(Actor[dict[str, Any]]):
             applied.result()  # raises the error that has ended the state machine
 
     async def _log(self, first: int, last: int) -> list[list[Any]]:
-        host, rows = parts_of(self._system).raft_host, list[list[Any]]()
+        host = parts_of(self._system).raft_host
+        rows = list[list[Any]]()
         while (log := host.raft.log if host.raft is not None else None) is not None:
-            begin, end = Index(max(first, log.base_index + 1)), Index(min(last, log.last_index))
+            begin = Index(max(first, log.base_index + 1))
+            end = Index(min(last, log.last_index))
             if begin > end:
                 break
             if begin > log.memory_base:
@@ -303,7 +305,7 @@ class Introspection(Actor[dict[str, Any]]):
 
 
 def status(system: DistributedActorSystem) -> dict[str, Any]:
-    """The `status` answer of `$raft`."""
+    """Build the reply to a `$raft` status request."""
     raft = parts_of(system).raft_host.raft
     if raft is None:
         return {"node_id": system.node_id, "standing": "none", "role": "none"}
@@ -333,7 +335,7 @@ def _server(server: ServerId | None) -> list[Any] | None:
 
 
 async def offer(system: DistributedActorSystem) -> Replica:
-    """Spawns all actors of this module. Returns the store."""
+    """Spawn the actors that the conformance suite uses, and return the key-value replica."""
     replica = Replica(system)
     system.register_type(Get, "counter:Get")
     parts_of(system).replicas.add("$counter", Counter, {}, changes=False)

@@ -1,4 +1,4 @@
-"""`Settings`: the table of all settings of `casty node`, and how their values are found.
+"""The settings of `casty node`, read from flags, environment variables and a configuration file.
 
 A setting has one name: `persistence_dir` in Python and in the JSON file, `--persistence-dir` on the command
 line, and `CASTY_PERSISTENCE_DIR` in the environment. It has the same unit everywhere.
@@ -43,31 +43,31 @@ LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 TLS_FILES: Final = ("tls_cert", "tls_key", "tls_ca")
 
 COUNT_MAX: Final = 1 << 62
-"""No log has more entries."""
+"""Upper bound for settings that count log entries."""
 
 
-class Given(NamedTuple):
-    """A value as it was given, and where: a flag, a variable or a key of the file."""
+class SourcedValue(NamedTuple):
+    """A setting's value and its source: a flag, an environment variable or a configuration file key."""
 
     value: object
-    place: str
+    source: str
 
     def error(self, expected: str) -> ValueError:
-        return ValueError(f"{self.place} must be {expected}, not {self.value!r:.80}")
+        return ValueError(f"{self.source} must be {expected}, not {self.value!r:.80}")
 
 
-type Read = Callable[[Given], object]
+type Read = Callable[[SourcedValue], object]
 """Converts a value to the type of its setting. Raises ValueError."""
 
 
 def _text(check: Callable[[str], object] = str) -> Read:
-    def read(given: Given) -> str:
+    def read(given: SourcedValue) -> str:
         if not isinstance(given.value, str) or "\0" in given.value or not _is_unicode(given.value):
             raise given.error("text")
         try:
             check(given.value)
         except ValueError as error:
-            raise ValueError(f"{given.place}: {error}") from None
+            raise ValueError(f"{given.source}: {error}") from None
         return given.value
 
     return read
@@ -83,30 +83,30 @@ def _is_unicode(text: str) -> bool:
 
 
 def _texts(check: Callable[[str], object] = str) -> Read:
-    def read(given: Given) -> tuple[object, ...]:
+    def read(given: SourcedValue) -> tuple[object, ...]:
         items = given.value.split(",") if isinstance(given.value, str) else given.value
         if not isinstance(items, list):
             raise given.error("a list, or strings separated by commas")
         return tuple(
-            _text(check)(Given(item, given.place)) for item in cast("list[object]", items) if item != ""
+            _text(check)(SourcedValue(item, given.source)) for item in cast("list[object]", items) if item != ""
         )
 
     return read
 
 
-def _number(least: int, most: int) -> Callable[[Given], int]:
-    def read(given: Given) -> int:
+def _number(minimum: int, maximum: int) -> Callable[[SourcedValue], int]:
+    def read(given: SourcedValue) -> int:
         value = given.value
         if isinstance(value, str) and re.fullmatch(r"[+-]?[0-9]{1,20}", value):
             value = int(value)
-        if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= most:
-            raise Given(value, given.place).error(f"a whole number from {least} to {most}")
+        if isinstance(value, bool) or not isinstance(value, int) or not minimum <= value <= maximum:
+            raise SourcedValue(value, given.source).error(f"a whole number from {minimum} to {maximum}")
         return value
 
     return read
 
 
-def _seconds(given: Given) -> float:
+def _seconds(given: SourcedValue) -> float:
     value = given.value
     if isinstance(value, str) and re.fullmatch(r"[0-9]*\.?[0-9]+(e[+-]?[0-9]+)?", value):
         value = float(value)
@@ -119,12 +119,12 @@ def _seconds(given: Given) -> float:
     raise given.error(f"a number of seconds from {INTERVAL_SECONDS_MIN:g} to {INTERVAL_SECONDS_MAX:g}")
 
 
-def _millis(given: Given) -> float:
-    """Returns seconds."""
+def _millis(given: SourcedValue) -> float:
+    """Parse a number of milliseconds and convert it to seconds."""
     return _number(1, round(INTERVAL_SECONDS_MAX * 1000))(given) / 1000
 
 
-def _switch(given: Given) -> bool:
+def _boolean(given: SourcedValue) -> bool:
     word = str(given.value).lower()
     if word not in ("0", "1", "false", "true"):
         raise given.error("0 or 1")
@@ -133,12 +133,12 @@ def _switch(given: Given) -> bool:
 
 def _log_level(text: str) -> None:
     if text not in LOG_LEVELS:
-        raise ValueError(f"a log level is one of {', '.join(LOG_LEVELS)}, not {text!r:.80}")
+        raise ValueError(f"the log level must be one of {', '.join(LOG_LEVELS)}, not {text!r:.80}")
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """A row of the table."""
+    """The definition of one setting: its name, default, parser and help text."""
 
     name: str
     default: object
@@ -146,12 +146,12 @@ class Setting:
     metavar: str
     help: str
     suite: str
-    """The suite's name for it; empty if that is the same."""
+    """The conformance suite's name for the setting, or empty if it uses the same name."""
     suite_read: Read
 
     @property
     def flag(self) -> str:
-        """How the command line names it."""
+        """The setting's name on the command line."""
         return "APP" if self.name == "app" else f"--{self.name.replace('_', '-')}"
 
     @property
@@ -166,20 +166,20 @@ class Setting:
 def _row(
     default: object, read: Read, metavar: str, help: str, *, suite: str = "", suite_read: Read | None = None
 ) -> Any:
-    """A field of `Settings`. `suite` and `suite_read` are the suite's name and unit, if they differ."""
+    """Define a `Settings` field. `suite` and `suite_read` are the conformance suite's name and parser."""
     row = {"read": read, "metavar": metavar, "help": help, "suite": suite, "suite_read": suite_read or read}
     return field(default=default, metadata=row)
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """All settings of a node. Those that `DistributedActorSystem` takes have the names of its keywords."""
+    """A node's settings, named after the matching `DistributedActorSystem` arguments where those exist."""
 
     app: str | None = _row(
         None,
         _text(application.checked_name),
         "APP",
-        "module:function; the function gets the system before its start (default: a key-value store)",
+        "setup function as module:function, called with the system before startup (default: key-value store)",
     )
     node_id: str | None = _row(
         None,
@@ -191,22 +191,22 @@ class Settings:
         None,
         _text(absolute),
         "DIR",
-        "directory for its log and snapshots (default: only in memory)",
+        "directory for the log and snapshots (default: keep them in memory)",
         suite="data_dir",
     )
     host: str = _row("127.0.0.1", _text(), "HOST", "address to listen on")
-    port: int = _row(0, _number(0, 65535), "PORT", "port to listen on; 0 takes a free one")
+    port: int = _row(0, _number(0, 65535), "PORT", "port to listen on; 0 picks a free port")
     advertise: str | None = _row(
         None,
         _text(parse_address),
         "HOST:PORT",
-        "address that other nodes get, if it differs from the one listened on",
+        "address for other nodes to connect to, if different from the listening address",
     )
     seeds: tuple[str, ...] = _row((), _texts(parse_address), "HOST:PORT,…", "addresses of nodes of the cluster")
     expected_cluster_size: int = _row(
         3, _number(1, MEMBERS_MAX), "N", "number of members that form the cluster", suite="n"
     )
-    join_only: bool = _row(False, _switch, "", "wait to be added to a cluster, and never form one")
+    join_only: bool = _row(False, _boolean, "", "wait to be added to a cluster, and never form one")
     cluster: str = _row("casty", _text(checked_cluster_name), "NAME", "the cluster's name")
     heartbeat_interval: float = _row(
         0.3, _seconds, "SECONDS", "time between two heartbeats", suite="heartbeat_ms", suite_read=_millis
@@ -215,7 +215,7 @@ class Settings:
         1.0,
         _seconds,
         "SECONDS",
-        "an election begins after one to two times this",
+        "minimum election timeout; the actual timeout is randomized up to twice this value",
         suite="election_ms",
         suite_read=_millis,
     )
@@ -226,68 +226,74 @@ class Settings:
         "time limit for a message of a replicated actor; half the election timeout by default, 0 for none",
     )
     snapshot_every: int = _row(
-        SNAPSHOT_ENTRIES, _number(0, COUNT_MAX), "N", "take a snapshot after so many entries; 0 means never"
+        SNAPSHOT_ENTRIES, _number(0, COUNT_MAX), "N", "take a snapshot every N log entries; 0 means never"
     )
     kept_entries: int = _row(
         5000,
         _number(0, COUNT_MAX),
         "N",
-        "log entries to keep behind a snapshot, for nodes that need only a few",
+        "log entries to retain after a snapshot, so that lagging nodes can catch up from the log",
     )
     max_store_size: int | None = _row(
         None,
         _number(1, STORE_BYTES_MAX),
         "BYTES",
-        "memory for replicated actors (default: a quarter of the container's or the machine's)",
+        "memory limit for replicated actors (default: a quarter of container or machine memory)",
     )
     erase_every: int | None = _row(
         None,
         _number(ERASE_SECONDS_MIN, int(SECONDS_MAX)),
         "SECONDS",
-        "remove deleted data from the disks of all members so often (default: never)",
+        "interval for erasing deleted data from all members' disks (default: never)",
     )
     replace_lost_disks: bool = _row(
-        False, _switch, "", "as leader, replace members that come back with an empty directory"
+        False, _boolean, "", "as leader, replace members that come back with an empty directory"
     )
     accept_unreadable: bool = _row(
-        False, _switch, "", "be ready although this code cannot read all of the store, for an urgent rollback"
+        False,
+        _boolean,
+        "",
+        "report ready even if this version cannot read all stored data, for an emergency rollback",
     )
     random_seed: int | None = _row(
         None,
         _number(-(1 << 63), 1 << 64),
         "N",
-        "seed for random numbers, except those of identities",
+        "random seed; does not affect generated identities",
         suite="seed",
     )
     skip_entries: tuple[str, ...] = _row(
         (),
         _texts(checked_name),
         "INDEX:TERM:CHECKSUM,…",
-        "do not apply these log entries, which no member can read; give them to every member",
+        "skip these log entries, which no member can read; must be set on every member",
         suite="skip_entry",
     )
     tls_cert: str | None = _row(
-        None, _text(absolute), "FILE", "own certificate (PEM); all connections then use TLS"
+        None, _text(absolute), "FILE", "certificate to present (PEM); enables TLS on all connections"
     )
-    tls_key: str | None = _row(None, _text(absolute), "FILE", "key of that certificate")
-    tls_ca: str | None = _row(None, _text(absolute), "FILE", "authority that signs the nodes' certificates")
-    tls_check_node_id: bool = _row(False, _switch, "", "demand that certificates name the node id")
+    tls_key: str | None = _row(None, _text(absolute), "FILE", "private key for the certificate")
+    tls_ca: str | None = _row(None, _text(absolute), "FILE", "CA certificates used to verify peers")
+    tls_check_node_id: bool = _row(False, _boolean, "", "require a peer's certificate to match its node id")
     http: str | None = _row(
-        None, _text(http_address), "[HOST:]PORT", "serve probes, metrics and a page (on 127.0.0.1)"
+        None,
+        _text(http_address),
+        "[HOST:]PORT",
+        "serve health probes, metrics and a status page (default host: 127.0.0.1)",
     )
     http_hosts: tuple[str, ...] = _row(
-        (), _texts(), "NAME,…", "public DNS names under which the HTTP port answers; * for all"
+        (), _texts(), "NAME,…", "public host names that the HTTP server accepts; * accepts any"
     )
     http_browse: bool = _row(
-        False, _switch, "", "show stored actors and jobs to anyone who can reach the HTTP port"
+        False, _boolean, "", "show stored actors and jobs to anyone who can reach the HTTP port"
     )
     event_loop: str = _row(
-        "auto", _text(checked_choice), "LOOP", "uvloop or asyncio; auto takes uvloop if it is installed"
+        "auto", _text(checked_choice), "LOOP", "uvloop or asyncio; auto uses uvloop if it is installed"
     )
-    log_level: str = _row("info", _text(_log_level), "LEVEL", f"for Casty's own lines: {', '.join(LOG_LEVELS)}")
-    exit_on_eof: bool = _row(False, _switch, "", "end when the standard input ends")
+    log_level: str = _row("info", _text(_log_level), "LEVEL", f"Casty's log level: {', '.join(LOG_LEVELS)}")
+    exit_on_eof: bool = _row(False, _boolean, "", "shut down when standard input is closed")
     caps: tuple[str, ...] = _row(
-        (), _texts(), "NAME,…", "end with status 127 unless the node has these capabilities"
+        (), _texts(), "NAME,…", "exit with status 127 unless the node has these capabilities"
     )
     config: str | None = _row(None, _text(absolute), "FILE", "a JSON file with the other settings")
 
@@ -299,18 +305,21 @@ class Settings:
         return TLS(self.tls_cert, self.tls_key, self.tls_ca, check_node_id=self.tls_check_node_id)
 
     def require_seeds(self) -> None:
-        """Raises ValueError if there is none."""
+        """Raise ValueError if no seed address is configured."""
         if not self.seeds:
-            raise ValueError("name a node of the cluster: --seeds HOST:PORT")
+            raise ValueError("no cluster address given; pass --seeds HOST:PORT")
 
     def certificate(self) -> Caller | None:
-        """This process, as its peers see it; None without TLS. Raises ssl.SSLError."""
+        """Return the identity in this process's certificate, or None without TLS. Raises ssl.SSLError."""
         return None if self.tls is None else Certificates(self.tls, lambda text, is_trouble: None).own
 
     def certified_id(self) -> str | None:
-        """A new id that the certificate allows (spec HELLO-9); None if it has no such name. Raises
-        ssl.SSLError."""
-        if (own := self.certificate()) is None:
+        """Generate a node id that the certificate permits (spec HELLO-9).
+
+        Returns None if there is no certificate with a usable name. Raises ssl.SSLError.
+        """
+        own = self.certificate()
+        if own is None:
             return None
         node_id = f"{own.name}:{platform.current().random.getrandbits(32):08x}"
         return node_id if own.name and is_node_id(node_id) else None
@@ -320,12 +329,12 @@ SETTINGS: Final = {each.name: Setting(each.name, each.default, **each.metadata) 
 
 
 def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str]) -> Settings:
-    """The settings for which the command has flags: from the command line, else the environment, else the file.
+    """Resolve a command's settings. Flags override the environment, which overrides the config file.
 
-    Raises ValueError, which shows the value, where it came from, and what was expected.
+    Raises ValueError naming the invalid value, its source and what was expected.
     """
     config = _find(SETTINGS["config"], arguments, environment, {})
-    file = _keys_in(absolute(str(config.value), "the file of settings")) if config is not None else {}
+    file = _keys_in(absolute(str(config.value), "the configuration file")) if config is not None else {}
     found = {
         name: given
         for name, setting in SETTINGS.items()
@@ -335,10 +344,10 @@ def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str])
     settings = Settings(**values)
     missing = [name for name in TLS_FILES if name not in found]
     if missing and (settings.tls_check_node_id or len(missing) < len(TLS_FILES)):  # it would start without TLS
-        raise ValueError(f"{', '.join(TLS_FILES)} belong together: {', '.join(missing)} missing")
+        raise ValueError(f"{', '.join(TLS_FILES)} must be set together: {', '.join(missing)} missing")
     if settings.heartbeat_interval >= settings.election_timeout:
         heartbeat, election = (
-            found[name].place if name in found else f"the default {name}"
+            found[name].source if name in found else f"the default {name}"
             for name in ("heartbeat_interval", "election_timeout")
         )
         times = f"{settings.heartbeat_interval:g} s and {settings.election_timeout:g} s"
@@ -347,30 +356,35 @@ def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str])
 
 
 def _find(
-    setting: Setting, arguments: argparse.Namespace, environment: Mapping[str, str], file: Mapping[str, Given]
-) -> Given | None:
-    """The converted value from the first source that has one. An empty value counts as not given."""
-    sources = [(Given(getattr(arguments, setting.name), setting.flag), setting.read)]
-    # Also an empty variable of the suite hides ours. Otherwise a node under test could join a real cluster.
+    setting: Setting,
+    arguments: argparse.Namespace,
+    environment: Mapping[str, str],
+    file: Mapping[str, SourcedValue],
+) -> SourcedValue | None:
+    """Return a setting's parsed value from the first source in which it is not empty."""
+    sources = [(SourcedValue(getattr(arguments, setting.name), setting.flag), setting.read)]
+    # A CF_ variable overrides CASTY_ even when empty. Otherwise a node under test could join a real cluster.
     if setting.suite_variable in environment:
-        sources.append((Given(environment[setting.suite_variable], setting.suite_variable), setting.suite_read))
+        sources.append(
+            (SourcedValue(environment[setting.suite_variable], setting.suite_variable), setting.suite_read)
+        )
     else:
-        sources.append((Given(environment.get(setting.variable), setting.variable), setting.read))
+        sources.append((SourcedValue(environment.get(setting.variable), setting.variable), setting.read))
     if setting.name in file:
         sources.append((file[setting.name], setting.read))
     if setting.suite and setting.suite in file:
         sources.append((file[setting.suite], setting.suite_read))
     for given, read in sources:
         if given.value not in (None, ""):
-            return Given(read(given), given.place)
+            return SourcedValue(read(given), given.source)
     return None
 
 
-def _keys_in(path: Path) -> dict[str, Given]:
+def _keys_in(path: Path) -> dict[str, SourcedValue]:
     try:
         content: object = json.loads(path.read_text(encoding="utf-8"))
     except OSError as error:
-        msg = f"{path} must be a file that can be read: {error.strerror}"
+        msg = f"{path} must be a readable file: {error.strerror}"
         raise ValueError(msg) from None
     except (ValueError, RecursionError) as error:  # not JSON, or not even text
         msg = f"{path} must hold a JSON object, but is not valid JSON: {error}"
@@ -378,4 +392,6 @@ def _keys_in(path: Path) -> dict[str, Given]:
     if not isinstance(content, dict):
         msg = f"{path} must hold a JSON object, not {type(content).__name__}"
         raise ValueError(msg)
-    return {key: Given(value, f"{path}: {key}") for key, value in cast("dict[str, object]", content).items()}
+    return {
+        key: SourcedValue(value, f"{path}: {key}") for key, value in cast("dict[str, object]", content).items()
+    }

@@ -1,9 +1,8 @@
-"""Handles SIGTERM and SIGINT of a node's process, at any moment and any number of times (LAUNCH-4).
+"""Handle SIGTERM and SIGINT at any point in a node's life (LAUNCH-4).
 
-While the node starts, a signal ends the process at once, because nothing needs an orderly end yet. While it
-serves, a signal starts the shutdown. After the shutdown, signals are ignored. The exit status is 0 in all
-cases. Only a signal before the first instruction of the program cannot be handled. To be early, this module and
-the package import nothing slow, not even typing or contextlib.
+During startup a signal exits immediately, since there is nothing to clean up. While serving, it starts a
+graceful shutdown, after which signals are ignored. The exit status is always 0. To install the handlers as
+early as possible, this module and its package import nothing slow, not even typing or contextlib.
 """
 
 from __future__ import annotations
@@ -19,26 +18,29 @@ if TYPE_CHECKING:
 NUMBERS = (signal.SIGTERM, signal.SIGINT)
 
 
-def end_at_once() -> None:
-    """From now on a signal ends the process, except in a `heard` block."""
+def exit_on_signal() -> None:
+    """Make SIGTERM and SIGINT exit the process immediately, except inside a `handled_by` block."""
     for number in NUMBERS:
-        signal.signal(number, _end)
+        signal.signal(number, _exit_process)
 
 
-def heard(tell: Callable[[], object]) -> _Heard:
-    """Calls `tell` in the main thread at each signal in this block. That may be at any instruction."""
-    return _Heard(tell)
+def handled_by(callback: Callable[[], object]) -> _HandlerScope:
+    """Return a context manager that runs a callback on SIGTERM or SIGINT.
+
+    The callback runs in the main thread, and may interrupt it at any instruction.
+    """
+    return _HandlerScope(callback)
 
 
 def ignore() -> None:
-    """From now on signals are ignored: the process is ending with the status that it has."""
+    """Ignore further signals, so that they cannot change the status of an exiting process."""
     for number in NUMBERS:
         signal.signal(number, signal.SIG_IGN)
 
 
-class _Heard:
-    def __init__(self, tell: Callable[[], object]) -> None:
-        self._handler = _Handler(tell)
+class _HandlerScope:
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self._handler = _Handler(callback)
         self._before: dict[signal.Signals, Any] = {}
 
     def __enter__(self) -> None:
@@ -50,23 +52,23 @@ class _Heard:
 
 
 class _Handler:
-    def __init__(self, tell: Callable[[], object]) -> None:
-        self._tell = tell
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self._callback = callback
 
     def __call__(self, number: int, frame: Any) -> None:
-        self._tell()
+        self._callback()
 
 
-def _end(number: int, frame: Any) -> None:
+def _exit_process(number: int, frame: Any) -> None:
     os._exit(0)  # an exception could be swallowed; nothing needs to be flushed
 
 
-def _hear_as_others() -> None:
-    """Restores the default handlers in a forked child, which is not a node."""
+def _restore_default_handlers() -> None:
+    """Restore the default handlers in a forked child, which is not a node."""
     for number in NUMBERS:
         handler = signal.getsignal(number)
-        if handler is _end or isinstance(handler, _Handler):
+        if handler is _exit_process or isinstance(handler, _Handler):
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
 
 
-os.register_at_fork(after_in_child=_hear_as_others)
+os.register_at_fork(after_in_child=_restore_default_handlers)

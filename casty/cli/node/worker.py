@@ -1,4 +1,4 @@
-"""`casty worker`: runs the workers of an application on a light client."""
+"""`casty worker`: run an application's job workers in a client process."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ logger = logger_of(__name__)
 
 
 def run_worker(arguments: argparse.Namespace) -> int:
-    """Works until a signal or the end of its standard input. Returns the exit status."""
+    """Run jobs until asked to shut down, and return the exit status."""
     try:
         settings = settings_from(arguments, os.environ)
         if settings.app is None:
-            raise ValueError("name the function that declares the workers: casty worker module:function")
+            raise ValueError("no application given; run casty worker module:function")
         settings.require_seeds()
         _check_role(settings)
         process.start_logging(settings)
         app = load(settings.app, "client")
         client = _client(arguments.node_id or settings.certified_id(), settings, app.options)
-        process.run(_live(client, app), settings, partial(_log_end, client))
+        process.run(_serve(client, app), settings, partial(_log_shutdown, client))
     except SetupError as error:
         return error.report("worker")
     except HandshakeError as error:
@@ -49,14 +49,15 @@ def run_worker(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _log_end(client: Client) -> None:
+def _log_shutdown(client: Client) -> None:
     name = parts_of(client).known_as
     logger.info("worker %s has shut down", name, extra={"node": name})
 
 
 def _check_role(settings: Settings) -> None:
-    """The leader would refuse it only at its first job, which may come days later."""
-    if (own := settings.certificate()) is not None and not own.role.may_work:
+    """Fail early if the certificate may not run jobs. The leader would only notice at the first job."""
+    own = settings.certificate()
+    if own is not None and not own.role.may_work:
         raise ValueError(
             f"the certificate {settings.tls_cert} has the role {own.role}; a worker needs the role worker or "
             f"member: casty certificates DIR --worker NAME"
@@ -64,34 +65,42 @@ def _check_role(settings: Settings) -> None:
 
 
 def _client(name: str | None, settings: Settings, options: Mapping[str, Any]) -> Client:
-    """Nodes may use the same module, so it leaves out their options. Raises ValueError for wrong ones."""
+    """Create the worker's client. Raises ValueError for invalid options.
+
+    Node-only options are ignored, because nodes and workers may share an application module.
+    """
     create = partial(Client, seeds=settings.seeds, name=name, cluster=settings.cluster, tls=settings.tls)
-    if taken := sorted(create.keywords.keys() & options.keys()):
+    taken = sorted(create.keywords.keys() & options.keys())
+    if taken:
         raise ValueError(f"{OPTIONS} has {taken[0]!r}, which is a setting: see casty worker --help")
-    of_nodes = {
+    node_options = {
         *inspect.signature(DistributedActorSystem).parameters,
         *inspect.signature(ActorSystem).parameters,
     }
-    unused = of_nodes - ClientOptions.__optional_keys__
+    unused = node_options - ClientOptions.__optional_keys__
     try:
         return create(**{key: value for key, value in options.items() if key not in unused})
     except TypeError as error:
         raise ValueError(f"{OPTIONS}: {error}") from None
 
 
-async def _live(client: Client, app: Application) -> None:
-    """Raises ValueError, SetupError and HandshakeError. After its first contact, only a crash of the
-    client ends it, with SystemStoppedError."""
+async def _serve(client: Client, app: Application) -> None:
+    """Set up the application's workers and run them until canceled.
+
+    Raises ValueError, SetupError or HandshakeError at startup, and SystemStoppedError if the client
+    crashes.
+    """
     async with client:
         await app.prepare(client, "worker")
-        name, classes = parts_of(client).known_as, parts_of(client).workers.by_class
+        name = parts_of(client).known_as
+        classes = parts_of(client).workers.by_class
         if not classes:
             raise ValueError(f"{app.name} has declared no worker: it must call client.worker(job, handler)")
         await client.wait_ready()
         jobs = ", ".join(kind.__qualname__ for kind in classes)
-        logger.info("worker %s takes the jobs %s", name, jobs, extra={"node": name})
+        logger.info("worker %s is accepting jobs: %s", name, jobs, extra={"node": name})
         try:
             await parts_of(client).crashed.wait()
             parts_of(client).require_not_stopped("casty worker")
         finally:
-            logger.info("worker %s ends its attempts", name, extra={"node": name})
+            logger.info("worker %s is finishing its running jobs", name, extra={"node": name})

@@ -87,7 +87,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} is slow"
           reason: Each command waits until a majority of the disks has stored it.
           remedy: >-
-            Give the node a faster disk, or one that it does not share. If it leads, run `casty transfer` first.
+            Give the node a faster disk, or one that it does not share. If it leads, run `casty transfer-leadership` first.
 
       - alert: CastyDiskLow
         expr: casty_disk_low == 1

@@ -186,7 +186,7 @@ async def test_work_of_a_deleted_actor_is_named_and_an_ended_job_is_erased(clust
     for message in (SECRET, "ship", "delete"):
         await order.ask(message)
     status, text = await casty_erase(system)
-    assert (status, "Deleted actors have 1 open job." in text) == (1, True)
+    assert (status, "Deleted actors have 1 unfinished job." in text) == (1, True)
     async with cluster.connect() as client:  # a worker that never reports
         await client.wait_ready(5)
         raw = RawClient(client)

@@ -13,7 +13,7 @@ import pytest
 from casty import DistributedActorSystem, Done, Failed, Job, JobHandle, ReplicatedActor, ReplicatedContext
 from casty.base import platform
 from casty.cli.admin.backup import log_of_restore
-from casty.cli.admin.status import look, shown
+from casty.cli.admin.status import fetch_report, format_report
 from casty.log.disk.restore import begin_new_cluster
 from casty.raft.types import NodeId, Snapshot
 from casty.storage.files import FileStorage
@@ -131,7 +131,7 @@ async def test_a_restored_cluster_starts_paused(virtual_time: None, caplog: pyte
         system.worker(Pay, lambda job, ctx: causes.append(job.cause))
         await asyncio.sleep(120)
         assert not causes
-        for text in (shown(await look(system), ""), caplog.text):
+        for text in (format_report(await fetch_report(system), ""), caplog.text):
             assert "paused, because the cluster was restored from a backup" in text
             assert "casty actors resume" in text
         await resume(system)

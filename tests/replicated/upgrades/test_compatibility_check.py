@@ -23,7 +23,7 @@ from casty import (
     Table,
     connect,
 )
-from casty.cli.admin.status import look, shown, wait_for_restart
+from casty.cli.admin.status import fetch_report, format_report, wait_for_restart
 from casty.cli.node.run import LEADER_SECONDS, is_checking
 from casty.errors import ChangeRefusedError
 from casty.monitoring import metrics
@@ -106,7 +106,7 @@ class Deploy:
 
     async def exit_status(self) -> int:
         await asyncio.sleep(3)
-        return (await look(self.system)).exit_status
+        return (await fetch_report(self.system)).exit_status
 
 
 # ---------------------------------------------------------------------------------------------------- the check
@@ -127,7 +127,7 @@ async def test_a_deploy_stops_at_the_first_member_that_cannot_read_the_store(clu
         "cart/0",
         "--accept-unreadable",
     ):
-        assert part in shown(report, "")
+        assert part in format_report(report, "")
     metrics.measure((parts := node_parts(cluster.systems["n1"])).node.registry, parts)
     assert metrics.of_node(parts)["store_unreadable"] == 5
     await deploy.system.transfer_leadership("n1")
@@ -193,10 +193,10 @@ async def test_changed_class_waits_for_its_check(cluster: Cluster, monkeypatch: 
         )
         await deploy.roll(Extended, node)
         assert not deploy.is_ready(node)
-        report = await look(deploy.system)
+        report = await fetch_report(deploy.system)
         assert report.troubles == {node: "checks the store"}
         assert not report.lets_deploy_go_on(node)
-        assert "0% done, and has decoded 0 records. It is not ready" in shown(report, "")
+        assert "0% done, and has decoded 0 records. It is not ready" in format_report(report, "")
     assert await deploy.exit_status() == 0
     assert deploy.is_ready(node)
 
@@ -248,7 +248,7 @@ async def test_filtered_pass_finds_a_rare_class_in_a_row(
     assert len(reads) == 1
     report = await wait_for_restart(deploy.system, "n1", "")
     assert report.stops_deploy("n1")
-    assert "cart/7" in shown(report, "")
+    assert "cart/7" in format_report(report, "")
 
 
 async def test_background_pass_of_a_peer_does_not_fail_the_deploy(
@@ -262,7 +262,7 @@ async def test_background_pass_of_a_peer_does_not_fail_the_deploy(
         await deploy.roll(Cart, "n2")
         await deploy.roll(Extended, "n1")
         assert not deploy.is_ready("n1")
-        assert not (await look(deploy.system)).stops_deploy("n1")
+        assert not (await fetch_report(deploy.system)).stops_deploy("n1")
     assert (await wait_for_restart(deploy.system, "n1", "")).lets_deploy_go_on("n1")
 
 
@@ -299,7 +299,7 @@ async def test_later_writes_of_other_code_change_only_the_status(cluster: Cluste
     await asyncio.sleep(20)
     assert deploy.findings(node) == {"actors": 1}
     assert deploy.is_ready(node)
-    report = await look(deploy.system)
+    report = await fetch_report(deploy.system)
     assert (report.exit_status, *map(report.lets_deploy_go_on, NODES)) == (1, True, True, True)
 
 
@@ -554,7 +554,7 @@ async def test_a_migration_waits_for_room_and_skips_what_it_cannot_read(cluster:
         "the store has reached its limit"
         in replicas.migrations.progress(replicas.store.data, "cart")["problem"]
     )
-    assert "it refuses messages that add data" in shown(await look(deploy.system), "")
+    assert "it refuses messages that add data" in format_report(await fetch_report(deploy.system), "")
     await casty(deploy.system, "casty actors delete cart --prefix 0 --yes")
-    with pytest.raises(ChangeRefusedError, match="it has skipped 1,"):
+    with pytest.raises(ChangeRefusedError, match="skipped 1 record,"):
         await command

@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 
 from casty.base.containers import OrderedSet
 from casty.base.pending_requests import PendingRequests
-from casty.cli.admin.status import look
+from casty.cli.admin.status import fetch_report
 from casty.log.members.disk_quota import SLOW_TICKS
 from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.process import Host
@@ -123,10 +123,10 @@ def require_status(world: World, down: list[Host]) -> None:
     """`casty status` names the members that are down, and says whether the cluster works."""
     names = sorted(map(world.name_of, down))
     expected = 2 if 2 * len(down) >= world.plan.size else int(bool(down))
-    report = world.operate(look)
+    report = world.operate(fetch_report)
     if report is not None and "has a slow disk" in report.troubles.values():  # it has stalled not long ago
         world.wait(SLOW_TICKS)
-        report = world.operate(look)
+        report = world.operate(fetch_report)
     if report is None or report.exit_status != expected:
         found = report and (report.exit_status, report.summary())
         world.fail("the status is true", f"expected {expected} while {names} are down; got {found}")

@@ -8,7 +8,7 @@ from pathlib import Path
 from casty import ChangeRefusedError, DistributedActorSystem
 from casty.cli.admin.backup import _log_after, _snapshot_of, _sources, log_of_restore
 from casty.cli.admin.repairs import ask
-from casty.cli.admin.status import look_at_one_cluster
+from casty.cli.admin.status import fetch_cluster_report
 from casty.cluster.admin import ACTOR
 from casty.log.apply.snapshot_format import read_chunks, read_contents
 from casty.log.disk.restore import begin_new_cluster
@@ -80,7 +80,7 @@ def _revision_in(data: bytes) -> bytes:
 
 async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
     """As `casty backup`."""
-    if not (sources := _sources(await look_at_one_cluster(system))):
+    if not (sources := _sources(await fetch_cluster_report(system))):
         raise ChangeRefusedError("no member can give a backup")
     number, data = None, b""
     while True:
