@@ -1,7 +1,7 @@
 """Typed actors on one or many machines, with Raft for replicated state.
 
-For example: `from casty import Actor, ActorSystem, Context, DistributedActorSystem`. The events of a cluster
-are in `casty.events`, and the types that only annotations need are in `casty.types`.
+Import the main API from here: `from casty import Actor, ActorSystem, Context`. Cluster events are in
+`casty.events`, and types that you need only for annotations are in `casty.types`.
 """
 
 from __future__ import annotations
@@ -159,7 +159,7 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
     """The modules that define the public names, in search order. The server is last, so clients skip it."""
 
     def __getattr__(name):
-        """Imports a public name when it is first used, so that `casty node` handles signals early."""
+        """Import a public name on first use, so that `casty node` can install its signal handlers early."""
         from importlib import import_module
 
         if name == "__version__":

@@ -1,4 +1,4 @@
-"""The entry point of the command `casty` and of `python -m casty`."""
+"""Entry point for the `casty` command and `python -m casty`."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from casty.cli.node import signals
 
 
 def run() -> int:
-    """Runs the command line and returns the exit status.
+    """Run the command line and return the exit status.
 
-    For `casty node` and `casty worker`, signals work from here on, while the modules are still being imported.
+    For `casty node` and `casty worker`, install signal handlers first, because the imports take a while.
     """
     is_service = sys.argv[1:2] in (["node"], ["worker"])
     if is_service:

@@ -1,5 +1,4 @@
-"""The interface of actors: `Actor`, `ActorRef`, `Group` and `Context`, and the settings of an actor class: its
-`Mailbox` and its supervision."""
+"""The actor API: `Actor`, `ActorRef`, `Group`, `Context`, and the mailbox and supervision settings."""
 
 from __future__ import annotations
 
@@ -17,6 +16,7 @@ from casty.base.arguments import (
     checked_timeout,
     shown_value,
 )
+from casty.base.old_names import reject_old_arguments, reject_old_attributes
 from casty.errors import ActorFailedError, ActorUnavailableError, ApplicationError, AskTimeoutError, CastyError
 
 type WhenFull = Literal["wait", "refuse", "drop_oldest"]
@@ -24,18 +24,32 @@ type WhenFull = Literal["wait", "refuse", "drop_oldest"]
 
 @dataclass(frozen=True, slots=True)
 class Mailbox:
-    """Holds `size` messages; None means no limit.
+    """The capacity and overflow policy of an actor's mailbox.
 
-    If it is full, `when_full` decides. `wait`: `send` waits until there is room. `refuse`: the new message is a
-    dead letter, and an ask raises MailboxFullError. `drop_oldest`: the same happens to the oldest message that
-    waits, and the new one takes its place.
+    Args:
+        size: Maximum number of queued messages, or `None` for no limit.
+        when_full: What to do with a new message when the mailbox is full. `"wait"` applies backpressure:
+            the sender waits for space. `"refuse"` rejects the new message, and `"drop_oldest"` rejects the
+            oldest queued one. A rejected `send` becomes a dead letter; a rejected `ask` raises
+            `MailboxFullError`.
+
+    Raises:
+        TypeError: `size` is not an integer or `None`.
+        ValueError: `size` is less than 1, or `when_full` is not a known policy.
+
+    Example:
+        >>> from casty import Actor, Mailbox
+        >>> class Display(Actor[float]):
+        ...     mailbox = Mailbox(1, when_full="drop_oldest")
+        ...
+        ...     async def receive(self, msg, ctx):
+        ...         print("latest reading:", msg)
     """
 
     size: int | None = None
     when_full: WhenFull = "wait"
 
     def __post_init__(self) -> None:
-        """Raises TypeError or ValueError for an invalid value."""
         if self.size is not None:
             checked_count("size", self.size, least=1)
         choices = get_args(WhenFull.__value__)
@@ -45,59 +59,80 @@ class Mailbox:
 
 
 def checked_mailbox(mailbox: Mailbox) -> Mailbox:
-    """The same. Raises TypeError for anything else, such as a number."""
+    """Return `mailbox`, or raise TypeError if it is not a `Mailbox`."""
     if not isinstance(cast("object", mailbox), Mailbox):
         msg = f"the `mailbox` of an actor class must be a Mailbox, not {shown_value(mailbox)}"
         raise TypeError(msg)
     return mailbox
 
 
+@reject_old_arguments(pause="delay", pause_max="max_delay")
+@reject_old_attributes(pause="delay", pause_max="max_delay")
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Replaces the actor's object by a new one, made like the first. Its refs and its queued messages stay.
+    """Supervision strategy that replaces a failed actor with a new instance.
 
-    The actor stops if it fails more than `times` times within `within` seconds. The first restart follows at
-    once. Before the next one there is a pause of `pause` seconds, which doubles with each up to `pause_max`.
-    All pauses are up to a half shorter at random, so that actors that failed together do not return together.
-    With `siblings`, all children of the same parent that may be restarted are restarted, too.
+    The new instance gets the original `spawn` arguments. Refs stay valid and queued messages are kept.
+    The first restart is immediate; later ones use exponential backoff. Jitter shortens each delay by up to
+    half, so that actors that failed together do not restart together.
+
+    Args:
+        times: Maximum number of restarts in the `within` window. One more failure stops the actor.
+        within: Length, in seconds, of the window in which failures are counted.
+        delay: Seconds to wait before the second restart. Doubles with each further restart.
+        max_delay: Upper bound on the delay, in seconds.
+        siblings: Also restart the parent's other children that use this kind of strategy.
+
+    Raises:
+        TypeError: An argument has the wrong type.
+        ValueError: `times` is less than 1, or a duration is out of range.
+
+    Example:
+        >>> from casty import Actor, Restart
+        >>> class Parser(Actor[str]):
+        ...     supervision = Restart(times=3, within=30.0, delay=0.5)
+        ...
+        ...     async def receive(self, msg, ctx):
+        ...         ctx.reply(int(msg))
     """
 
     times: int = 5
     within: float = 60.0
-    pause: float = 0.1
-    pause_max: float = 10.0
+    delay: float = 0.1
+    max_delay: float = 10.0
     siblings: bool = False
 
     def __post_init__(self) -> None:
-        """Raises TypeError or ValueError for an invalid value."""
         checked_count("times", self.times, least=1)
-        for name in ("within", "pause", "pause_max"):
+        for name in ("within", "delay", "max_delay"):
             checked_seconds(name, getattr(self, name))
         checked_flag("siblings", self.siblings)
 
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """The actor continues with the next message and its present state."""
+    """Supervision strategy that keeps a failed actor's state and continues with its next message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """The actor stops."""
+    """Supervision strategy that stops a failed actor."""
 
 
 @dataclass(frozen=True, slots=True)
 class Escalate:
-    """The actor stops, and its parent fails with the same exception. Without a parent, this is the same as
-    `Stop`."""
+    """Supervision strategy that stops a failed actor and fails its parent with the same exception.
+
+    For an actor without a parent, this is equivalent to `Stop`.
+    """
 
 
 type Supervision = Restart | Resume | Stop | Escalate
-"""What happens to an actor that has failed: see `Actor.supervision` and `Actor.on_error`."""
+"""A strategy for handling an actor's failures. See `Actor.supervision` and `Actor.on_error`."""
 
 
 def checked_strategy(strategy: Supervision) -> Supervision:
-    """The same. Raises TypeError for anything else, such as a class instead of an object of it."""
+    """Return `strategy`, or raise TypeError if it is not an instance of a supervision strategy."""
     if not isinstance(cast("object", strategy), Restart | Resume | Stop | Escalate):
         msg = f"supervision must be Restart(), Resume(), Stop() or Escalate(), not {shown_value(strategy)}"
         raise TypeError(msg)
@@ -105,7 +140,7 @@ def checked_strategy(strategy: Supervision) -> Supervision:
 
 
 class Receiver[M]:
-    """What `Actor` and `ReplicatedActor` have in common: they take messages of type M."""
+    """Common base of `Actor` and `ReplicatedActor`, which carries the message type M."""
 
     __slots__ = ()
 
@@ -115,76 +150,123 @@ class Receiver[M]:
 
 
 class Actor[M](Receiver[M], ABC):
-    """The base class of actors. An actor has its own state and handles one message of type M at a time.
+    """Base class for in-memory actors, which own their state and handle one message of type M at a time.
 
     Subclasses need not call `super().__init__()`. All hooks run in the actor's own task.
+
+    Example:
+        >>> import asyncio
+        >>> from casty import Actor, ActorSystem, Context
+        >>> class Counter(Actor[int]):
+        ...     total = 0
+        ...
+        ...     async def receive(self, msg: int, ctx: Context[int]) -> None:
+        ...         self.total += msg
+        ...         ctx.reply(self.total)
+        >>> async def main():
+        ...     async with ActorSystem() as system:
+        ...         counter = await system.spawn(Counter)
+        ...         await counter.send(2)
+        ...         print(await counter.ask(3))
+        >>> asyncio.run(main())
+        5
     """
 
     __slots__ = ("__weakref__", "context")
 
     context: Context[M]
-    """The actor's own context, set before `on_start`. It has no asker, so its `reply` does nothing."""
+    """A context for use in hooks, set before `on_start`. No caller is attached, so `reply` does nothing."""
 
     stop_timeout: ClassVar[float | None] = 5.0
-    """Seconds until `on_stop` is cancelled, and at a restart the children; None means no limit."""
+    """Seconds before `on_stop` is cancelled, or `None` for no limit. In a restart, the children get the
+    same time to stop."""
 
     mailbox: ClassVar[Mailbox | None] = None
-    """How many messages may wait, and what happens to further ones. None: as the system says."""
+    """The mailbox's capacity and overflow policy, or `None` for the system's default."""
 
     supervision: ClassVar[Supervision | None] = None
-    """What happens when the actor fails and `on_error` returns False. None: as the system says, else it
-    stops."""
+    """The strategy to apply when `on_error` returns `False`, or `None` for the system's default."""
 
     async def on_start(self) -> None:
-        """Called once, before the first message. If it raises, `spawn` raises ActorStartError."""
+        """Prepare the actor before its first message. If this hook fails, `spawn` raises `ActorStartError`."""
 
     async def on_stop(self) -> None:
-        """Called once, after the last message and after the children have stopped."""
+        """Clean up after the actor has handled its last message and its children have stopped."""
 
     def on_error(self, exc: Exception) -> bool | Awaitable[bool]:
-        """Called after `receive` raised. Return True to keep the actor and its state.
+        """Decide whether the actor survives an exception in `receive`.
 
-        After False, `supervision` decides; without it, the actor stops. Unless a subclass decides otherwise,
-        the failure of another actor that this one has asked is no reason to stop. May be `async`.
+        By default, it survives only a failed ask to another actor. An override may be `async`.
+
+        Args:
+            exc: The exception that was raised.
+
+        Returns:
+            `True` to continue with the current state. `False` to apply the supervision strategy, or to
+            stop if there is none.
         """
         return isinstance(exc, (ActorFailedError, ActorUnavailableError, AskTimeoutError))
 
     async def on_child_stopped(self, child: ActorRef[Any], exc: Exception | None) -> None:
-        """Called after a child has stopped. `exc` is the exception that stopped it, or None."""
+        """Handle the termination of a child actor.
+
+        Args:
+            child: The child that stopped.
+            exc: The exception that stopped it, or `None` after a normal stop.
+        """
 
     async def on_terminated(self, event: Terminated) -> None:
-        """Called once for each actor that this one watches (`ctx.watch`), when that actor has ended."""
+        """Handle the termination of an actor that was passed to `Context.watch`.
+
+        Args:
+            event: Which actor terminated, and why.
+        """
 
     @abstractmethod
     async def receive(self, msg: M, ctx: Context[M]) -> None:
-        """Handles one message. The next one waits until this returns.
+        """Handle one message. The next message is not delivered until this method returns.
 
-        If it raises, the asker gets ActorFailedError, and `on_error` decides whether the actor continues. An
-        ApplicationError reaches the asker as it is, and the actor continues.
+        An `ApplicationError` is passed on to the caller of `ask`, and the actor continues. For any other
+        exception, the caller gets `ActorFailedError` and `on_error` decides whether the actor continues.
+
+        Args:
+            msg: The message.
+            ctx: Context for replying, spawning children and setting timers.
         """
 
 
 @dataclass(frozen=True, slots=True)
 class Terminated:
-    """An actor has ended, or its node cannot be reached."""
+    """Notification that an actor has terminated or that its node is unreachable."""
 
     ref: ActorRef[Any]
+    """The watched actor."""
     reason: Literal["stopped", "failed", "unknown", "unreachable"]
-    """`unknown`: there was no such actor. `unreachable`: there is no connection to its node, so the actor may
-    still run."""
+    """Why the watch fired. `unknown` means that no such actor existed. `unreachable` means that its node is
+    disconnected, so the actor may still be running."""
     text: str = ""
-    """The exception or the problem of the connection, for people."""
+    """A human-readable description of the exception or connection problem."""
 
 
 class Request[R]:
-    """An optional base class of messages whose reply is an R: type checkers then know the type of `ask`."""
+    """Optional base class for messages, which tells type checkers that `ask` returns an R.
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from casty import ActorRef, Request
+        >>> @dataclass
+        ... class GetBalance(Request[int]):
+        ...     currency: str
+        >>> async def euros(account: ActorRef[GetBalance]) -> int:
+        ...     return await account.ask(GetBalance("EUR"))
+    """
 
     __slots__ = ()
 
     if TYPE_CHECKING:
         # Connects the type of a message with the type of its reply; see `ActorRef.ask`.
         def _asked(self) -> tuple[Self, R]: ...
-        # Without this, a reply of any type would fit; see `Context.reply`.
+        # Without this, a reply of any type would be accepted; see `Context.reply`.
         def _answered(self, reply: R, /) -> None: ...
 
 
@@ -197,7 +279,20 @@ class Question[M, R](Protocol):
 class ActorRef[M](ABC):
     """A reference to an actor on this or another node. Refs with the same name and node are equal.
 
-    It stays valid after the actor has stopped: if another actor gets the name, the ref reaches that one.
+    A ref outlives its actor: if a new actor is spawned under the same name, the ref reaches the new one.
+
+    Example:
+        >>> import asyncio
+        >>> from casty import Actor, ActorSystem
+        >>> class Shouter(Actor[str]):
+        ...     async def receive(self, msg, ctx):
+        ...         ctx.reply(msg.upper())
+        >>> async def main():
+        ...     async with ActorSystem() as system:
+        ...         ref = await system.spawn(Shouter, name="shouter")
+        ...         print(ref.name, await ref.ask("hello", timeout=1.0))
+        >>> asyncio.run(main())
+        shouter HELLO
     """
 
     __slots__ = ("__weakref__", "address")
@@ -207,46 +302,67 @@ class ActorRef[M](ABC):
 
     @property
     def name(self) -> str | None:
-        """The name that `spawn` gave the actor; None if it has none."""
+        """The name passed to `spawn`, or `None` for an anonymous actor."""
         return None if self.address.startswith("@") else self.address
 
     @property
     @abstractmethod
     def node_id(self) -> str | None:
-        """The id of the actor's node; None in a system without a cluster."""
+        """The id of the actor's node, or `None` outside a cluster."""
 
     @abstractmethod
     async def send(self, msg: M) -> None:
-        """Puts the message in the actor's mailbox. Messages of one sender arrive in the order sent.
+        """Send a message without waiting for it to be handled.
 
-        Never raises because of the receiver: a message that cannot be delivered becomes a dead letter. Raises
-        SerializationError or MessageTooLargeError if the message cannot be sent to another node, and
-        RuntimeError outside the event loop of the ref's system. Both are the sender's fault; nothing was sent.
+        Messages from one sender arrive in order. An undeliverable message becomes a dead letter instead of
+        raising an exception. If this method raises, nothing was sent.
+
+        Args:
+            msg: The message to deliver.
+
+        Raises:
+            SerializationError: The message cannot be encoded for another node.
+            MessageTooLargeError: The encoded message exceeds the frame size limit.
+            RuntimeError: Called outside the actor system's event loop.
         """
 
     @overload
     async def ask[R](self, msg: Question[M, R], *, timeout: float | None = 5.0) -> R: ...
-    # If the caller expects another type than R, mypy tries the next overload. This one keeps it from `Any`
-    # below.
+    # If the caller expects a type other than R, mypy tries the next overload. This one stops it from falling
+    # through to `Any`, which would hide the mistake.
     @overload
     async def ask(self, msg: Question[M, Any], *, timeout: float | None = 5.0) -> object: ...
     @overload
     async def ask(self, msg: M, *, timeout: float | None = 5.0) -> Any: ...
     def ask(self, msg: Any, *, timeout: float | None = 5.0) -> Coroutine[Any, Any, Any]:
-        """Sends the message and returns the reply. Waits at most `timeout` seconds; None means no limit.
+        """Send a message and wait for the reply.
 
-        The actor's fault: ActorFailedError if it raised, ActorStoppedError if it stopped. An ApplicationError
-        arrives as its own class.
+        The `effect` attribute of a `CastyError` says whether the message may have been handled.
 
-        The caller's fault, and nothing was sent: ActorNotFoundError if no actor has that name, ReentrancyError
-        if an actor asks itself, SerializationError or MessageTooLargeError if the message cannot be sent,
-        TypeError or ValueError for a wrong timeout, and RuntimeError outside the event loop of the ref's
-        system.
+        Args:
+            msg: The message to deliver.
+            timeout: Seconds to wait, or `None` to wait indefinitely.
 
-        The fault of load or network: NotExecutedError if the message was not handled, and AskTimeoutError or
-        NodeUnreachableError if it may have been. `error.effect` says which, for every error.
+        Returns:
+            The value that the actor passed to `ctx.reply`.
+
+        Raises:
+            ApplicationError: The actor rejected the message with a subclass of this error.
+            ActorFailedError: The actor raised any other exception.
+            ActorStoppedError: The actor stopped before replying.
+            ActorNotFoundError: No actor has this name.
+            NotExecutedError: The message was not handled. It is safe to retry.
+            AskTimeoutError: No reply arrived in time. The outcome is unknown.
+            NodeUnreachableError: The connection was lost. The outcome is unknown.
+            ResultLostError: The message was handled, but the reply cannot be delivered.
+            ReentrancyError: An actor asked itself, which would deadlock.
+            SerializationError: The message cannot be encoded.
+            MessageTooLargeError: The encoded message exceeds the frame size limit.
+            TypeError: `timeout` is not a number or `None`.
+            ValueError: `timeout` is out of range.
+            RuntimeError: Called outside the actor system's event loop.
         """
-        # `checked_timeout` accepts all of these, too; this saves most callers the call.
+        # Fast path: skip the call to `checked_timeout` for timeouts that are obviously valid.
         if timeout is not None and not (timeout.__class__ is float and 0.0 <= timeout <= SECONDS_MAX):
             timeout = checked_timeout(timeout)
         return self._ask(msg, timeout)
@@ -256,24 +372,29 @@ class ActorRef[M](ABC):
 
     @abstractmethod
     async def terminated(self) -> Terminated:
-        """Waits until the actor has ended, and returns how. Returns at once if there is no such actor.
+        """Wait until the actor terminates or its node becomes unreachable.
 
-        A restart of the actor is not its end. If there is no connection to its node, the call returns with
-        the reason `unreachable`. Raises RuntimeError outside the event loop of the ref's system.
+        A restart does not count as termination. If the actor does not exist, the call returns immediately.
+
+        Returns:
+            An event that gives the reason.
+
+        Raises:
+            RuntimeError: Called outside the actor system's event loop.
         """
 
     @property
     def _home(self) -> object:
-        """The node or system of the address. Refs are equal if this and the address are equal."""
+        """The node or system within which the address is unique. Used to compare refs."""
         return self.node_id
 
     @property
     def _incarnation(self) -> object:
-        """Differs for each actor that gets this address. If this node cannot tell, it differs for each call."""
+        """A token that distinguishes successive actors at this address; a fresh one if that is unknown."""
         return None
 
     async def _watch(self, watcher: object) -> Terminated | None:
-        """Like `terminated`. May return None early if the watcher waits for the same actor in a later call."""
+        """Wait like `terminated`, but return None if a later call by the same watcher supersedes this one."""
         return await self.terminated()
 
     def __eq__(self, other: object) -> bool:
@@ -285,7 +406,7 @@ class ActorRef[M](ABC):
         return hash((self.address, self._home))
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        """The ref itself, because it never changes. `dataclasses.asdict` copies the fields of messages."""
+        """Return `self`: refs are immutable, and `dataclasses.asdict` deep-copies message fields."""
         return self
 
     def __str__(self) -> str:
@@ -296,10 +417,25 @@ class ActorRef[M](ABC):
 
 
 class Group[M](ABC):
-    """The actors that have joined a group, on all nodes. `system.group(name)` returns it.
+    """A named, cluster-wide set of actors for load balancing and broadcast, from `ActorSystem.group`.
 
-    An actor leaves by itself when it ends or its node is lost. Each node learns of the changes on the others a
-    moment later. Raises RuntimeError outside the event loop of its system.
+    An actor leaves automatically when it stops or its node disconnects. Membership is eventually consistent:
+    changes reach other nodes after a short delay. Use a group only in its actor system's event loop.
+
+    Example:
+        >>> import asyncio
+        >>> from casty import Actor, ActorSystem
+        >>> class Doubler(Actor[int]):
+        ...     async def receive(self, msg, ctx):
+        ...         ctx.reply(2 * msg)
+        >>> async def main():
+        ...     async with ActorSystem() as system:
+        ...         pool = system.group("doublers", Doubler)
+        ...         for _ in range(3):
+        ...             pool.join(await system.spawn(Doubler))
+        ...         print(await pool.next().ask(21))
+        >>> asyncio.run(main())
+        42
     """
 
     __slots__ = ("__weakref__", "name")
@@ -308,47 +444,93 @@ class Group[M](ABC):
 
     @abstractmethod
     def join(self, ref: ActorRef[M]) -> None:
-        """Adds an actor of this node. Has no effect if it has joined already, or has ended.
+        """Add an actor to the group, unless it is already a member or has stopped.
 
-        Raises ValueError for an actor of another node, and if 10,000 actors of this node have joined.
+        Args:
+            ref: An actor on this node.
+
+        Raises:
+            ValueError: The actor is not local, or the group already has 10,000 members on this node.
         """
 
     @abstractmethod
     def leave(self, ref: ActorRef[M]) -> None:
-        """Removes an actor of this node. Has no effect if it is no member."""
+        """Remove an actor from the group, if it is a member.
+
+        Args:
+            ref: An actor on this node.
+
+        Raises:
+            ValueError: The actor is not local.
+        """
 
     @property
     @abstractmethod
     def refs(self) -> tuple[ActorRef[M], ...]:
-        """All members that are known here, in the same order on every node."""
+        """The group members known to this node, sorted the same way on every node."""
 
     @abstractmethod
     def next(self) -> ActorRef[M]:
-        """The members in turn. Raises ActorNotFoundError if there is none."""
+        """Pick a group member in round-robin order.
+
+        Returns:
+            The next member.
+
+        Raises:
+            ActorNotFoundError: The group is empty.
+        """
 
     @abstractmethod
     def by_key(self, key: str | bytes | int) -> ActorRef[M]:
-        """The member for this key: the same one on every node that knows the same members.
+        """Pick a group member by rendezvous hashing (GROUP-2).
 
-        When a member comes or leaves, only the keys that it gets or had move. Raises ActorNotFoundError if
-        there is no member, and TypeError for another key.
+        When a member joins or leaves, only the keys that it gains or loses are reassigned.
+
+        Args:
+            key: The routing key, such as a user id.
+
+        Returns:
+            The key's member. Nodes that know the same members pick the same one.
+
+        Raises:
+            ActorNotFoundError: The group is empty.
+            TypeError: The key is not a `str`, `bytes` or `int`.
         """
 
     @abstractmethod
     async def send_all(self, msg: M) -> None:
-        """Sends the message to all members. Raises the errors of `ActorRef.send`."""
+        """Broadcast a message to every member of the group.
+
+        Args:
+            msg: The message to deliver.
+
+        Raises:
+            SerializationError: The message cannot be encoded for another node.
+            MessageTooLargeError: The encoded message exceeds the frame size limit.
+            RuntimeError: Called outside the actor system's event loop.
+        """
 
     @abstractmethod
     async def wait(self, count: int = 1, *, timeout: float | None = None) -> tuple[ActorRef[M], ...]:
-        """Waits until the group has at least `count` members, and returns all.
+        """Wait until the group has enough members.
 
-        Raises TimeoutError after `timeout` seconds (None means no limit), SystemStoppedError if the system
-        shuts down, and TypeError or ValueError for a wrong argument.
+        Args:
+            count: Minimum number of members.
+            timeout: Seconds to wait, or `None` to wait indefinitely.
+
+        Returns:
+            All current members.
+
+        Raises:
+            TimeoutError: Too few members joined in time.
+            SystemStoppedError: The actor system is shutting down.
+            TypeError: An argument has the wrong type.
+            ValueError: `count` or `timeout` is out of range.
         """
 
 
 class Spawner(Protocol):
-    """What can spawn actors: an `ActorSystem`, and the `Context` of an actor."""
+    """Provides the `spawn` method of `ActorSystem` and `Context`."""
 
     __slots__ = ()
 
@@ -356,7 +538,7 @@ class Spawner(Protocol):
     async def spawn[**P, T](
         self, actor: Callable[P, Actor[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> ActorRef[T]: ...
-    # Beside a name or a strategy, type checkers cannot check the arguments of the actor (PEP 612).
+    # PEP 612 forbids extra keywords next to a ParamSpec, so these overloads cannot check the arguments.
     @overload
     async def spawn[T](
         self,
@@ -380,17 +562,30 @@ class Spawner(Protocol):
         supervision: Any = None,
         **kwargs: Any,
     ) -> Coroutine[Any, Any, ActorRef[Any]]:
-        """Constructs `actor(*args, **kwargs)`, runs its `on_start`, and returns a ref to it.
+        """Create an actor and wait for its `on_start` hook to finish.
 
-        An actor that another one spawns, with `ctx.spawn`, is its child and stops before it does.
-        `supervision` says what happens when the actor fails: `Restart()`, for example. Without it the class
-        decides with its own `supervision`, and then the system's; without all three the actor stops.
+        An actor created with `ctx.spawn` is a child of the calling actor, and stops before its parent does.
+        If the call fails or is cancelled, no actor is left running.
 
-        The actor's fault: ActorStartError if its constructor or `on_start` raises. The caller's fault:
-        NameTakenError, ValueError for an invalid name or an object that was spawned before, TypeError if
-        `actor` does not create a usable Actor, SystemStoppedError after `shutdown`, ActorStoppedError if the
-        parent has stopped, and RuntimeError in another event loop. After an error or a cancellation there is no
-        new actor.
+        Args:
+            actor: An `Actor` subclass, or a function that returns a new actor instance.
+            *args: Positional arguments for `actor`.
+            name: A name for `lookup`, unique on this node, or `None` for an anonymous actor.
+            supervision: The strategy for failures, such as `Restart()`. Defaults to the class's strategy,
+                then to the system's. Without any, a failed actor stops.
+            **kwargs: Keyword arguments for `actor`.
+
+        Returns:
+            A ref to the new actor.
+
+        Raises:
+            ActorStartError: The constructor or `on_start` raised an exception.
+            NameTakenError: Another actor on this node has that name.
+            ValueError: The name is invalid, or the instance has already been spawned.
+            TypeError: `actor` does not produce a valid `Actor`.
+            SystemStoppedError: The actor system has been shut down.
+            ActorStoppedError: The parent has stopped.
+            RuntimeError: Called outside the actor system's event loop.
         """
         return self._spawn(actor, args, name, supervision, kwargs)
 
@@ -426,9 +621,25 @@ class System(Spawner, Protocol):
 
 
 class Context[M](Spawner, ABC):
-    """Passed to `receive` with each message: replies to its asker, spawns children, stops the actor.
+    """An actor's interface for replying, spawning children, setting timers and stopping.
 
-    It may be kept and used after `receive` has returned.
+    `receive` gets a context with each message. You can keep it to reply after `receive` has returned.
+
+    Example:
+        >>> from casty import Actor, ActorSystem, testing
+        >>> class Kettle(Actor[str]):
+        ...     async def receive(self, msg, ctx):
+        ...         if msg == "boil":
+        ...             self.request = ctx
+        ...             ctx.send_after(3.0, "boiled")
+        ...         else:
+        ...             self.request.reply("ready")
+        >>> async def main():
+        ...     async with ActorSystem() as system:
+        ...         kettle = await system.spawn(Kettle)
+        ...         print(await kettle.ask("boil"))
+        >>> testing.run(main)
+        ready
     """
 
     __slots__ = ()
@@ -436,7 +647,7 @@ class Context[M](Spawner, ABC):
     @property
     @abstractmethod
     def self_ref(self) -> ActorRef[M]:
-        """The ref of this actor, which it can give to others."""
+        """A ref to this actor, which can be passed to other actors."""
 
     @property
     @abstractmethod
@@ -449,75 +660,120 @@ class Context[M](Spawner, ABC):
     def reply[R](self, value: R, to: Request[R]) -> None: ...
     @abstractmethod
     def reply(self, value: object, to: object = None) -> None:
-        """Replies to the ask, now or later. Only the first reply counts. Does nothing without an ask.
+        """Reply to the caller of `ask`, during or after `receive`.
 
-        If you pass the message as `to`, type checkers compare the value with its `Request[R]`. `to` has no
-        other effect.
+        Only the first reply is delivered. For a message sent with `send`, this does nothing.
+
+        Args:
+            value: The value for `ask` to return.
+            to: The message being answered. Only type checkers use it, to check `value` against the
+                message's `Request[R]`.
         """
 
     @abstractmethod
     def stop(self) -> None:
-        """Stops this actor after the current message. Queued asks fail; other messages are dead letters."""
+        """Stop this actor after the current message. Queued asks fail, and queued sends become dead letters."""
 
     @abstractmethod
     def watch(self, ref: ActorRef[Any]) -> None:
-        """Calls this actor's `on_terminated` once, when the other one has ended: at once if it does not exist.
+        """Have this actor's `on_terminated` hook called once when another actor terminates.
 
-        The other actor may be on any node. A second watch of the same actor has no effect until then. The next
-        actor with its name needs a watch of its own. Raises TypeError for anything but a ref.
+        The watch fires immediately if that actor does not exist. Watching it twice has no further effect,
+        and a later actor with the same name needs a new watch.
+
+        Args:
+            ref: The actor to watch, on any node.
+
+        Raises:
+            TypeError: `ref` is not an `ActorRef`.
         """
 
     @abstractmethod
     def unwatch(self, ref: ActorRef[Any]) -> None:
-        """Ends a watch. `on_terminated` is not called for it any more."""
+        """Stop watching an actor, so that `on_terminated` is not called for it.
+
+        Args:
+            ref: The watched actor.
+        """
 
     @abstractmethod
     def send_after(self, delay: float, msg: M) -> Timer:
-        """Sends `msg` to this actor after `delay` seconds, unless the timer is cancelled or the actor ends.
+        """Schedule a one-time message to this actor.
 
-        Raises TypeError or ValueError for a wrong delay, as the next two do.
+        Args:
+            delay: Seconds until the message is sent.
+            msg: The message to send.
+
+        Returns:
+            A timer that can be cancelled.
+
+        Raises:
+            TypeError: `delay` is not a number.
+            ValueError: `delay` is out of range.
         """
 
     @abstractmethod
     def send_every(self, interval: float, msg: M) -> Timer:
-        """Sends `msg` to this actor every `interval` seconds.
+        """Schedule a message to this actor at a fixed rate.
 
-        The rate is fixed: how long the actor takes does not delay the next message. Messages that are due while
-        the event loop is blocked are left out. So are those that are due while the last one still waits in a
-        mailbox that has a size. For a fixed pause between two messages, call `send_after` in `receive`.
+        A slow handler does not delay the next tick. Ticks are skipped while the event loop is blocked, or
+        while the previous tick is still queued in a bounded mailbox. For a fixed delay between messages,
+        call `send_after` from `receive` instead.
+
+        Args:
+            interval: Seconds between messages.
+            msg: The message to send.
+
+        Returns:
+            A timer that can be cancelled.
+
+        Raises:
+            TypeError: `interval` is not a number.
+            ValueError: `interval` is zero or out of range.
         """
 
     @abstractmethod
     def send_when_idle(self, seconds: float, msg: M) -> Timer:
-        """Sends `msg` to this actor when it has handled no message for `seconds` seconds, and again after each
-        further such time."""
+        """Schedule a message to this actor after every period of inactivity.
+
+        Args:
+            seconds: How long the actor must go without handling a message.
+            msg: The message to send.
+
+        Returns:
+            A timer that can be cancelled.
+
+        Raises:
+            TypeError: `seconds` is not a number.
+            ValueError: `seconds` is zero or out of range.
+        """
 
 
 class Timer(Protocol):
-    """Messages that an actor sends to itself later. They end with the actor."""
+    """A handle to a message that an actor has scheduled for itself. Stopping the actor cancels it."""
 
     def cancel(self) -> None:
-        """Sends no further message. One that is in the mailbox already stays there."""
+        """Cancel the timer. A message that is already in the mailbox is still delivered."""
 
     @property
-    def is_over(self) -> bool:
-        """Whether no further message will come."""
+    def is_done(self) -> bool:
+        """Whether the timer has been cancelled or has sent its last message."""
         ...
 
 
 type Operation = Literal["send", "ask", "receive", "enqueue", "work"]
 
 type Interceptor = Callable[[Operation, ActorRef[Any], Any], AbstractContextManager[object]]
-"""Called with the operation, the receiver and the message. The operation runs inside the result.
+"""A function `(operation, receiver, message)` that returns a context manager to wrap the operation in.
 
-For `enqueue` and `work`, it gets the actor that has enqueued a job, and the job."""
+For `enqueue` and `work`, the receiver is the actor that enqueued the job, and the message is the job."""
 
 type Progress = Literal["still queued", "still being handled", "handled without a reply"]
-"""The progress of an asked message, as the text of AskTimeoutError reports it."""
+"""How far an ask has progressed, for the message of `AskTimeoutError`."""
 
 
 class Asker(Protocol):
-    """One open ask, from this process or from another node.
+    """The local or remote caller of an in-flight ask.
 
     `reply` and `fail` never raise. Call one of them, once, right after `done` has returned False.
     """
@@ -526,7 +782,7 @@ class Asker(Protocol):
     """Updated by the actor's cell."""
 
     def done(self) -> bool:
-        """True after a reply, a failure, a cancellation or the deadline. The message is then skipped."""
+        """Return whether the ask was answered, failed, was cancelled or expired. If so, it is not handled."""
         ...
 
     def reply(self, value: object, /) -> None: ...
@@ -535,4 +791,4 @@ class Asker(Protocol):
 
 
 type Envelope = tuple[Any, Asker | None]
-"""An item of a mailbox: a message and its asker, or None. A plain tuple, because each message needs one."""
+"""A mailbox entry: the message and its waiting caller, if any. It is a plain tuple for speed."""

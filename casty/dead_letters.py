@@ -1,4 +1,4 @@
-"""Counts and logs dead letters: messages that no actor will handle. `on_dead_letter` gets each of them."""
+"""Counts and logs undeliverable messages (dead letters), and passes them to `on_dead_letter`."""
 
 from __future__ import annotations
 
@@ -8,29 +8,33 @@ from dataclasses import dataclass
 
 from casty.base.exceptions import EXIT_EXCEPTIONS, for_log, line_of, raise_from_loop
 from casty.base.logs import logger_of
+from casty.base.old_names import reject_old_attributes
 
 logger = logger_of(__name__)
 
 
+@reject_old_attributes(place="location")
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """A sent message that was not handled, unless `may_be_handled` says otherwise. A failed ask is not one,
-    because its asker gets an error."""
+    """A message from `send` that could not be delivered, or whose delivery is uncertain.
+
+    A failed `ask` raises an error instead of producing a dead letter.
+    """
 
     message: object
-    """What was sent."""
+    """The message that was sent."""
     address: str
-    """The name or `@` number of the receiver."""
+    """The receiver's name, or `@` and a number for an anonymous actor."""
     node_id: str | None
-    """The receiver's node; None in a system without a cluster."""
+    """The receiver's node, or `None` outside a cluster."""
     reason: str
-    """Why it was not handled, in words for people."""
+    """A human-readable explanation of why delivery failed."""
     may_be_handled: bool = False
     """True if the outcome is unknown: a replicated actor may have handled the message, or may still do so."""
 
     @property
-    def place(self) -> str:
-        """The receiver, as log lines name it."""
+    def location(self) -> str:
+        """The receiver's address and node, formatted as in log messages."""
         return self.address if self.node_id is None else f"{self.address} on node {self.node_id}"
 
 
@@ -48,19 +52,19 @@ class DeadLetters:
         if logger.isEnabledFor(logging.DEBUG):
             text = "dead letter for %s: %s (%s)"
             logger.debug(
-                text, letter.place, _kind(letter.message), letter.reason, extra={"actor": letter.address}
+                text, letter.location, _kind(letter.message), letter.reason, extra={"actor": letter.address}
             )
         if self._hook is not None:
             try:
                 self._hook(letter)
             except BaseException as error:
-                # An error of the hook must not reach the sender or the actor that is stopping.
+                # A failing hook must not break the sender or the actor that is stopping.
                 if isinstance(error, EXIT_EXCEPTIONS):
                     raise_from_loop(error)
                 text = "on_dead_letter raised %s for a %s to %s"
                 kind = _kind(letter.message)
                 fields = {"actor": letter.address}
-                logger.error(text, line_of(error), kind, letter.place, exc_info=for_log(error), extra=fields)
+                logger.error(text, line_of(error), kind, letter.location, exc_info=for_log(error), extra=fields)
 
 
 def _kind(message: object) -> str:

@@ -1,39 +1,39 @@
-"""All exceptions of Casty. Each says whose fault it is and whether the operation may have happened.
+"""Casty's exceptions. The `effect` attribute of each says whether the operation may have happened.
 
 CastyError                    effect
-├── NotExecutedError          no     try again later: no leader took the call, or one of these
-│   ├── OverloadedError       no     the leader, or an outbox, has too much to do
-│   ├── DiskFullError         no     the disks of the cluster are full; it resumes when they have space
-│   ├── StoreFullError        no     the store has reached its limit of memory; it resumes when data is deleted
+├── NotExecutedError          no     no leader accepted the call, or a subclass applies; retry later
+│   ├── OverloadedError       no     the leader or an outbox is overloaded
+│   ├── DiskFullError         no     the cluster's disks are full; writes resume when space is freed
+│   ├── StoreFullError        no     the store is at its memory limit; writes resume when data is deleted
 │   ├── MailboxFullError      no     the actor's mailbox is full. Also an ActorUnavailableError
-│   └── NotSentError          no     the actor's node, or a leader, was not reached. Also a NodeUnreachableError
-├── ActorFailedError          maybe  the actor raised; "no" for a replicated actor
-├── ActorUnavailableError     maybe  the actor cannot answer; the subclass says why
+│   └── NotSentError          no     the actor's node or the leader is unreachable. Also a NodeUnreachableError
+├── ActorFailedError          maybe  the actor raised an exception; "no" for a replicated actor
+├── ActorUnavailableError     maybe  the actor cannot reply; the subclass says why
 │   ├── ActorStoppedError     maybe  the actor has stopped; "no" for a message that was still queued
 │   ├── ActorNotFoundError    no     no actor has that name
-│   └── NodeUnreachableError  maybe  the connection with the actor's node was lost
-├── AskTimeoutError           maybe  no reply came in time
-├── ReentrancyError           no     an actor or a callback would wait for itself
-├── IdempotencyKeyReusedError no     the key came with another message before
-├── CursorExpiredError        no     a reader of changes must begin again
-├── ActorStartError           no     `on_start` or the constructor raised; the actor never ran
+│   └── NodeUnreachableError  maybe  the connection to the actor's node was lost
+├── AskTimeoutError           maybe  no reply arrived in time
+├── ReentrancyError           no     an actor or a callback would deadlock waiting for itself
+├── IdempotencyKeyReusedError no     the key was already used for a different message
+├── CursorExpiredError        no     the change feed cannot resume from this cursor
+├── ActorStartError           no     `on_start` or the constructor failed; the actor never ran
 ├── NameTakenError            no     the name is in use on this node
-├── SystemStoppedError        no     the system is shut down; "maybe" for a message that was on its way
-├── SerializationError        no     a value cannot be sent
+├── SystemStoppedError        no     the system is shut down; "maybe" for a message in flight
+├── SerializationError        no     a value cannot be serialized
 │   └── UnknownTypeError      no     the receiver does not accept this type
-├── MessageTooLargeError      no     the message is larger than one frame
-├── ProtocolError             maybe  the peer broke a rule of the specification
-├── HandshakeError            no     the seeds refused this node, or its data is stale
+├── MessageTooLargeError      no     the message exceeds the frame size limit
+├── ProtocolError             maybe  the peer violated the protocol
+├── HandshakeError            no     the seeds rejected this node, or its data is stale
 ├── NotPermittedError         no     the caller's role does not allow the call, or the message is internal
-├── ChangeRefusedError        no     the members or the leader did not change; the text gives the reason
+├── ChangeRefusedError        no     a membership change or leadership transfer was refused
 ├── CommitUncertainError      maybe  the command may or may not be committed
-├── LeaseLostError            maybe  a lease could not be renewed; the block that used it was cancelled
-├── ApplyError                yes    the command is committed, but the apply callback raised
-├── ResultLostError           yes    the ask has taken effect, but its reply cannot be returned
-└── StorageError              maybe  the disk failed; Raft on this node has stopped
-    └── UnusableStorageError  no     the data directory cannot be used as it is; nothing was changed
+├── LeaseLostError            maybe  a lease could not be renewed; the block that held it was cancelled
+├── ApplyError                yes    the command is committed, but the apply callback failed
+├── ResultLostError           yes    the ask took effect, but its reply cannot be delivered
+└── StorageError              maybe  the disk failed; Raft has stopped on this node
+    └── UnusableStorageError  no     the data directory is unusable; nothing was changed
 
-ApplicationError is the base of your own business errors. It is no CastyError.
+ApplicationError, the base class for your own business errors, is not a CastyError.
 """
 
 from __future__ import annotations
@@ -44,50 +44,84 @@ type Effect = Literal["no", "maybe", "yes"]
 
 
 class ApplicationError(Exception):
-    """The base class of your business errors, such as `SoldOut`. Such an error travels like a reply (ACTOR-77).
+    """Base class for your business errors, which are delivered to the caller like a reply (ACTOR-77).
 
-    Each asker gets it as its own class, with its arguments and attributes, which must be values that a message
-    may contain. The constructor does not run there. An asker without the class gets this one, with the text.
+    The caller gets the same class with the same arguments and attributes, so these must be serializable.
+    The constructor is not run again. A caller that lacks the class gets a plain `ApplicationError` with the
+    error's message.
 
-    It is no failure: Casty does not log it, an ordinary actor goes on, and a job is not repeated. The changes
-    of a replicated actor are undone. Creating one raises TypeError if its class is a frozen dataclass.
+    A business error does not count as a failure: it is not logged, an in-memory actor keeps running, and a
+    job is not retried. A replicated actor's changes are rolled back.
+
+    Raises:
+        TypeError: The subclass being instantiated is a frozen dataclass.
+
+    Example:
+        >>> import asyncio
+        >>> from casty import Actor, ActorSystem, ApplicationError
+        >>> class SoldOut(ApplicationError):
+        ...     pass
+        >>> class Shop(Actor[str]):
+        ...     async def receive(self, msg, ctx):
+        ...         raise SoldOut(msg)
+        >>> async def main():
+        ...     async with ActorSystem() as system:
+        ...         shop = await system.spawn(Shop)
+        ...         try:
+        ...             await shop.ask("tea")
+        ...         except SoldOut as error:
+        ...             print("sold out:", error)
+        >>> asyncio.run(main())
+        sold out: tea
     """
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         if getattr(getattr(cls, "__dataclass_params__", None), "frozen", False):
-            raise TypeError(f"{cls.__qualname__} must not be frozen, because Python sets its traceback")
+            raise TypeError(
+                f"{cls.__qualname__} must not be frozen, because Python sets an exception's traceback; "
+                "remove frozen=True"
+            )
         return super().__new__(cls, *args)
 
 
 class CastyError(Exception):
-    """The base class of all exceptions of Casty."""
+    """Base class for Casty's own exceptions."""
 
     effect: Effect = "maybe"
-    """Whether the call has taken effect. After "no" it never will, so you may repeat it. After "maybe" it may
-    also take effect later."""
+    """Whether the call took effect. After "no" it never will, so it is safe to retry. After "maybe" it may
+    still take effect later."""
 
     def with_effect(self, effect: Effect) -> Self:
-        """This error, when more or less is known of the call than its class says. Not for users."""
+        """Override the class's default `effect` on this error, and return the error.
+
+        :meta private:
+        """
         self.effect = effect
         return self
 
 
 class NotExecutedError(CastyError):
-    """The call has no effect, now or later, and may succeed later. It is the base of all such errors.
+    """The call had no effect and never will, so it is safe to retry later.
 
-    This class itself means that no leader took the call or answered the read in time. It is no TimeoutError,
-    so `except TimeoutError` catches only calls that may have taken effect.
+    When raised directly, it means that no leader accepted the call or served the read in time. It is not a
+    `TimeoutError`, so `except TimeoutError` catches only calls that may have taken effect.
     """
 
     effect = "no"
 
 
 class ActorFailedError(CastyError):
-    """The actor raised while it handled the message. Part of the work may be done. The actor's fault.
+    """The actor raised an exception while handling the message, possibly after doing part of the work.
 
-    `error_type` is the class name of the original exception, `message` its text, `node_id` the actor's node
-    (None in a system without a cluster), `actor` its name or number, and `message_type` the class name of the
-    message. If the actor runs in this process, `__cause__` is the original exception.
+    If the actor runs in this process, `__cause__` is the original exception. Each argument is also available
+    as an attribute.
+
+    Args:
+        error_type: Class name of the original exception.
+        message: Text of the original exception.
+        node_id: The actor's node, or `None` outside a cluster.
+        actor: The actor's address.
+        message_type: Class name of the message being handled.
     """
 
     def __init__(
@@ -118,7 +152,7 @@ class ActorUnavailableError(CastyError):
 
 
 class ActorStoppedError(ActorUnavailableError):
-    """The actor has stopped. A message that was still queued was not handled; one in progress may be."""
+    """The actor has stopped. A queued message was not handled; one in progress may have taken effect."""
 
 
 class ActorNotFoundError(ActorUnavailableError, LookupError):
@@ -132,7 +166,7 @@ class NodeUnreachableError(ActorUnavailableError, ConnectionError):
 
 
 class NotSentError(NodeUnreachableError, NotExecutedError):
-    """The actor's node, or for a replicated actor a leader, was not reached. The message was not handled."""
+    """The message was not handled because the actor's node, or the cluster's leader, was unreachable."""
 
 
 class MailboxFullError(ActorUnavailableError, NotExecutedError):
@@ -140,42 +174,42 @@ class MailboxFullError(ActorUnavailableError, NotExecutedError):
 
 
 class AskTimeoutError(CastyError, TimeoutError):
-    """No reply came in time. The message may have been handled, or may be handled later."""
+    """No reply arrived in time. The message may have been handled, or may be handled later."""
 
 
 class ReentrancyError(CastyError):
-    """An actor asked itself in `receive`, or the apply callback awaits an operation that waits for it.
+    """The call would deadlock, so nothing was sent or appended.
 
-    They may do so through actors that they have asked. Such a call would never return. A transaction also gets
-    this error if its asks nest too deep. The caller's fault; nothing was sent or appended.
+    Either an actor asked itself in `receive`, or the apply callback awaited an operation that depends on the
+    callback, directly or through other actors. Also raised when asks in a transaction nest too deeply.
     """
 
     effect = "no"
 
 
 class IdempotencyKeyReusedError(CastyError, ValueError):
-    """The actor has got this idempotency key with another message. The caller's fault; nothing has changed."""
+    """The idempotency key was already used for a different message to this actor. Nothing changed."""
 
     effect = "no"
 
 
 class CursorExpiredError(CastyError):
-    """`changes` cannot continue from this cursor. Empty your copy, and begin again without one.
+    """The change feed cannot resume from this cursor. Clear your copy of the data and start without a cursor.
 
-    The text gives the reason: a later deletion is forgotten, the cluster was restored, or the query differs.
+    The message gives the reason: a tombstone has expired, the cluster was restored, or the query differs.
     """
 
     effect = "no"
 
 
 class ActorStartError(CastyError):
-    """The actor's constructor or `on_start` raised (see `__cause__`). The actor's fault; its name is free."""
+    """The actor's constructor or `on_start` raised the exception in `__cause__`. The name can be reused."""
 
     effect = "no"
 
 
 class NameTakenError(CastyError, ValueError):
-    """Another actor on this node has that name. The caller's fault."""
+    """Another actor on this node already has the requested name."""
 
     effect = "no"
 
@@ -187,25 +221,30 @@ class SystemStoppedError(CastyError):
 
 
 class SerializationError(CastyError, TypeError):
-    """A value cannot be sent; the text names the path to it. The sender's fault; nothing was sent."""
+    """A value cannot be serialized, so nothing was sent. The error gives the path to the offending field."""
 
     effect = "no"
 
 
 class UnknownTypeError(SerializationError):
-    """The receiving node does not accept the type of the message; the text says how to register it."""
+    """The receiving node does not accept the message's type. The error explains how to register it."""
 
 
 class MessageTooLargeError(CastyError, ValueError):
-    """The encoded message does not fit into one frame. The sender's fault; nothing was sent."""
+    """The encoded message exceeds the frame size limit, so nothing was sent."""
 
     effect = "no"
 
 
 class ProtocolError(CastyError, ValueError):
-    """A peer broke a rule of the specification. `code` and `rule` are those of the ERROR frame sent to it.
+    """A peer violated the protocol. Its connection may be closed, but this node keeps running.
 
-    The peer's fault. Its connection may be closed; the node continues.
+    Each argument is also available as an attribute.
+
+    Args:
+        code: The code in the ERROR frame sent to the peer.
+        rule: The id of the specification rule that was violated.
+        text: A description of the violation.
     """
 
     def __init__(self, code: str, rule: str, text: str) -> None:
@@ -219,19 +258,20 @@ class ProtocolError(CastyError, ValueError):
 
 
 class HandshakeError(CastyError, ConnectionError):
-    """No seed and this node accept each other: version, cluster or size differ, or the node id is in use.
+    """This node could not complete a handshake with any seed.
 
-    Also raised if one member says that this node's data directory is an older copy (STALE_DATA); the text then
-    says what to do. `wait_ready()` raises it, and the text gives the reason for each peer. A wrong option on
-    one of the nodes is the usual cause. The node keeps dialling, and `wait_ready()` may be called again.
+    The usual cause is misconfiguration: the protocol version, cluster or cluster size differs, or the node id
+    is in use. It is also raised when a member reports that this node's data directory is stale (STALE_DATA).
+
+    `wait_ready()` raises this error with the reason for each peer. The node keeps trying to connect, so you
+    can call `wait_ready()` again.
     """
 
     effect = "no"
 
 
 class NotPermittedError(CastyError):
-    """The role in the caller's certificate does not allow the call, or the message is `Internal`. Nothing was
-    done."""
+    """The call was denied: the role in the caller's certificate forbids it, or the message is `Internal`."""
 
     effect = "no"
 
@@ -245,17 +285,17 @@ class OverloadedError(NotExecutedError):
 
 
 class ChangeRefusedError(CastyError):
-    """The cluster did not change its members or its leader; the text gives the reason. Nothing has happened."""
+    """The cluster refused a membership change or leadership transfer. The error gives the reason."""
 
     effect = "no"
 
 
 class DiskFullError(NotExecutedError):
-    """No majority of the voters has disk space beyond its reserve. The command has no effect."""
+    """The write was rejected because too few voters have free disk space to form a majority."""
 
 
 class StoreFullError(NotExecutedError):
-    """The store has reached `max_store_size` on a member, and the message would add data. It has no effect."""
+    """The message was rejected because it would add data, and a member has reached `max_store_size`."""
 
 
 class CommitUncertainError(CastyError, TimeoutError):
@@ -263,29 +303,29 @@ class CommitUncertainError(CastyError, TimeoutError):
 
 
 class LeaseLostError(CastyError):
-    """A lease could not be renewed in time, so the block that used it was cancelled. Another node gets it."""
+    """A lease could not be renewed in time, so the block that held it was cancelled."""
 
 
 class ApplyError(CastyError):
-    """The command is committed, but the apply callback raised (see `__cause__`) or `skip_entries` names it."""
+    """The command is committed, but the apply callback failed (see `__cause__`) or `skip_entries` lists it."""
 
     effect = "yes"
 
 
 class ResultLostError(CastyError):
-    """The actor has handled the message, but its reply cannot be returned. Do not repeat the call.
+    """The actor handled the message, but its reply cannot be delivered. Do not retry the call.
 
-    The text says why: the reply cannot be encoded or decoded, or it is too large.
+    The reply is too large, or cannot be encoded or decoded.
     """
 
     effect = "yes"
 
 
 class StorageError(CastyError, OSError):
-    """A write or an fsync failed. Raft on this node has stopped; nothing is retried before a restart."""
+    """A disk write or fsync failed. This node stops participating in Raft until it is restarted."""
 
 
 class UnusableStorageError(StorageError):
-    """The data directory is corrupt, of another format, in use, or another node's. Nothing was changed."""
+    """The data directory is corrupt, incompatible, in use, or owned by another node. Nothing was changed."""
 
     effect = "no"

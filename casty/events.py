@@ -1,4 +1,4 @@
-"""The events of a cluster, which `DistributedActorSystem.events` yields."""
+"""Cluster events, as yielded by `DistributedActorSystem.events`."""
 
 from __future__ import annotations
 
@@ -17,35 +17,56 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class NodeUp:
-    """This node has a connection with another one. It can send messages to it."""
+    """A peer has connected and can now receive messages from this node.
+
+    Args:
+        node_id: The peer's id.
+    """
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class NodeLeaving:
-    """That node is shutting down. Its actors finish their work, and then the connection ends."""
+    """A peer is shutting down gracefully, and will disconnect once its actors have finished.
+
+    Args:
+        node_id: The peer's id.
+    """
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class NodeDown:
-    """The last connection with that node was lost. The node may still live."""
+    """The last connection to a peer was lost. The peer may still be running.
+
+    Args:
+        node_id: The peer's id.
+    """
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderChanged:
-    """This node knows another leader; None if it knows none."""
+    """This node has learned of a new leader, or has lost the previous one.
+
+    Args:
+        node_id: The leader's id, or `None` if no leader is known.
+    """
 
     node_id: str | None
 
 
 @dataclass(frozen=True, slots=True)
 class MembersChanged:
-    """The cluster has other members. All are node ids."""
+    """The cluster's membership has changed.
+
+    Args:
+        voters: Node ids of the voting members.
+        learners: Node ids of the members that replicate the log without voting.
+    """
 
     voters: tuple[str, ...]
     learners: tuple[str, ...] = ()
@@ -53,13 +74,15 @@ class MembersChanged:
 
 @dataclass(frozen=True, slots=True)
 class ReadinessChanged:
-    """Whether this node has become ready since it knows its present leader, as `wait_ready()` defines it.
+    """This node has become ready, as defined by `wait_ready()`, or is no longer ready.
 
-    It is not ready while it knows no leader. A node that is no member is never ready.
+    Args:
+        is_ready: Whether the node has become ready under the current leader. Always `False` while no leader
+            is known, and on a non-member node.
     """
 
     is_ready: bool
 
 
 type ClusterEvent = NodeUp | NodeLeaving | NodeDown | LeaderChanged | MembersChanged | ReadinessChanged
-"""What `DistributedActorSystem.events` yields."""
+"""Any event yielded by `DistributedActorSystem.events`."""

@@ -1,5 +1,4 @@
-"""`Collector`: the metrics of an actor system for `prometheus_client`. It needs the extra
-`casty[prometheus]`."""
+"""Exports an actor system's metrics to Prometheus. Requires the `prometheus-client` package."""
 
 from __future__ import annotations
 
@@ -24,13 +23,25 @@ ANSWER_SECONDS: Final = 3.0
 
 
 class Collector(BaseCollector):
-    """The metrics of one system. Register it: `prometheus_client.REGISTRY.register(Collector(system))`.
+    """A `prometheus_client` collector for the metrics of one actor system.
 
-    A system without a cluster has only the metrics of actors. Messages and their times are counted from this
-    call on. Any thread may scrape. If the event loop is blocked for 3 seconds, or has stopped, the scrape gets
-    only `casty_node_ready 0`. One registry takes one collector; a second one raises ValueError there.
+    Message counts and timings start when the collector is created. Scraping is thread-safe. If the event loop
+    has stopped or is blocked for 3 seconds, a scrape returns only `casty_node_ready 0`. Registering a second
+    Casty collector in the same registry raises `ValueError`.
 
-    Raises TypeError if `system` is no actor system, which is the caller's fault.
+    Args:
+        system: The system to measure. Outside a cluster, only actor metrics are available.
+
+    Raises:
+        TypeError: `system` is not an `ActorSystem`.
+
+    Example:
+        >>> from prometheus_client import CollectorRegistry
+        >>> from casty import ActorSystem
+        >>> from casty.metrics import Collector
+        >>> system = ActorSystem()
+        >>> registry = CollectorRegistry()  # or prometheus_client.REGISTRY
+        >>> registry.register(Collector(system))
     """
 
     def __init__(self, system: ActorSystem) -> None:
@@ -41,11 +52,11 @@ class Collector(BaseCollector):
         measure(self._registry, self._parts)
 
     def describe(self) -> Iterable[Metric]:
-        """All families, so that a registry knows their names."""
+        """Return every metric family, so that the registry can detect name collisions."""
         return all_families()
 
     def collect(self) -> Iterable[Metric]:
-        """The present values."""
+        """Return the metric families with their current values."""
         loop = getattr(self._registry, "loop", None)
         if loop is None or loop is running_loop():
             return list(families(self._sample()))

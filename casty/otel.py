@@ -1,6 +1,6 @@
-"""Traces with OpenTelemetry: give each system and client the option `interceptor=casty.otel.Spans()`.
+"""OpenTelemetry tracing. To enable it, pass `interceptor=casty.otel.Spans()` to each system and client.
 
-Names, kinds and attributes follow OpenTelemetry's conventions for messaging (docs/operations/tracing.md).
+Span names, kinds and attributes follow OpenTelemetry's semantic conventions for messaging.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from casty.runtime.tracing import Instrumentation
 try:
     from opentelemetry import context, propagate, trace
 except ModuleNotFoundError as error:
-    raise ModuleNotFoundError("casty.otel needs: pip install 'casty[otel]'", name=error.name) from error
+    raise ModuleNotFoundError(
+        "casty.otel requires OpenTelemetry; run `pip install opentelemetry-api`", name=error.name
+    ) from error
 
 __all__ = ["Spans"]
 
@@ -30,12 +32,18 @@ type _Values = dict[str, str | bool]
 
 
 class Spans(Instrumentation):
-    """An interceptor that makes a span for each `send`, `ask` and `receive`, and for each job and attempt.
+    """An interceptor that creates a span for each `send`, `ask`, `receive`, enqueued job and job attempt.
 
-    Each failure of a replicated actor's message has a span, too.
+    A message that fails in a replicated actor also gets a span. The trace context is propagated with each
+    message using the global propagator, which defaults to W3C Trace Context. Systems can share an instance.
 
-    The trace context travels with each message, in the format of the global propagator: by default that of the
-    W3C. Without `tracer_provider`, the spans go to the global one. Several systems may share one object.
+    Args:
+        tracer_provider: The provider that records the spans. Defaults to the global one.
+
+    Example:
+        >>> from casty import ActorSystem
+        >>> from casty.otel import Spans
+        >>> system = ActorSystem(interceptor=Spans())
     """
 
     variables = (_headers,)
@@ -50,8 +58,9 @@ class Spans(Instrumentation):
         }
         head, key = split_address(ref.address)
         if ref.name is None:
-            head, attributes["messaging.destination.anonymous"] = "", True
-        elif key:  # a span's name must have few values
+            head = ""
+            attributes["messaging.destination.anonymous"] = True
+        elif key:  # span names must have low cardinality
             head = attributes["messaging.destination.template"] = f"{head}/{{key}}"
         if ref.node_id is not None:
             attributes["casty.destination.node"] = ref.node_id
@@ -62,9 +71,17 @@ class Spans(Instrumentation):
         return self._span(operation, head, trace.SpanKind.PRODUCER, attributes, context.get_current())
 
     def failed(self, address: str, kind: str, text: str, *, is_declared: bool) -> None:
-        """Makes the span `fail`. Not for users."""
+        """Record a `fail` span for a message that failed in a replicated actor.
+
+        :meta private:
+        """
         name, key = split_address(address)
-        target = (f"{name}/{{key}}" if key else name) if is_declared else ""
+        if not is_declared:
+            target = ""  # clients could otherwise create any number of span names
+        elif key:
+            target = f"{name}/{{key}}"
+        else:
+            target = name
         attributes = {"messaging.system": "casty", "messaging.destination.name": address, "error.type": kind}
         span = self._tracer.start_span(f"fail {target}".rstrip(), _sender(), attributes=attributes)
         span.set_status(trace.StatusCode.ERROR, text)
@@ -83,9 +100,12 @@ class Spans(Instrumentation):
         attributes["messaging.operation.name"] = operation
         attributes["messaging.operation.type"] = "process" if operation == "process" else "send"
         span = self._tracer.start_span(f"{operation} {target}".rstrip(), parent, kind, attributes)
-        current, headers = trace.set_span_in_context(span, parent), dict[str, str]()
+        current = trace.set_span_in_context(span, parent)
+        headers: dict[str, str] = {}
         propagate.inject(headers, current)
-        attached, token, is_destroyed = context.attach(current), _headers.set(headers), False
+        attached = context.attach(current)
+        token = _headers.set(headers)
+        is_destroyed = False
         try:
             yield
         except GeneratorExit:  # the task is destroyed: this runs in another context, where no token is valid
@@ -104,7 +124,7 @@ class Spans(Instrumentation):
 
 
 def _sender() -> context.Context:
-    """The context that came with the message. It is empty if none came, so that a new trace begins."""
+    """Return the trace context sent with the current message, or an empty one to start a new trace."""
     sent = _headers.get(None)
     pairs = cast("dict[object, object]", sent).items() if isinstance(sent, dict) else ()
     headers = {name: value for name, value in pairs if isinstance(name, str) and isinstance(value, str)}

@@ -1,6 +1,6 @@
-"""The plugin of pytest: fixtures that run an `async def` test in virtual time (see `casty.testing`).
+"""A pytest plugin whose fixtures run `async def` tests in virtual time (see `casty.testing`).
 
-pytest imports this module in every project, so it imports nothing of Casty until a fixture is used.
+pytest loads this module wherever Casty is installed, so other imports are deferred until a fixture is used.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ if TYPE_CHECKING:
     from casty.testing.virtual_time import Runner
 
 _RUNNER: pytest.StashKey[Callable[[], Runner]] = pytest.StashKey()
-"""Gives the event loop of a test and of its fixtures. The first call creates it."""
+"""Stash key for the function that lazily creates the runner shared by a test and its fixtures."""
 
 
 @pytest.fixture
 def virtual_time(request: pytest.FixtureRequest) -> Generator[None]:
-    """Runs the `async def` test and its async fixtures as `casty.testing.run` does: waiting takes no time."""
+    """Run an `async def` test and its async fixtures in virtual time, so that sleeps finish instantly."""
     from casty.testing.virtual_time import Runner
 
-    item, at_end = request.node, contextlib.ExitStack()
+    item = request.node
+    at_end = contextlib.ExitStack()
     test = item.obj
 
     @functools.cache
@@ -44,7 +45,7 @@ def virtual_time(request: pytest.FixtureRequest) -> Generator[None]:
     item.stash[_RUNNER] = runner
     if inspect.iscoroutinefunction(test):  # any other test calls `run` itself
         item.obj = run_test
-        # Other plugins for async tests have a method of their own, which expects a coroutine.
+        # Other async plugins override `runtest` with a method that expects a coroutine.
         item.runtest = functools.partial(pytest.Function.runtest, item)
     with at_end:
         yield
@@ -54,7 +55,7 @@ def virtual_time(request: pytest.FixtureRequest) -> Generator[None]:
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Generator[None, object]:
-    """Runs an async fixture of a test in virtual time in the test's event loop. Other plugins do not see it."""
+    """Run a virtual-time test's async fixtures in its event loop, hiding them from other async plugins."""
     function = fixturedef.func
     is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
     if not is_async or request.scope != "function" or "virtual_time" not in request.fixturenames:
@@ -62,8 +63,9 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
         return
 
     def run_fixture(**arguments: Any) -> Generator[object]:
-        request.getfixturevalue("virtual_time")  # so it ends after this fixture
-        runner, bound = request.node.stash[_RUNNER](), function
+        request.getfixturevalue("virtual_time")  # so that the loop is torn down after this fixture
+        runner = request.node.stash[_RUNNER]()
+        bound = function
         if isinstance(function, MethodType) and isinstance(request.instance, type(function.__self__)):
             bound = MethodType(function.__func__, request.instance)
         name = f"fixture {request.fixturename}"
@@ -82,7 +84,7 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
 
 @pytest.fixture
 def cluster(virtual_time: None) -> Cluster:
-    """A `casty.testing.Cluster` for a test in virtual time."""
+    """Provide a simulated `casty.testing.Cluster`, and run the test in virtual time."""
     from casty.testing import Cluster
 
     return Cluster()

@@ -42,21 +42,40 @@ logger = logger_of(__name__)
 
 
 class ActorSystem(Spawner):
-    """Runs actors in one event loop. The end of its `async with` block stops them all.
+    """Runs actors in one event loop, and stops them when its `async with` block exits.
 
-    - `mailbox_size` limits the queued messages of each actor whose class has no `mailbox` of its own. At the
-      limit, senders wait. None means no limit.
-    - `shutdown_timeout` is how many seconds actors have for their queued messages before they are cancelled.
-      None means no limit.
-    - `on_dead_letter` is called with each `DeadLetter`.
-    - `supervision` says what happens to actors that fail and have no strategy of their own.
-    - `context` lists context variables that travel with each message, also to other nodes: `receive`, and
-      everything that it sends or asks, has the sender's values.
-    - `interceptor` is called as `interceptor(operation, ref, message)` for each `send`, `ask` and `receive`,
-      which then runs inside the context manager that it returns.
+    A system is bound to the event loop in which it is first used. Calling its methods from another loop or
+    thread raises `RuntimeError`.
 
-    Raises TypeError or ValueError for a wrong argument. A system belongs to the event loop of its first use. In
-    another loop or thread, its methods raise RuntimeError.
+    Args:
+        mailbox_size: Maximum number of queued messages for each actor whose class does not set `mailbox`,
+            or `None` for no limit. Senders wait while a mailbox is full (backpressure).
+        shutdown_timeout: Seconds that actors get to drain their mailboxes in a graceful shutdown before
+            they are cancelled, or `None` for no limit.
+        on_dead_letter: Function called with a `DeadLetter` for each undeliverable message.
+        supervision: Default strategy for failed actors that have none of their own.
+        context: Context variables to propagate with each message, including to other nodes. `receive` sees
+            the sender's values, and passes them on with the messages that it sends.
+        interceptor: Function called as `interceptor(operation, ref, message)` for each `send`, `ask` and
+            `receive`. The operation runs inside the context manager that it returns.
+
+    Raises:
+        TypeError: An argument has the wrong type.
+        ValueError: An argument is out of range, or two context variables have the same name.
+
+    Example:
+        >>> import asyncio
+        >>> from casty import Actor, ActorSystem
+        >>> class Greeter(Actor[str]):
+        ...     async def receive(self, msg, ctx):
+        ...         print(f"Hello, {msg}!")
+        >>> async def main():
+        ...     async with ActorSystem(mailbox_size=100) as system:
+        ...         await system.spawn(Greeter, name="greeter")
+        ...         greeter = await system.lookup("greeter", Greeter)
+        ...         await greeter.send("world")
+        >>> asyncio.run(main())
+        Hello, world!
     """
 
     def __init__(
@@ -89,9 +108,21 @@ class ActorSystem(Spawner):
     def distributed(
         host: str, port: int, seeds: Iterable[str] = (), expected_cluster_size: int = 3, **options: Any
     ) -> DistributedActorSystem:
-        """A system that is one node of a cluster. Raises TypeError or ValueError for a wrong argument.
+        """Create an actor system that runs as one node of a cluster.
 
-        The arguments are those of `DistributedActorSystem`.
+        Args:
+            host: Address to listen on.
+            port: TCP port to listen on.
+            seeds: Addresses of other nodes to contact, as `host:port`.
+            expected_cluster_size: Number of members with which the cluster first forms.
+            **options: Further keyword arguments for `DistributedActorSystem`.
+
+        Returns:
+            The new system, not yet started.
+
+        Raises:
+            TypeError: An option is unknown or has the wrong type.
+            ValueError: An argument has an invalid value.
         """
         # The only import from a higher layer: `casty.cluster` imports this module.
         from casty.cluster.system import DistributedActorSystem
@@ -100,17 +131,17 @@ class ActorSystem(Spawner):
 
     @property
     def node_id(self) -> str | None:
-        """This node's id in its cluster; None in a system without a cluster."""
+        """This node's id, or `None` outside a cluster."""
         return None
 
     @property
     def dead_letter_count(self) -> int:
-        """How many messages became dead letters so far."""
+        """The number of undeliverable messages (dead letters) so far."""
         return self._registry.dead_letters.count
 
     @property
     def late_reply_count(self) -> int:
-        """How many replies came after their ask had timed out or was cancelled."""
+        """The number of replies that arrived after their ask had timed out or been cancelled."""
         return self._registry.late_reply_count
 
     def _spawn(
@@ -132,10 +163,21 @@ class ActorSystem(Spawner):
     async def lookup(
         self, name: str, actor: type[Receiver[Any]] | None = None, *, timeout: float | None = 2.0
     ) -> ActorRef[Any]:
-        """A ref to the actor with that name. Only a search on other nodes waits, at most `timeout` seconds.
+        """Find an actor by name.
 
-        Raises ActorNotFoundError if there is none. The caller's fault: TypeError if `actor` is given and the
-        class differs, TypeError or ValueError for a wrong argument, and RuntimeError in another event loop.
+        Args:
+            name: The actor's name.
+            actor: The expected class. It is checked at run time, and gives the ref its message type.
+            timeout: Seconds to search other nodes, or `None` for no limit. A local lookup never waits.
+
+        Returns:
+            A ref to the actor.
+
+        Raises:
+            ActorNotFoundError: No actor has that name.
+            TypeError: The actor's class is not `actor`, or an argument has the wrong type.
+            ValueError: `timeout` is out of range.
+            RuntimeError: Called outside the system's event loop.
         """
         checked_timeout(timeout)
         ref = self._lookup_here(name, actor)
@@ -149,12 +191,22 @@ class ActorSystem(Spawner):
     @overload
     def group[T](self, name: str, actor: type[Actor[T]]) -> Group[T]: ...
     def group(self, name: str, actor: type[Actor[Any]] | None = None) -> Group[Any]:
-        """The group of that name: actors join it, and others send to its members.
+        """Get or create a named group of actors.
 
-        It is the same object as long as you keep it. A group without members that no code refers to is freed;
-        in a cluster, one or two minutes after its last use. With `actor`, type checkers know which messages the
-        members take. The caller's fault: ValueError or TypeError for a wrong argument, and RuntimeError in
-        another event loop.
+        An empty group is freed once nothing refers to it. In a cluster, this happens one to two minutes after
+        its last use.
+
+        Args:
+            name: The group's name.
+            actor: The members' class, which tells type checkers what messages they accept.
+
+        Returns:
+            The group. Repeated calls return the same object for as long as you hold a reference to it.
+
+        Raises:
+            TypeError: An argument has the wrong type.
+            ValueError: The name is invalid.
+            RuntimeError: Called outside the system's event loop.
         """
         check_name(checked_text("a group's name", name), "group")
         _check_actor_class("group", actor)
@@ -162,12 +214,19 @@ class ActorSystem(Spawner):
         return self._registry.groups.group(name)
 
     async def stop(self, ref: ActorRef[Any], *, timeout: float | None = 5.0) -> None:
-        """Stops an actor of this system after its queued messages, and its children before it.
+        """Stop an actor gracefully: drain its mailbox, stop its children, then run `on_stop`.
 
-        After `timeout` seconds the actor is cancelled; None means never. Returns at once if the actor has
-        stopped already, or if the caller is the actor itself or one of its descendants. The caller's fault:
-        ValueError for an actor of another system, TypeError or ValueError for a wrong argument, and
-        RuntimeError in another event loop.
+        The call returns immediately if the actor has already stopped, or if the caller is the actor itself
+        or one of its descendants.
+
+        Args:
+            ref: An actor in this system.
+            timeout: Seconds before the actor is cancelled, or `None` to wait indefinitely.
+
+        Raises:
+            TypeError: An argument has the wrong type.
+            ValueError: The actor belongs to another system, or `timeout` is out of range.
+            RuntimeError: Called outside the system's event loop.
         """
         checked_timeout(timeout)
         if not isinstance(cast("object", ref), ActorRef):
@@ -189,11 +248,13 @@ class ActorSystem(Spawner):
             await cell.wait_stopped()
 
     async def shutdown(self) -> None:
-        """Stops all actors, the youngest first, each after its queued messages.
+        """Shut down gracefully, stopping the actors newest first after each has drained its mailbox.
 
-        `system.spawn` fails from now on, but actors may still spawn children to handle those messages.
-        Further calls wait for the same shutdown. A call by an actor returns at once, because that actor must
-        stop, too. Raises RuntimeError in another event loop.
+        From now on `system.spawn` fails, but actors can still spawn children while draining. Repeated calls
+        wait for the same shutdown. A call from an actor returns immediately, because that actor must stop too.
+
+        Raises:
+            RuntimeError: Called outside the system's event loop.
         """
         self._registry.check_loop()
         if self._shutdown is None:
@@ -216,7 +277,7 @@ class ActorSystem(Spawner):
     # `DistributedActorSystem` overrides some of these.
 
     async def _shut_down(self) -> None:
-        """Runs all phases of a shutdown, even if an earlier one fails."""
+        """Run every shutdown phase, even if an earlier one fails."""
         try:
             self._refuse_work()
             await self._announce_leave()
@@ -227,22 +288,22 @@ class ActorSystem(Spawner):
                 await self._disconnect()
 
     def _refuse_work(self) -> None:
-        """Phase 1: refuses new top-level actors."""
+        """Refuse new top-level actors (shutdown phase 1)."""
         self._registry.is_closed = True
         self._registry.groups.end()
 
     async def _announce_leave(self) -> None:
-        """Phase 2: a node of a cluster tells the others that it leaves."""
+        """In a cluster, notify the peers that this node is leaving (shutdown phase 2)."""
 
     async def _stop_actors(self) -> None:
-        """Phase 3: stops every actor after its queued messages."""
+        """Drain and stop every actor (shutdown phase 3)."""
         await self._registry.stop_all(self._shutdown_timeout)
 
     async def _disconnect(self) -> None:
-        """Phases 4 to 7: only a node of a cluster has them."""
+        """In a cluster, disconnect from the peers and release resources (shutdown phases 4 to 7)."""
 
     def _lookup_here(self, name: str, actor: type[Receiver[Any]] | None) -> ActorRef[Any] | None:
-        """The actor with that name on this node, or None. Raises TypeError if it has another class."""
+        """Return the local actor called `name`, or None. Raise TypeError if its class is not `actor`."""
         checked_text("an actor's name", name)
         _check_actor_class("lookup", actor)
         self._registry.check_loop()
@@ -253,30 +314,38 @@ class ActorSystem(Spawner):
         return cell.ref
 
     def _admitted(self, kind: Any) -> None:
-        """Called before an actor of this class starts, so that other nodes may send its message types."""
+        """In a cluster, register an actor class's message types before an instance starts."""
 
     def _copier(self) -> Callable[[Any], Any] | None:
-        """The function that copies each message and reply; None if they are passed by reference."""
+        """Return the function that copies messages and replies, or None to pass them by reference."""
         return None
 
 
 def registry_of(system: ActorSystem) -> Registry:
-    """The cells of a system, for its metrics. They are not public."""
+    """Return a system's private actor registry, for collecting metrics."""
     return system._registry  # pyright: ignore[reportPrivateUsage] (the one way in)
 
 
 def _check_actor_class(call: str, actor: object) -> None:
-    """Raises TypeError unless it is None or an Actor class, perhaps with type arguments."""
+    """Raise TypeError unless `actor` is None or a (possibly parameterized) actor class."""
     kind = cast("object", get_origin(actor) or actor)
     if kind is not None and not (isinstance(kind, type) and issubclass(kind, Receiver)):
         raise TypeError(f"{call} takes a name and an Actor class, not {shown_value(actor)}")
 
 
 def check_class(name: str, expected: type[Receiver[Any]] | None, found: str) -> None:
-    """Raises TypeError unless the class that was found is the expected one. Another implementation may name
-    none (spec MSG-7)."""
-    if expected is None or not found or found == (wanted := class_name(expected)):
+    """Raise TypeError if a lookup found an actor of an unexpected class.
+
+    An empty `found` is accepted, because other implementations need not report a class (spec MSG-7).
+    """
+    if expected is None or not found:
         return
-    (module, _, kind), (other, _, other_kind) = found.partition(":"), wanted.partition(":")
-    advice = f": {ADVICE_ON_SCRIPTS}" if kind == other_kind and "__main__" in (module, other) else ""
+    wanted = class_name(expected)
+    if found == wanted:
+        return
+    found_module, _, found_name = found.partition(":")
+    wanted_module, _, wanted_name = wanted.partition(":")
+    advice = ""
+    if found_name == wanted_name and "__main__" in (found_module, wanted_module):
+        advice = f": {ADVICE_ON_SCRIPTS}"
     raise TypeError(f"actor {name!r} is a {found}, not a {wanted}{advice}")

@@ -1,4 +1,4 @@
-"""The types of values that Casty makes and gives to you. You need them only for annotations."""
+"""Types of the objects that Casty returns. You need to import them only for annotations."""
 
 from casty.actor import Envelope, Group, Supervision
 from casty.client.blocking import BlockingClient, BlockingRef

@@ -299,5 +299,5 @@ async def test_the_page_uses_the_global_provider(traces: Traces, monkeypatch: py
 def test_without_the_extra_the_error_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "casty.otel")
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
-    with pytest.raises(ModuleNotFoundError, match=r"pip install 'casty\[otel\]'"):
+    with pytest.raises(ModuleNotFoundError, match="pip install opentelemetry-api"):
         importlib.import_module("casty.otel")

@@ -191,7 +191,7 @@ class SupervisedCell(Cell):
             return None
         if len(failures) == 1:
             return 0.0
-        longest = min(strategy.pause * 2.0 ** min(len(failures) - 2, 64), strategy.pause_max)
+        longest = min(strategy.delay * 2.0 ** min(len(failures) - 2, 64), strategy.max_delay)
         return longest * platform.current().random.uniform(0.5, 1.0)
 
     async def _pause(self, seconds: float) -> None:

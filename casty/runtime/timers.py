@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol
 from casty.actor import Envelope
 from casty.base.arguments import checked_seconds
 from casty.base.containers import PendingSet
+from casty.base.old_names import reject_old_attributes
 from casty.runtime.host import Host
 from casty.runtime.mailbox import BoundedMailbox, Queue
 
@@ -32,6 +33,7 @@ class Tick(NamedTuple):
     asker: None = None
 
 
+@reject_old_attributes(is_over="is_done")
 class Timer:
     """A message that is sent once, or again and again."""
 
@@ -51,7 +53,7 @@ class Timer:
             self._handle = None
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         """Whether no further message will come: the timer was cancelled, or has sent its only one."""
         return self._handle is None
 
@@ -116,7 +118,7 @@ class Timers:
         self.idle_since = 0.0
         """When the actor last became idle."""
         self._owner = owner
-        self._timers = PendingSet[Timer](lambda timer: timer.is_over)
+        self._timers = PendingSet[Timer](lambda timer: timer.is_done)
 
     def after(self, delay: float, message: Any) -> Timer:
         """Sends `message` once. Raises TypeError or ValueError for a wrong delay."""

@@ -45,7 +45,7 @@ def scrape(collector: Collector) -> dict[str, float]:
 
 
 class Worker(Actor[Any]):
-    supervision = Restart(times=10_000, pause=1e-6, pause_max=1e-6)
+    supervision = Restart(times=10_000, delay=1e-6, max_delay=1e-6)
 
     def __init__(self, handled: list[object]) -> None:
         self.handled = handled

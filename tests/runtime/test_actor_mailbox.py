@@ -198,7 +198,7 @@ class Reminder(Actor[str]):
             await ctx.self_ref.send("a")
             await ctx.self_ref.send("b")
             timer = ctx.send_after(0, "timer")
-            while not timer.is_over:
+            while not timer.is_done:
                 await asyncio.sleep(0)
         elif msg == "timer":
             self.is_reminded.set()

@@ -33,8 +33,8 @@ async def test_timers_end_with_their_actor(virtual_time: None) -> None:
         before = context.send_after(0.01, "never")
         await system.stop(ref)
         after = context.send_after(0.01, "never")
-        assert before.is_over
-        assert after.is_over
+        assert before.is_done
+        assert after.is_done
         assert system.dead_letter_count == 0
 
 
@@ -69,9 +69,9 @@ async def test_an_interval_sends_at_a_fixed_rate(virtual_time: None) -> None:
         await probe.expect("tick")
         assert loop.time() >= begin + 0.08
         await settle()
-        before = timer.is_over
+        before = timer.is_done
         timer.cancel()
-        assert (before, timer.is_over) == (False, True)
+        assert (before, timer.is_done) == (False, True)
         assert probe.unread <= 1
 
 

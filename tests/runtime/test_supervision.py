@@ -27,7 +27,7 @@ from casty.types import Supervision
 from tests.support import logged, seeds
 from tests.support.actors import Noted, spawn_child
 
-AT_ONCE = Restart(times=3, pause=0.0)
+AT_ONCE = Restart(times=3, delay=0.0)
 
 
 class Server(Actor[str]):
@@ -99,13 +99,13 @@ async def test_the_strategy_is_that_of_the_spawn_the_class_or_the_system(where: 
 async def test_too_many_failures_stop_the_actor(system: ActorSystem) -> None:
     """[ACTOR-46]: `times` within `within` seconds."""
     log: list[str] = []
-    server = await system.spawn(Server, log=log, supervision=Restart(times=2, pause=0.0))
+    server = await system.spawn(Server, log=log, supervision=Restart(times=2, delay=0.0))
     for _ in range(3):
         await failed(server)
     with pytest.raises(ActorStoppedError):
         await server.ask("a")
     assert log.count("start") == log.count("stop") == 3
-    forgiving = await system.spawn(Server, log=[], supervision=Restart(times=1, within=0.0, pause=0.0))
+    forgiving = await system.spawn(Server, log=[], supervision=Restart(times=1, within=0.0, delay=0.0))
     for _ in range(9):
         await failed(forgiving)
     assert await forgiving.ask("a") == 1
@@ -120,7 +120,7 @@ async def test_the_end_after_restarts_is_like_any_other(
     failures: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: failures.append(context))
     async with ActorSystem() as system:
-        server = await system.spawn(Server, log=[], supervision=Restart(times=2 if pause else 1, pause=pause))
+        server = await system.spawn(Server, log=[], supervision=Restart(times=2 if pause else 1, delay=pause))
         for _ in range(2):
             await server.send("fail")
         await asyncio.sleep(1)
@@ -135,7 +135,7 @@ async def test_a_start_that_fails_is_tried_again(system: ActorSystem) -> None:
     """[ACTOR-46]: it counts as a failure. An object that did not start has no `on_stop`."""
     log: list[str] = []
     starts = [True, False, False, True]
-    server = await system.spawn(Server, log=log, starts=starts, supervision=Restart(times=3, pause=0.001))
+    server = await system.spawn(Server, log=log, starts=starts, supervision=Restart(times=3, delay=0.001))
     await failed(server)
     assert await server.ask("a") == 1
     assert log == ["start", "fail", "stop", "start", "start", "start", "a"]
@@ -188,7 +188,7 @@ class Parent(Actor[str]):
 async def test_siblings_are_restarted_together(system: ActorSystem) -> None:
     """[ACTOR-46]: each after its current message."""
     log: list[str] = []
-    parent = await system.spawn(Parent, log=log, strategy=Restart(siblings=True, pause=0.0))
+    parent = await system.spawn(Parent, log=log, strategy=Restart(siblings=True, delay=0.0))
     one, two = await parent.ask("children")
     assert [await one.ask("a"), await two.ask("a")] == [1, 1]
     await failed(one)
@@ -216,7 +216,7 @@ async def test_an_actor_can_be_stopped_during_the_pause() -> None:
     dead: list[DeadLetter] = []
     log: list[str] = []
     async with ActorSystem(on_dead_letter=dead.append) as system:
-        server = await system.spawn(Server, log=log, supervision=Restart(pause=1000.0, pause_max=1000.0))
+        server = await system.spawn(Server, log=log, supervision=Restart(delay=1000.0, max_delay=1000.0))
         await failed(server)
         await failed(server)
         await server.send("queued")
@@ -269,7 +269,7 @@ async def test_another_strategy_is_an_error(wrong: Any) -> None:
     async with ActorSystem() as system:
         with pytest.raises(TypeError, match="supervision must be"):
             await system.spawn(Server, log=[], supervision=wrong)
-    for options in ({"times": 0}, {"times": 1.5}, {"within": -1.0}, {"pause": float("nan")}, {"siblings": 1}):
+    for options in ({"times": 0}, {"times": 1.5}, {"within": -1.0}, {"delay": float("nan")}, {"siblings": 1}):
         with pytest.raises((TypeError, ValueError)):
             Restart(**options)
 

@@ -269,7 +269,7 @@ async def test_a_message_has_only_the_values_of_its_sender(seed: int, virtual_ti
         set_some()
 
     class Careless(Actor[str]):
-        supervision = Restart(times=100, pause=0.0)
+        supervision = Restart(times=100, delay=0.0)
 
         async def on_start(self) -> None:
             starts.append(seen())

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from casty.base.old_names import reject_old_attributes
 from casty.replicated.store.keys import TimerRecord
 
 
@@ -42,6 +43,7 @@ def running(what: str) -> HandleOwner:
     return invocation
 
 
+@reject_old_attributes(is_over="is_done")
 @dataclass(frozen=True, slots=True)
 class StoredTimer:
     """A `Timer` that can be a part of the state."""
@@ -54,7 +56,7 @@ class StoredTimer:
         running("a timer").effects().cancel_timer(self.key)
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         """Whether no further message will come."""
         return running("a timer").effects().timer(self.key) is None
 

@@ -49,7 +49,7 @@ async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
         await world.cluster.kill(node)
     await asyncio.sleep(100)
     await asyncio.gather(*map(world.cluster.restart, ("n1", "n2", "n3")))
-    over = read(lambda self, ctx: [timer.is_over for timer in self.rows.values()])
+    over = read(lambda self, ctx: [timer.is_done for timer in self.rows.values()])
     await asyncio.sleep(1)
     assert await world.ask("it", over) == [True, True, True, False]
     await asyncio.sleep(1000)

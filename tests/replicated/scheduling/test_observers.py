@@ -51,7 +51,7 @@ async def test_an_observer_follows_the_actor_over_failovers(world: World, is_mem
 async def test_each_kind_of_change_wakes_an_observer(client: Client) -> None:
     """[ACTOR-60], REPLICA-4: also a row, the end of a timer that has failed, and the deletion."""
     ref = client.ref("it", Scripted)
-    state = read(lambda self, ctx: (ctx.is_new, len(self.rows), self.value and self.value.is_over))
+    state = read(lambda self, ctx: (ctx.is_new, len(self.rows), self.value and self.value.is_done))
     failing = do(lambda self, ctx: 1 // 0)
     changes = [
         (do(lambda self, ctx: None), (False, 0, None)),

@@ -140,7 +140,7 @@ async def test_busy_clients_delay_no_timer_and_no_sent_message(cluster: Cluster,
 async def test_endless_timers_and_sent_messages_starve_no_client(client: Client) -> None:
     """[ACTOR-71], REPLICA-15: not even a client of the same actor."""
     ref = client.ref("it", Scripted)
-    tick: Any = do(lambda self, ctx: self.notes or ctx.send_after(0, tick).is_over)
+    tick: Any = do(lambda self, ctx: self.notes or ctx.send_after(0, tick).is_done)
     send: Any = do(lambda self, ctx: self.notes or ctx.self_ref.send(send))
     await asyncio.gather(ref.ask(tick), ref.ask(send))
     began = now()
