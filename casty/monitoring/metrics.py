@@ -33,7 +33,7 @@ _OWN_PACKAGES: Final = ("casty.cluster.", "casty.log.", "casty.remote.", "casty.
 METRICS: Final = {
     "node_info": Metric("gauge", "Always 1; the labels name this node.", ("node", "cluster", "version")),
     "node_ready": Metric("gauge", "1 if this node is ready, as /readyz says."),
-    "node_impaired": Metric("gauge", "1 if this member lacks a callback that the log needs."),
+    "node_apply_blocked": Metric("gauge", "1 if this member lacks a callback that the log needs."),
     "raft_role": Metric("gauge", "1 for the role that this member has, else 0.", ("role",)),
     "raft_term": Metric("gauge", "The current term."),
     "raft_has_leader": Metric("gauge", "1 if this member knows a leader."),
@@ -183,7 +183,7 @@ def _of_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
         return {}
     peers = [each for each in members_of(host.raft, parts.node, parts.mesh) if each.node_id != now["node"]]
     return {
-        "node_impaired": bool(now["impaired"]),
+        "node_apply_blocked": bool(now["impaired"]),
         "raft_role": {str(role): role is host.raft.role for role in Role},
         "raft_term": now["term"],
         "raft_has_leader": now["leader"] is not None,

@@ -104,7 +104,7 @@ async def test_an_impaired_member_is_live_but_not_ready(cluster: Cluster) -> Non
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(type(raft_host_of(system).health), "blocked_reason", "it needs a callback")
             assert system.health() == NodeHealth(True, False, "it is impaired: it needs a callback")
-            assert (await scrape_here(system))["node_impaired"] == 1
+            assert (await scrape_here(system))["node_apply_blocked"] == 1
 
     await start(cluster)
     await cluster.run_on("n2", impair)

@@ -26,8 +26,8 @@ groups:
             Read its log, and start it again. If its machine is lost, put a new node in its place with
             `casty members replace`.
 
-      - alert: CastyNodeImpaired
-        expr: casty_node_impaired == 1
+      - alert: CastyApplyBlocked
+        expr: casty_node_apply_blocked == 1
         for: 1m
         labels: {severity: critical}
         annotations:

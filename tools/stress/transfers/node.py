@@ -185,10 +185,12 @@ async def serve(
     def report() -> dict[str, Any]:
         members = system.members
         # A node counts as connected to itself only if the configuration names its present store id.
-        own = [each.store_id.hex() for each in members if each.node_id == system.node_id and each.is_connected]
+        own = [
+            each.storage_id.hex() for each in members if each.node_id == system.node_id and each.is_connected
+        ]
         return {
             "store": own[0] if own else "",
-            "members": [[each.node_id, each.role, each.store_id.hex()] for each in members],
+            "members": [[each.node_id, each.role, each.storage_id.hex()] for each in members],
             "commands": journal.count,
             "tasks": len(asyncio.all_tasks()),
             "memory": _resident_bytes(),
