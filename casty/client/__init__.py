@@ -1,1 +1,1 @@
-"""Light clients: programs that call a cluster and are no part of it."""
+"""Clients, which call a cluster without joining it."""

@@ -1,12 +1,12 @@
-"""`connect_blocking` and `BlockingClient`: a light client for programs without an event loop.
+"""A synchronous client for programs that have no event loop.
 
-How it works. Each process that uses it gets a `Client` of its own, in a `ClientThread`. No call leaves work
-behind, so a process may end at any time between two calls.
+Each process gets its own `Client`, running in a `ClientThread`. Calls leave no work in the background, so a
+process can safely exit between any two calls.
 
-What must never happen:
+Invariants:
 
-- a forked child uses the session, the leases or the event loop of its parent;
-- a lease is given back while its block still runs. Blocking code cannot be cancelled.
+- A forked child never uses its parent's session, leases or event loop.
+- A lease is never released while its `with` block is running, because blocking code cannot be cancelled.
 """
 
 from __future__ import annotations
@@ -46,37 +46,58 @@ if TYPE_CHECKING:
 
 
 def connect_blocking(seeds: Iterable[str], **options: Unpack[BlockingOptions]) -> BlockingClient:
-    """Like `connect`, for Django, Flask, Celery, scripts and notebooks: the calls block.
+    """Create a synchronous client, for use in Django, Flask, Celery, scripts and notebooks.
 
-    Create one for the whole program, for example at import. All threads and greenlets may share it. After a
-    fork, each process has its own connection and session, and is another holder of leases. A client that is
-    dropped without `close` closes itself, with a ResourceWarning.
+    Create one client for the whole program, for example at import time, and share it among threads and
+    greenlets. After a fork, each process has its own connection, session and leases. A client that is
+    garbage-collected without `close` closes itself and emits a `ResourceWarning`.
 
-    It has no `on_dead_letter`, because `send` raises. `interceptor` runs in its thread, and must not call it.
+    Args:
+        seeds: Addresses of one or more members, such as `["10.0.0.1:8001"]`.
+        **options: The keyword arguments of `connect`, except `on_dead_letter`: a blocking `send` raises
+            its errors instead. An `interceptor` runs in the client's thread and must not call the client.
+
+    Returns:
+        A client that connects on first use. It can be used as a context manager.
+
+    Raises:
+        TypeError: An argument has the wrong type.
+        ValueError: An argument has an invalid value.
+        ssl.SSLError: A certificate or key file cannot be loaded.
+
+    Example:
+        Clients and refs can be created before the cluster is up:
+
+        >>> import casty
+        >>> client = casty.connect_blocking(["127.0.0.1:8001"])
+        >>> client.ref("account/42")
+        <BlockingRef account/42>
+        >>> client.close()
     """
     return BlockingClient(seeds, **options)
 
 
 class _Starter:
-    """Starts the client and its thread, once in each process, and again if the thread has failed.
+    """Starts a client and its thread once per process, and restarts them if the thread fails.
 
-    The client lives as long as this object. It goes by the process id and has no lock, because some servers
-    fork without the hooks of Python.
+    The client lives as long as this object. Some servers fork without running Python's fork hooks, so this
+    class compares process ids and avoids locks.
     """
 
     def __init__(self, seeds: Iterable[str], options: BlockingOptions) -> None:
         self._threads: dict[int, ClientThread] = {}
         if "on_dead_letter" in options:
-            raise TypeError("connect_blocking() takes no on_dead_letter, because its send() raises")
-        self._seeds = _kept(seeds)
-        self._options = cast("BlockingOptions", {name: _kept(value) for name, value in options.items()})
+            raise TypeError("connect_blocking() does not accept on_dead_letter; catch the errors of send()")
+        self._seeds = _reusable(seeds)
+        self._options = cast("BlockingOptions", {name: _reusable(value) for name, value in options.items()})
         self._latest = Client(self._seeds, **self._options)
         self.types: list[Callable[[Client], None]] = []
-        """What `register_type` was given, for the client of a child."""
-        self._is_used = self._is_closed = False
+        """Recorded `register_type` calls, replayed on the new client after a fork."""
+        self._is_used = False
+        self._is_closed = False
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        if is_finalizing():  # the globals of modules may be gone
+        if is_finalizing():  # Module globals may already be gone.
             return
         for thread in [thread for thread in self._threads.copy().values() if thread.is_open]:
             thread.stop()
@@ -85,27 +106,29 @@ class _Starter:
 
     @property
     def client(self) -> Client:
-        """That of this process."""
-        return self.thread().client if self._is_used and not self._is_closed else self._latest
+        """The client that belongs to the current process."""
+        if self._is_used and not self._is_closed:
+            return self.thread().client
+        return self._latest
 
     def thread(self) -> ClientThread:
-        """The thread of this process."""
-        if (thread := self._threads.get(os.getpid())) is not None:
+        """Return the current process's client thread, creating it if necessary."""
+        thread = self._threads.get(os.getpid())
+        if thread is not None:
             return thread
         if self._is_closed:
             raise SystemStoppedError("this client is closed; nothing was done")
         pid = os.getpid()
-        new = ClientThread(
-            self._renewed() if self._is_used else self._latest, partial(self._threads.pop, pid, None)
-        )
+        client = self._clone_client() if self._is_used else self._latest
+        new = ClientThread(client, partial(self._threads.pop, pid, None))
         self._is_used = True
-        thread = self._threads.setdefault(pid, new)  # another caller may be faster
+        thread = self._threads.setdefault(pid, new)  # Another caller may have won the race.
         self._latest = thread.client
         if self.is_closed():
             thread.stop()
         return thread
 
-    def _renewed(self) -> Client:
+    def _clone_client(self) -> Client:
         client = Client(self._seeds, **self._options)
         for register in self.types:
             register(client)
@@ -114,42 +137,58 @@ class _Starter:
         return client
 
     def is_closed(self) -> bool:
-        """Another thread may change the answer at any time."""
+        """Return whether `close` has been called, which another thread may do at any time."""
         return self._is_closed
 
     def close(self) -> None:
         self._is_closed = True
-        if (thread := self._threads.get(os.getpid())) is not None:
+        thread = self._threads.get(os.getpid())
+        if thread is not None:
             thread.close()
 
 
 class BlockingRef[M]:
-    """Like `ReplicatedRef`, but the calls block. It also works in a forked child."""
+    """A synchronous reference to a replicated actor, returned by `BlockingClient.ref`.
+
+    It remains valid in a forked child process.
+    """
 
     __slots__ = ("_starter", "address")
 
     address: str
-    """See `ActorRef.address`."""
+    """The actor's type name and key, such as `"account/42"`."""
 
     def __init__(self, starter: _Starter, address: str) -> None:
-        """Not for users."""
         self._starter = starter
         self.address = address
 
     @property
     def actor_ref(self) -> ReplicatedRef[M]:
-        """The ref to put into a message."""
+        """The equivalent `ReplicatedRef`, which can be included in a message."""
         return self._of(self._starter.thread().client)
 
     def _of(self, client: Client) -> ReplicatedRef[Any]:
         return parts_of(client).replicas.ref(self.address)
 
     def send(self, msg: M, *, timeout: float | None = 5.0, idempotency_key: str | None = None) -> None:
-        """Returns when the message has taken effect. It is `ask` without the reply, and raises like that."""
+        """Send a message and block until its transaction has committed, discarding the reply.
+
+        Args:
+            msg: The message to deliver.
+            timeout: Seconds to wait, or `None` to wait indefinitely.
+            idempotency_key: Makes your own retries safe, even from another process.
+
+        Raises:
+            ApplicationError: The actor rejected the message. Nothing changed.
+            ActorFailedError: The actor raised another exception. Nothing changed.
+            NotExecutedError: The message did not run. It is safe to retry.
+            AskTimeoutError: The outcome is unknown. Retry with the same idempotency key.
+            CastyError: Any other failure. Its `effect` says whether the message may have been applied.
+        """
         try:
             self.ask(msg, timeout=timeout, idempotency_key=idempotency_key)
         except CastyError as error:
-            if error.effect != "yes":  # else only the reply is lost
+            if error.effect != "yes":  # With "yes", only the reply was lost.
                 raise
 
     @overload
@@ -163,7 +202,25 @@ class BlockingRef[M]:
     @overload
     def ask(self, msg: M, *, timeout: float | None = 5.0, idempotency_key: str | None = None) -> Any: ...
     def ask(self, msg: Any, *, timeout: float | None = 5.0, idempotency_key: str | None = None) -> Any:
-        """See `ReplicatedRef.ask`, also for the errors."""
+        """Send a message and block until the actor replies.
+
+        This is the synchronous form of `ReplicatedRef.ask`. The message is applied at most once.
+
+        Args:
+            msg: The message or query to deliver.
+            timeout: Seconds to wait, or `None` to wait indefinitely.
+            idempotency_key: Makes your own retries safe, even from another process.
+
+        Returns:
+            The value passed to `ctx.reply`, or `None`.
+
+        Raises:
+            ApplicationError: The actor rejected the message. Nothing changed.
+            ActorFailedError: The actor raised another exception. Nothing changed.
+            NotExecutedError: The message did not run. It is safe to retry.
+            AskTimeoutError: The outcome is unknown. Retry with the same idempotency key.
+            CastyError: Any other failure. Its `effect` says whether the message may have been applied.
+        """
         try:
             return self._starter.thread().wait(
                 lambda client: self._of(client).ask(msg, timeout=timeout, idempotency_key=idempotency_key),
@@ -175,7 +232,19 @@ class BlockingRef[M]:
             raise NotSentError(f"the message for {self.address} was not handled: {late}") from None
 
     def observe[R](self, query: QueryOf[M, R]) -> Generator[R]:
-        """See `ReplicatedRef.observe`."""
+        """Watch the result of a query. This is the synchronous form of `ReplicatedRef.observe`.
+
+        Args:
+            query: The query to evaluate whenever the actor changes.
+
+        Yields:
+            The current result, then each new one. Intermediate results may be skipped.
+
+        Raises:
+            ApplicationError: The actor rejected the query.
+            ActorFailedError: The actor raised another exception.
+            SystemStoppedError: The client is closed.
+        """
         thread = self._starter.thread()
         return _items(self._starter, thread, self._of(thread.client).observe(query))
 
@@ -184,10 +253,14 @@ class BlockingRef[M]:
 
 
 class BlockingClient:
-    """Like `Client`, but the calls block: see `connect_blocking`.
+    """A synchronous, thread-safe client. Create one with `connect_blocking`.
 
-    Each call ends at most half a second after its timeout. Ctrl-C ends a call like a cancellation: its
-    message may take effect all the same.
+    Every call returns or raises within half a second of its timeout. Interrupting a call with Ctrl-C does
+    not withdraw its message, which may still take effect.
+
+    Args:
+        seeds: Addresses of one or more members.
+        **options: The keyword arguments of `connect_blocking`.
     """
 
     def __init__(self, seeds: Iterable[str], **options: Unpack[BlockingOptions]) -> None:
@@ -202,16 +275,24 @@ class BlockingClient:
         self.close()
 
     def close(self) -> None:
-        """See `Client.close`. It concerns only this process."""
+        """Wait for in-flight messages and disconnect. Forked processes keep their own connections."""
         self._starter.close()
 
     @property
     def leader_id(self) -> str | None:
-        """See `Client.leader_id`."""
+        """The node id of the leader that this client is connected to, or `None`."""
         return self._starter.client.leader_id
 
     def wait_ready(self, timeout: float | None = None) -> None:
-        """See `Client.wait_ready`."""
+        """Block until the client is connected to the leader.
+
+        Args:
+            timeout: Seconds to wait, or `None` to wait indefinitely.
+
+        Raises:
+            TimeoutError: No leader was reached in time. The message says what happened at each address.
+            HandshakeError: The handshake was rejected for every seed.
+        """
         self._starter.thread().wait(lambda client: client.wait_ready(timeout), checked_timeout(timeout))
 
     def register_type[T](
@@ -222,7 +303,18 @@ class BlockingClient:
         encode: Callable[[T], object] | None = None,
         decode: Callable[[Any], T] | None = None,
     ) -> None:
-        """See `Client.register_type`."""
+        """Allow a class in messages and replies. Register the same types as the members do.
+
+        Args:
+            cls: A dataclass, enum or `ApplicationError` subclass, or any class with `encode` and `decode`.
+            name: A stable name for the type on the wire, which lets you move the class to another module.
+            encode: Converts an instance to a serializable value.
+            decode: Rebuilds an instance from the value that `encode` returned.
+
+        Raises:
+            TypeError: The class needs both `encode` and `decode`.
+            ValueError: The name is taken, or the class was already sent or registered without these functions.
+        """
         self._starter.client.register_type(cls, name, encode=encode, decode=decode)
         self._starter.types.append(lambda client: client.register_type(cls, name, encode=encode, decode=decode))
 
@@ -231,49 +323,111 @@ class BlockingClient:
     @overload
     def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> BlockingRef[T]: ...
     def ref(self, name: str, actor: Callable[..., ReplicatedActor[Any]] | None = None) -> BlockingRef[Any]:
-        """See `Client.ref`."""
+        """Return a reference to a replicated actor, without contacting the cluster.
+
+        Args:
+            name: The actor's type name and key, such as `"account/42"`.
+            actor: The actor's class, or `ReplicatedActor[M]` if you only have its message types. It gives
+                the ref its static type, and allows the types of its package in replies.
+
+        Returns:
+            A reference to the actor, which need not exist yet.
+
+        Raises:
+            TypeError: `actor` is not a replicated actor class.
+            ValueError: The name is invalid.
+        """
         return self.blocking(self._starter.client.ref(name, actor))
 
     def blocking[T](self, ref: ActorRef[T]) -> BlockingRef[T]:
-        """The blocking form of a ref that came in a reply. Raises TypeError for that of an ordinary actor."""
+        """Convert a ref that arrived in a reply to its synchronous form.
+
+        Args:
+            ref: A reference to a replicated actor.
+
+        Returns:
+            A blocking reference to the same actor.
+
+        Raises:
+            TypeError: The ref points to an actor that is not replicated.
+        """
         if not isinstance(ref, ReplicatedRef):
-            raise TypeError(f"a light client reaches only replicated actors, not {ref}")
+            raise TypeError(f"a client can only call replicated actors, not {ref}; use a non-member node")
         return BlockingRef(self._starter, ref.address)
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> Generator[str]:
-        """See `Client.keys`."""
+        """List the keys of an actor type, fetching one page at a time.
+
+        Args:
+            name: The actor type, as passed to `replicate`.
+            prefix: Only list keys that start with this string.
+            timeout: Seconds to wait for each page.
+
+        Yields:
+            The keys in sorted order. Every actor that exists throughout the iteration is included.
+
+        Raises:
+            NotExecutedError: No leader answered in time.
+        """
         thread = self._starter.thread()
         return _items(self._starter, thread, thread.client.keys(name, prefix=prefix, timeout=timeout), timeout)
 
     def changes[R](self, name: str, query: Query[R], *, after: str | None = None) -> Generator[Change[R]]:
-        """See `Client.changes`."""
+        """Read the change feed of an actor type, like `DistributedActorSystem.changes`.
+
+        Args:
+            name: An actor type that the members registered with `changes=True`.
+            query: The query to run on each changed actor. Its handler cannot ask other actors.
+            after: The `cursor` of an earlier item to resume from, which may come from another process.
+
+        Yields:
+            `Changed`, `Deleted`, `QueryFailed` and `UpToDate` items.
+
+        Raises:
+            CursorExpiredError: The cursor is no longer valid. Start again without `after`.
+            ActorNotFoundError: The actor type has no change feed.
+            ActorFailedError: The actor class does not accept the query.
+        """
         thread = self._starter.thread()
         return _items(self._starter, thread, thread.client.changes(name, query, after=after))
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None
     ) -> AbstractContextManager[Lease]:
-        """A lease, for a `with` block. See `Client.lease`.
+        """Hold a cluster-wide lock for the duration of a `with` block.
 
-        The block is not interrupted if the lease is lost. It checks `lease.is_held`, or passes `lease.token`
-        on. If the lease is not held at the end of the block, and the block has not raised, LeaseLostError
-        follows.
+        The lease is renewed in the background. Blocking code cannot be interrupted if the lease is lost, so
+        check `lease.is_held` or pass `lease.token` to other systems as a fencing token.
+
+        Args:
+            name: The name of the lease. Each name has at most one holder at a time.
+            duration: Seconds until the lease expires unless it is renewed, from 0.1 to 3,600.
+            timeout: Seconds to wait for the lease, or `None` to wait indefinitely.
+
+        Returns:
+            A context manager that yields the `Lease`.
+
+        Raises:
+            TimeoutError: The lease was not acquired in time.
+            NotExecutedError: The cluster cannot grant leases at the moment.
+            CommitUncertainError: It is unknown whether the lease was granted.
+            LeaseLostError: The block finished normally, but the lease had been lost.
         """
         return _hold(self._starter, name, duration, checked_timeout(timeout))
 
 
 class _Holder:
-    """Keeps a lease in a task, from `take` until `block` is released."""
+    """Holds a lease in a task, from `acquire` until the caller releases the `block` lock."""
 
     def __init__(self, name: str, duration: float, timeout: float | None) -> None:
         self.block = threading.Lock()
-        """The caller has it during the block. A signal may skip each line of Python, but not its release."""
+        """Held during the caller's `with` block. A signal can skip Python cleanup code, but not this unlock."""
         self._left = asyncio.Event()
         self._name = name
         self._duration = duration
         self._timeout = timeout
 
-    async def take(self, client: Client) -> Lease:
+    async def acquire(self, client: Client) -> Lease:
         self._granted: asyncio.Future[Lease] = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._hold(client))
         try:
@@ -288,10 +442,10 @@ class _Holder:
                 resolve(self._granted, lease)
                 try:
                     await self._wait_for_block()
-                except asyncio.CancelledError:  # the lease is lost, but the block may go on
+                except asyncio.CancelledError:  # The lease is lost, but the block may still be running.
                     await self._wait_for_block()
                     raise
-        except Exception as error:  # after the grant, `is_held` tells the block
+        except Exception as error:  # Once granted, the block learns of a failure through `is_held`.
             fail(self._granted, error)
 
     async def _wait_for_block(self) -> None:
@@ -307,23 +461,27 @@ class _Holder:
 
 @contextlib.contextmanager
 def _hold(starter: _Starter, name: str, duration: float, timeout: float | None) -> Generator[Lease]:
-    thread, holder, lease = starter.thread(), _Holder(name, duration, timeout), None
+    thread = starter.thread()
+    holder = _Holder(name, duration, timeout)
+    lease = None
     try:
         with holder.block:
-            yield (lease := thread.wait(holder.take, timeout))
+            lease = thread.wait(holder.acquire, timeout)
+            yield lease
             is_held = lease.is_held
     finally:
-        if lease is not None and thread.is_open:  # the process may end next, and others would wait long
+        # Wait for the release: if the process exited first, others would have to wait for the expiry.
+        if lease is not None and thread.is_open:
             with contextlib.suppress(RuntimeError, SystemStoppedError, NoAnswerError):
                 thread.wait(holder.wait_for_release, DRAIN_SECONDS)
     if not is_held:
-        raise LeaseLostError(f"the lease {name!r} has ended before its block")
+        raise LeaseLostError(f"the lease {name!r} was lost before its `with` block finished")
 
 
 def _items[T](
     owner: _Starter, thread: ClientThread, source: AsyncGenerator[T], timeout: float | None = None
 ) -> Generator[T]:
-    """The items of an iterator. Between two of them it holds only the `owner`, so it needs no closing."""
+    """Iterate synchronously over an async generator. The reference to `owner` keeps the client alive."""
     while True:
         try:
             item = thread.wait(lambda client: anext(source), timeout)
@@ -334,6 +492,6 @@ def _items[T](
         yield item
 
 
-def _kept(items: Any) -> Any:
-    """The items of an iterator, so that they can be read again. Other values stay, for their errors."""
+def _reusable(items: Any) -> Any:
+    """Copy an iterator into a list so that it can be read again after a fork. Return other values as is."""
     return list(items) if hasattr(items, "__next__") else items

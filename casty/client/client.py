@@ -1,4 +1,4 @@
-"""`connect` and `Client`: calls a cluster from a program that is no part of it."""
+"""The asynchronous client, which calls a cluster without joining it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,13 @@ from casty.base.exceptions import for_log
 from casty.base.logs import logger_of
 from casty.base.text import text_of
 from casty.client.leader import ClientLeader
-from casty.cluster.arguments import checked_duration, checked_keys, checked_replicated, checked_tls, own_name
+from casty.cluster.arguments import (
+    checked_duration,
+    checked_keys,
+    checked_name,
+    checked_replicated,
+    checked_tls,
+)
 from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import SystemStoppedError
 from casty.network.address import Address, parse_address
@@ -53,7 +59,7 @@ logger = logger_of(__name__)
 
 
 class BlockingOptions(TypedDict, total=False):
-    """The keywords of `connect_blocking`."""
+    """The keyword arguments of `connect_blocking`."""
 
     tls: TLS | None
     cluster: str
@@ -64,35 +70,61 @@ class BlockingOptions(TypedDict, total=False):
 
 
 class ClientOptions(BlockingOptions, total=False):
-    """The keywords of `connect`."""
+    """The keyword arguments of `connect`."""
 
     on_dead_letter: Callable[[DeadLetter], object] | None
 
 
 def connect(seeds: Iterable[str], **options: Unpack[ClientOptions]) -> Client:
-    """A light client of the cluster at these addresses: `async with casty.connect(seeds) as client:`.
+    """Create a client for the cluster at the given addresses.
 
-    One member among the seeds is enough; the client learns the others. It connects in the background, at its
-    first use. So it can be created while the cluster is down, and each call waits up to its own timeout.
+    The client connects in the background on first use, so you can create it while the cluster is down. Each
+    call waits for a leader up to its own timeout.
 
-    - `seeds` are addresses of members, such as `"10.0.0.1:8001"`.
-    - `tls` has the client's certificate. It is needed if the members use TLS.
-    - `cluster` is the name that the members have for their cluster.
-    - `name` appears in logs and as the holder of leases; many clients may have the same. With `check_node_id`,
-      the certificate must have it. The default consists of the machine's name and the process id.
-    - `trusted_modules` is that of `DistributedActorSystem`.
-    - `on_dead_letter`, `context` and `interceptor` are those of `ActorSystem`.
+    Args:
+        seeds: Addresses of members, such as `["10.0.0.1:8001"]`. One reachable member is enough: the client
+            discovers the others.
+        tls: The client's certificate for mutual TLS (mTLS). Required if the members use TLS.
+        cluster: The cluster's name, which must match the members' `cluster` option.
+        name: Identifies the client in logs and as a lease holder. It need not be unique. With
+            `check_node_id`, it must appear in the certificate. Defaults to the host name and process id.
+        trusted_modules: Packages whose dataclasses may be decoded from replies. `None` trusts the packages
+            of the types that this client has registered, created refs for, or sent.
+        on_dead_letter: Called with a `DeadLetter` when a message passed to `send` fails or may be lost.
+        context: Context variables whose values are propagated with each message.
+        interceptor: Hooks that run around each call, for example to add tracing.
 
-    Raises TypeError or ValueError for a wrong argument, and ssl.SSLError if a file of `tls` cannot be used.
+    Returns:
+        The client. Use it in `async with`, or call `Client.close` when you are done.
+
+    Raises:
+        TypeError: An argument has the wrong type.
+        ValueError: An argument has an invalid value.
+        ssl.SSLError: A certificate or key file cannot be loaded.
+
+    Example:
+        >>> import asyncio
+        >>> import casty
+        >>> class Greeter(casty.ReplicatedActor[str]):
+        ...     async def receive(self, msg, ctx):
+        ...         ctx.reply(f"Hello, {msg}!")
+        >>> def setup(system):
+        ...     system.replicate("greeter", Greeter)
+        >>> async def main():
+        ...     async with casty.embedded("data", setup, port=0) as server:
+        ...         async with casty.connect([str(server.listen)]) as client:
+        ...             return await client.ref("greeter/en", Greeter).ask("world")
+        >>> asyncio.run(main())
+        'Hello, world!'
     """
     return Client(seeds, **options)
 
 
-_ONLY_REPLICATED: Final = "a light client reaches only those; use a node with member=False"
+_ONLY_REPLICATED: Final = "a client can only call replicated actors; use a node with member=False"
 
 
 class ClientParts(Endpoint):
-    """The objects that make up a light client. It starts at its first use."""
+    """The internal components of a client. They start on first use."""
 
     def __init__(
         self,
@@ -108,12 +140,12 @@ class ClientParts(Endpoint):
     ) -> None:
         addresses = [*map(parse_address, checked_texts("seeds", seeds, "addresses"))]
         if not addresses:
-            raise ValueError("seeds must have the address of at least one member, such as ['10.0.0.1:7000']")
+            raise ValueError("seeds is empty; give at least one member's address, such as ['10.0.0.1:7000']")
         if on_dead_letter is not None:
             checked_callable("on_dead_letter", on_dead_letter)
-        trusted = (
-            None if trusted_modules is None else checked_texts("trusted_modules", trusted_modules, "names")
-        )
+        trusted = None
+        if trusted_modules is not None:
+            trusted = checked_texts("trusted_modules", trusted_modules, "names")
         self.types = types = new_registry(trusted)
         values = ValueCodec(types, ref_parts=ref_parts, make_ref=self.ref)
         super().__init__(MessageCodec(values), DeadLetters(on_dead_letter), tracing_of(context, interceptor))
@@ -128,15 +160,13 @@ class ClientParts(Endpoint):
         self._closing: asyncio.Task[None] | None = None
         self._failure: SystemStoppedError | None = None
         self.crashed = asyncio.Event()
-        """Set when an internal error has closed the client. `require_not_stopped` then raises it."""
+        """Set when an internal error has closed the client. Later calls raise that error."""
 
     def ref(self, node_id: str, address: str) -> ActorRef[Any]:
-        """The ref for the parts on the wire."""
-        return (
-            self.replicas.ref(address)
-            if node_id == EVERY_MEMBER
-            else ForeignRef(node_id, address, _ONLY_REPLICATED)
-        )
+        """Build an actor ref from its decoded wire fields."""
+        if node_id == EVERY_MEMBER:
+            return self.replicas.ref(address)
+        return ForeignRef(node_id, address, _ONLY_REPLICATED)
 
     def check_loop(self) -> None:
         loop = running_loop()
@@ -145,13 +175,13 @@ class ClientParts(Endpoint):
         refuse_await(loop)
         if self.is_started or loop is None:
             raise RuntimeError(
-                "a client was used outside the event loop and the process of its first use; create one for "
-                "each loop, or use casty.connect_blocking"
+                "this client was used outside the event loop or process that first used it; create one "
+                "client per loop, or use casty.connect_blocking"
             )
         self._start(loop)
 
     def _start(self, loop: asyncio.AbstractEventLoop) -> None:
-        # The ids are drawn here, so each process that has inherited an unused client has its own.
+        # Generate the ids on first use, so that processes forked from an unused client get distinct ones.
         random = platform.current().random
         name = self._name or default_node_id(Address("", platform.current().pid()), socket.gethostname())
         self.identity = Identity(
@@ -187,7 +217,7 @@ class ClientParts(Endpoint):
         self.check_loop()
 
     async def close(self) -> None:
-        """See `Client.close`."""
+        """Close the client. Concurrent callers wait for the same shutdown."""
         self.is_ending = self.is_ending or not self.is_started
         self.check_loop()
         self._closing = self._closing or self.loop.create_task(self._close())
@@ -208,17 +238,23 @@ class ClientParts(Endpoint):
 
 
 class Client:
-    """A light client: see `connect`. It listens on no port, hosts no actors, and has one connection.
+    """An asynchronous client of a cluster. Create one with `connect`.
 
-    It belongs to the event loop of its first use. In another loop or thread, its calls raise RuntimeError;
-    after `close` they raise SystemStoppedError. All raise TypeError or ValueError for a wrong argument.
+    A client keeps one connection, to the leader. It does not listen on a port or host actors.
+
+    It is bound to the event loop that first uses it. Calls from another loop or thread raise `RuntimeError`,
+    calls after `close` raise `SystemStoppedError`, and invalid arguments raise `TypeError` or `ValueError`.
+
+    Args:
+        seeds: Addresses of one or more members.
+        **options: The keyword arguments of `connect`.
     """
 
     def __init__(self, seeds: Iterable[str], **options: Unpack[ClientOptions]) -> None:
         self._parts = ClientParts(seeds, **options)
 
     async def __aenter__(self) -> Self:
-        """Begins to connect, and does not wait; see `wait_ready`."""
+        """Start connecting in the background. Use `wait_ready` to wait for the connection."""
         self._parts.require_not_stopped("async with")
         return self
 
@@ -228,37 +264,46 @@ class Client:
         await finish_shutdown(self.close)
 
     async def close(self) -> None:
-        """Stops its workers, gives its leases back, and waits for each open message until its deadline, at most
-        30 s. Then it ends all other calls and its session, and disconnects. You may call this again.
+        """Close the client gracefully. Calling this more than once is safe.
 
-        A sent message that may be lost is a dead letter, and is logged as a warning (ACTOR-67).
+        The client stops its workers, releases its leases, and waits for each in-flight message until its
+        deadline, for at most 30 seconds. It then fails the remaining calls, closes its session and disconnects.
+
+        A sent message that may have been lost becomes a dead letter and is logged as a warning (ACTOR-67).
         """
         await self._parts.close()
 
     @property
     def leader_id(self) -> str | None:
-        """The node id of the leader that it is connected with; None if there is none. Any thread may read
-        it."""
+        """The node id of the leader that this client is connected to, or `None`. Thread-safe."""
         connection = self._parts.leader.connections.leader
         return None if connection is None else connection.node_id
 
     @property
     def dead_letter_count(self) -> int:
-        """How many sent messages became dead letters so far."""
+        """The number of sent messages that have become dead letters."""
         return self._parts.dead_letters.count
 
     async def wait_ready(self, timeout: float | None = None) -> None:
-        """Waits until it is connected with the leader. No other call needs this; it shows wrong options early.
+        """Wait until the client is connected to the leader.
 
-        `timeout` is in seconds; None means no limit. Raises TimeoutError, which says what each address has
-        done, and HandshakeError if all seeds and this client refuse each other.
+        This call is optional. Use it to detect configuration errors at startup.
+
+        Args:
+            timeout: Seconds to wait, or `None` to wait indefinitely.
+
+        Raises:
+            TimeoutError: No leader was reached in time. The message says what happened at each address.
+            HandshakeError: The handshake was rejected for every seed.
         """
-        seconds, leader = checked_timeout(timeout), self._parts.leader
+        seconds = checked_timeout(timeout)
+        leader = self._parts.leader
         await self._parts.require_running("wait_ready()")
         try:
             async with asyncio.timeout(seconds):
                 while self.leader_id is None:
-                    if (error := leader.connections.refusal()) is not None:
+                    error = leader.connections.refusal()
+                    if error is not None:
                         raise error
                     await leader.pause()
         except TimeoutError:
@@ -272,7 +317,18 @@ class Client:
         encode: Callable[[T], object] | None = None,
         decode: Callable[[Any], T] | None = None,
     ) -> None:
-        """See `DistributedActorSystem.register_type`. Make the same calls as the members."""
+        """Allow a class in messages and replies. Register the same types as the members do.
+
+        Args:
+            cls: A dataclass, enum or `ApplicationError` subclass, or any class with `encode` and `decode`.
+            name: A stable name for the type on the wire, which lets you move the class to another module.
+            encode: Converts an instance to a serializable value.
+            decode: Rebuilds an instance from the value that `encode` returned.
+
+        Raises:
+            TypeError: The class needs both `encode` and `decode`.
+            ValueError: The name is taken, or the class was already sent or registered without these functions.
+        """
         self._parts.types.register(cls, name, encode=encode, decode=decode)
 
     # For `type[...]`, mypy refuses an abstract class such as `ReplicatedActor[M]`.
@@ -281,22 +337,56 @@ class Client:
     @overload
     def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> ReplicatedRef[T]: ...
     def ref(self, name: str, actor: Callable[..., ReplicatedActor[Any]] | None = None) -> ReplicatedRef[Any]:
-        """The ref of the replicated actor with that name, such as "account/42". It costs no lookup, and you may
-        call this at any time.
+        """Return a reference to a replicated actor, without contacting the cluster.
 
-        `actor` is its class, or `ReplicatedActor[M]` if you have only the messages. It types the ref, and lets
-        replies hold the types of its package.
+        Args:
+            name: The actor's type name and key, such as `"account/42"`.
+            actor: The actor's class, or `ReplicatedActor[M]` if you only have its message types. It gives
+                the ref its static type, and allows the types of its package in replies.
+
+        Returns:
+            A reference to the actor, which need not exist yet.
+
+        Raises:
+            TypeError: `actor` is not a replicated actor class.
+            ValueError: The name is invalid.
         """
         checked_replicated(name, actor)
         self._parts.actors.add(actor)
         return self._parts.replicas.ref(name)
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> AsyncGenerator[str]:
-        """See `DistributedActorSystem.keys`."""
+        """List the keys of an actor type, fetching one page at a time.
+
+        Args:
+            name: The actor type, as passed to `replicate`.
+            prefix: Only list keys that start with this string.
+            timeout: Seconds to wait for each page.
+
+        Yields:
+            The keys in sorted order. Every actor that exists throughout the iteration is included.
+
+        Raises:
+            NotExecutedError: No leader answered in time.
+        """
         return self._parts.replicas.keys(*checked_keys(name, prefix), checked_seconds("timeout", timeout))
 
     def changes[R](self, name: str, query: Query[R], *, after: str | None = None) -> AsyncGenerator[Change[R]]:
-        """See `DistributedActorSystem.changes`."""
+        """Read the change feed of an actor type, like `DistributedActorSystem.changes`.
+
+        Args:
+            name: An actor type that the members registered with `changes=True`.
+            query: The query to run on each changed actor. Its handler cannot ask other actors.
+            after: The `cursor` of an earlier item to resume from, which may come from another process.
+
+        Yields:
+            `Changed`, `Deleted`, `QueryFailed` and `UpToDate` items.
+
+        Raises:
+            CursorExpiredError: The cursor is no longer valid. Start again without `after`.
+            ActorNotFoundError: The actor type has no change feed.
+            ActorFailedError: The actor class does not accept the query.
+        """
         return read_changes(self._parts.replicas, checked_keys(name, "")[0], query, after)
 
     def worker[J, R](
@@ -307,19 +397,48 @@ class Client:
         concurrency: int = 10,
         stop_timeout: float = 5.0,
     ) -> None:
-        """Works on the jobs of this class until `close`. See `DistributedActorSystem.worker`."""
+        """Run jobs of one class in the background until the client is closed.
+
+        Several processes may work on the same class. With TLS, this needs a worker or member certificate.
+
+        Args:
+            job: The `Job` subclass to run.
+            handler: Called as `handler(job, ctx)` to compute the result. A synchronous function runs in a
+                thread. An `ApplicationError` fails the job permanently; other exceptions cause a retry.
+            concurrency: Maximum number of attempts that this worker runs at once.
+            stop_timeout: Seconds that running attempts get to finish at shutdown before they are cancelled.
+
+        Raises:
+            TypeError: An argument has the wrong type.
+            ValueError: An argument is invalid, or a worker for this class is already registered here.
+        """
         self._parts.require_not_stopped("worker()")
         self._parts.workers.add(job, handler, concurrency, stop_timeout)
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None
     ) -> AbstractAsyncContextManager[Lease]:
-        """A lease, for an `async with` block. See `DistributedActorSystem.lease`, also for the errors."""
+        """Hold a cluster-wide lock during an `async with` block, like `DistributedActorSystem.lease`.
+
+        Args:
+            name: The name of the lease. Each name has at most one holder at a time.
+            duration: Seconds until the lease expires unless it is renewed, from 0.1 to 3,600.
+            timeout: Seconds to wait for the lease, or `None` to wait indefinitely.
+
+        Returns:
+            A context manager that yields the `Lease`.
+
+        Raises:
+            TimeoutError: The lease was not acquired in time.
+            NotExecutedError: The cluster cannot grant leases at the moment.
+            CommitUncertainError: It is unknown whether the lease was granted.
+            LeaseLostError: The lease could not be renewed, so the block was cancelled.
+        """
         return self._parts.leases.hold(
-            own_name("lease", name), checked_duration(duration), checked_timeout(timeout)
+            checked_name("lease", name), checked_duration(duration), checked_timeout(timeout)
         )
 
 
 def parts_of(client: Client) -> ClientParts:
-    """The parts of a client, for the blocking client and `casty.testing`. They are not public."""
+    """Return a client's internal components, for the blocking client and `casty.testing`."""
     return client._parts  # pyright: ignore[reportPrivateUsage] (the one way in)

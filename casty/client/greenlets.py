@@ -1,7 +1,7 @@
-"""An event loop in a greenlet, as gevent makes of each thread, that no other greenlet notices.
+"""Runs an asyncio event loop in a greenlet while hiding it from all other greenlets.
 
-A real thread is no way out. It would use the sockets and locks of gevent, and so a second hub; and a forked
-child crashes when it frees that hub.
+gevent turns threads into greenlets. Using a native thread instead would not help: gevent's patched sockets
+and locks would create a second hub, and a forked child crashes when it frees that hub.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from casty.runtime.host import running_loop
 
 
 class _State(NamedTuple):
-    """What asyncio keeps for each real thread."""
+    """The state that asyncio keeps per native thread."""
 
     loop: asyncio.AbstractEventLoop | None = None
     generator_hooks: tuple[Any, Any] = (None, None)
@@ -35,7 +35,7 @@ def _exchange(state: _State) -> _State:
 
 
 class _GreenLoop:
-    """Shows its loop only while its greenlet runs. `enter` and `leave` may be repeated."""
+    """Installs an event loop only while its greenlet is running. `enter` and `leave` are idempotent."""
 
     def __init__(self, greenlet: Any) -> None:
         self._greenlet = greenlet
@@ -67,12 +67,16 @@ class _GreenLoop:
         return self._loop
 
     def _wait[T](self, selector: selectors.BaseSelector, select: Callable[[], T]) -> T:
-        """The trace function covers all other waits, such as that of a log handler. Greenlet removes it if a
-        signal raises there."""
-        hub, previous = self._greenlet.getcurrent().parent, self._greenlet.gettrace()
+        """Call `select` with the event loop hidden from other greenlets.
+
+        A trace function covers other switches, such as a blocking log handler. It is reinstalled here
+        because greenlet removes it if a signal handler raises inside it.
+        """
+        hub = self._greenlet.getcurrent().parent
+        previous = self._greenlet.gettrace()
         if previous is None or hub not in _traced_hubs:
             _traced_hubs.add(hub)
-            self._greenlet.settrace(partial(_note_switch, previous))
+            self._greenlet.settrace(partial(_on_switch, previous))
         self.leave()
         try:
             events = select()
@@ -86,11 +90,11 @@ class _GreenLoop:
 
 
 _loops: dict[object, _GreenLoop] = {}
-"""By their greenlets."""
+"""The event loop of each greenlet that runs one."""
 _traced_hubs: WeakSet[object] = WeakSet()
 
 
-def _note_switch(previous: Callable[..., object] | None, event: str, greenlets: tuple[object, object]) -> None:
+def _on_switch(previous: Callable[..., object] | None, event: str, greenlets: tuple[object, object]) -> None:
     origin, target = greenlets
     if origin in _loops:
         _loops[origin].leave()
@@ -102,7 +106,7 @@ def _note_switch(previous: Callable[..., object] | None, event: str, greenlets: 
 
 @contextlib.contextmanager
 def loop_factory() -> Generator[Callable[[], asyncio.AbstractEventLoop]]:
-    """Gives what creates the event loop for the present thread. The loop must run in the block."""
+    """Yield an event loop factory for the current thread or greenlet. Run the loop inside the block."""
     greenlet: Any = sys.modules.get("greenlet")
     if greenlet is None or (current := greenlet.getcurrent()).parent is None:
         yield asyncio.new_event_loop

@@ -1,4 +1,4 @@
-"""`ClientLeader`: the leader as a light client reaches it, and the asks that wait on its connections."""
+"""A client's route to the leader, and the asks that are in flight on it."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from casty.wire.messages import AskResponse, Responses, Undecodable
 logger = logger_of(__name__)
 
 SILENT_SECONDS: Final = 10.0
-"""A call without a timeout waits so long for a leader before it warns. An election takes less."""
+"""Seconds without a leader before a call with no timeout logs a warning. Elections are shorter than this."""
 
 
 class ClientLeader(LeaderRoute):
-    """Gives each answer on a connection to the call that waits for it."""
+    """Sends requests to the leader and matches each response to the waiting call."""
 
     def __init__(self, endpoint: Endpoint, seeds: Iterable[Address], tls: TLS | None) -> None:
         super().__init__(endpoint)
@@ -48,7 +48,7 @@ class ClientLeader(LeaderRoute):
         return connection
 
     async def retry[T](self, attempt: Callable[[], Awaitable[T]], seconds: float | None) -> T:
-        """See `LeaderRoute.retry`. Without a limit no error says why there is no leader, so a warning does."""
+        """Retry until a leader answers. With no timeout there is no error, so warn about a long wait."""
         if seconds is not None:
             return await super().retry(attempt, seconds)
         now = self._endpoint.loop.time
@@ -62,7 +62,7 @@ class ClientLeader(LeaderRoute):
                 warns_at = now() + SILENT_SECONDS
             elif now() >= warns_at:
                 warns_at = math.inf
-                logger.warning("a call still waits for a leader: %s", self.connections.explain())
+                logger.warning("a call is still waiting for a leader: %s", self.connections.explain())
             return attempt()
 
         return await super().retry(watched, None)
@@ -81,7 +81,7 @@ class ClientLeader(LeaderRoute):
             self._asks.close(connection, number)
 
     def waits_on(self, connection: Connection) -> bool:
-        """Whether a call waits for an answer on this connection."""
+        """Return whether any call is waiting for a response on this connection."""
         return self.sender.waits_on(connection) or any(
             on is connection for on, _ in self._asks.waiting.values()
         )

@@ -1,10 +1,10 @@
-"""`ClientThread` runs a `Client` in an event loop of its own, and passes it the calls of blocking code.
+"""Runs a `Client` in a background thread on behalf of blocking callers.
 
-Why a thread. A lease is renewed while its block runs. And a caller may get an exception at any line, from
-Ctrl-C or from the time limit of its server; that must not strike the code of the protocol.
+A thread is needed for two reasons. Leases must be renewed while the caller's code runs. Also, Ctrl-C or a web
+server's timeout can raise at any line of the calling thread, which must not interrupt protocol code.
 
-What must never happen: a caller depends on this thread for the end of its wait. The thread may hang, and a
-forked child has none. So it holds nothing that a caller needs, and the caller watches its own clock and its
+Invariant: a caller never relies on the thread to stop waiting, because the thread may hang and does not exist
+in a forked child. The thread holds no lock that callers need, and each caller checks its own deadline and
 process id.
 """
 
@@ -30,34 +30,35 @@ from casty.replicated.client.pending_sends import SEND_SECONDS
 from casty.runtime.host import running_loop
 
 GRACE_SECONDS: Final = 0.5
-"""A caller waits so much longer than its timeout, because the client's own error says more."""
+"""Extra time that a caller waits past its timeout, to receive the client's more detailed error."""
 
 CHECK_SECONDS: Final = 1.0
-"""So often a caller looks for a fork. Under gevent, a child has the waiting greenlets of its parent."""
+"""How often a waiting caller checks for a fork. Under gevent, a child inherits waiting greenlets."""
 
 CLOSE_SECONDS: Final = 5.0
-"""How long the end of a client may take, beside the wait for open messages."""
+"""Time allowed for closing a client, in addition to the wait for in-flight messages."""
 
 type Work[T] = Callable[[Client], Awaitable[T]]
 
 _running: set[ClientThread] = set()
-"""A child never frees those of its parent, because their finalizers would change the parent's event loop."""
+"""Keeps inherited threads alive in a forked child, where their finalizers would disturb the parent's loop."""
 
 
 class NoAnswerError(TimeoutError):
-    """The thread has not ended a call by its timeout, or has failed."""
+    """The client thread failed, or did not finish a call within its timeout."""
 
     def __init__(self, seconds: float, has_begun: bool, failure: BaseException | None) -> None:
-        what = "answered" if has_begun else "taken the call"
-        why = (
-            f"failed: {failure!r}" if failure else f"not {what} within {seconds:g} s; it is blocked or starved"
-        )
+        if failure:
+            why = f"failed: {failure!r}"
+        else:
+            what = "answered" if has_begun else "started the call"
+            why = f"not {what} within {seconds:g} s; it is blocked or starved"
         super().__init__(f"the client's thread has {why}")
         self.has_begun = has_begun
 
 
 class _Call[T]:
-    """What one caller waits for. Only the client's thread calls `wake`."""
+    """One blocking call and its outcome. Only the client thread calls `wake`."""
 
     def __init__(self) -> None:
         self.outcome: tuple[T] | BaseException | None = None
@@ -74,7 +75,7 @@ class _Call[T]:
             self._lock.release()
 
     def claim(self) -> bool:
-        """True for the first that asks: the thread, which then begins the call, or the caller that gives up."""
+        """Return True exactly once: to the thread starting the call, or to the caller abandoning it."""
         return next(self._claims, False)
 
     async def run(self, work: Work[T], client: Client) -> None:
@@ -82,7 +83,7 @@ class _Call[T]:
             self.outcome = (await work(client),)
         except asyncio.CancelledError:
             self.outcome = _closed(has_begun=True)
-        except BaseException as error:  # also the SystemExit of an interceptor belongs to the caller
+        except BaseException as error:  # Even an interceptor's SystemExit is re-raised in the caller.
             self.outcome = error
         self.wake()
 
@@ -92,10 +93,10 @@ class _Call[T]:
 
 
 class ClientThread:
-    """Belongs to the process that has created it. Any thread or greenlet may call it."""
+    """A client's background thread. Any thread or greenlet of the creating process may submit calls."""
 
     def __init__(self, client: Client, retire: Callable[[], object]) -> None:
-        """The first call starts the thread. `retire` is called if later calls need another one."""
+        """Prepare a thread that starts on first use. `retire` is called when it needs to be replaced."""
         self.client = client
         self._retire = retire
         self._failure: BaseException | None = None
@@ -110,11 +111,12 @@ class ClientThread:
 
     @property
     def is_open(self) -> bool:
-        """Whether it takes calls of this process."""
+        """Whether the thread accepts calls from the current process."""
         return not self._is_stopped and self._pid == os.getpid()
 
     def _run(self) -> None:
-        """Each caller starts a thread until one runs, because a signal may interrupt a start at any line."""
+        """Run the event loop, unless another thread already does."""
+        # A signal can interrupt `Thread.start`, so every caller starts a thread until one is running.
         if not next(self._claims, False):
             return
         self._thread = threading.current_thread()
@@ -123,7 +125,8 @@ class ClientThread:
             try:
                 factory = stack.enter_context(loop_factory())
                 runner = stack.enter_context(asyncio.Runner(loop_factory=factory))
-                runner.run(self._serve(), context=Context())  # its timers keep no values of a caller
+                # An empty context keeps long-lived timers from retaining a caller's context variables.
+                runner.run(self._serve(), context=Context())
             except BaseException as error:
                 self._failure = error
                 if not isinstance(error, Exception):  # gevent passes Ctrl-C on to the main greenlet
@@ -137,7 +140,8 @@ class ClientThread:
         self._run_posted()
         await self._closing.wait()
         await self.client.close()
-        if tasks := [call.task for call in list(self._calls) if call.task is not None]:
+        tasks = [call.task for call in list(self._calls) if call.task is not None]
+        if tasks:
             await asyncio.wait(tasks, timeout=0.1)  # they are about to raise their own errors
 
     def _end(self) -> None:
@@ -149,7 +153,7 @@ class ClientThread:
         _running.discard(self)
 
     def post(self, callback: Callable[[], object]) -> None:
-        """Runs the function in the thread, with the caller's context variables, unless the thread has ended."""
+        """Schedule a callback in the thread with the caller's context. Do nothing if the thread has exited."""
         if self._pid == os.getpid() and not self._has_ended:
             self._posted.append((copy_context(), callback))
             if self._loop is not None:
@@ -166,21 +170,28 @@ class ClientThread:
         return self._loop is not None and running_loop() is self._loop
 
     def wait[T](self, work: Work[T], timeout: float | None) -> T:
-        """The result of the work. `timeout` is that of the work itself. An exception in the caller cancels it.
+        """Run `work` in the thread and return its result. An exception in the caller cancels it.
 
-        Raises NoAnswerError, SystemStoppedError, and RuntimeError in the thread itself and in a forked child.
+        `work` must enforce `timeout` itself; the caller only gives up after a further grace period.
+
+        Raises:
+            NoAnswerError: The thread failed or did not respond in time.
+            SystemStoppedError: The client is closed.
+            RuntimeError: The call came from the client thread, or was inherited across a fork.
         """
         if self._is_current:
             raise RuntimeError(
-                "an interceptor or a finalizer must not call the client, because it runs in its thread"
+                "an interceptor or a finalizer must not call the client, because it runs in the client thread"
             )
-        call, seconds = _Call[T](), inf if timeout is None else timeout
+        call = _Call[T]()
+        seconds = inf if timeout is None else timeout
         try:
             if self.is_open:
                 self._await(call, partial(self._begin, call, work), seconds + GRACE_SECONDS)
         finally:
             has_begun = not call.claim()
-            if (outcome := call.outcome) is None and has_begun:
+            outcome = call.outcome
+            if outcome is None and has_begun:
                 self.post(call.cancel)
         if isinstance(outcome, tuple):
             return outcome[0]
@@ -193,10 +204,10 @@ class ClientThread:
                 raise _closed(has_begun=has_begun)
             raise NoAnswerError(seconds, has_begun, self._failure)
         finally:
-            call.outcome = outcome = None  # a cycle with the traceback would keep the client
+            call.outcome = outcome = None  # Break the traceback cycle that would keep the client alive.
 
     def _await(self, call: _Call[Any], callback: Callable[[], object], seconds: float) -> None:
-        """Posts the callback, and waits for the outcome of the call or for the end of the thread."""
+        """Post the callback, then wait until the call finishes, the thread exits or time runs out."""
         deadline = time.monotonic() + seconds
         try:
             self._calls.add(call)
@@ -204,7 +215,8 @@ class ClientThread:
             if self._thread is None:
                 threading.Thread(target=self._run, name="casty-client", daemon=True).start()
             while call.outcome is None and not self._has_ended and self._pid == os.getpid():
-                if (left := deadline - time.monotonic()) <= 0:
+                left = deadline - time.monotonic()
+                if left <= 0:
                     break
                 call.sleep(min(left, CHECK_SECONDS))
         finally:
@@ -215,12 +227,12 @@ class ClientThread:
             call.task = asyncio.Task(call.run(work, self.client), loop=self._loop, eager_start=True)
 
     def stop(self) -> None:
-        """Begins to close the client. A finalizer or a signal handler may call this."""
+        """Start closing the client. This is safe to call from a finalizer or signal handler."""
         self._is_stopped = True
         self.post(self._closing.set)
 
     def close(self, seconds: float = SEND_SECONDS + CLOSE_SECONDS) -> None:
-        """Closes the client, and waits at most so long for the end of the thread."""
+        """Close the client and wait up to `seconds` for the thread to exit."""
         self.stop()
         if self._pid == os.getpid() and not self._is_current:
             self._await(_Call(), self._closing.set, seconds)
@@ -228,7 +240,7 @@ class ClientThread:
                 self._thread.join(CHECK_SECONDS)
 
     def close_at_exit(self) -> None:
-        """Waits for no open call. A later handler of `atexit` gets another thread."""
+        """Cancel in-flight calls and close. A later `atexit` handler that uses the client gets a new thread."""
         if self.is_open:
             self._retire()
         for call in list(self._calls):
@@ -244,6 +256,6 @@ def _closed(*, has_begun: bool) -> SystemStoppedError:
 
 @atexit.register
 def _close_all() -> None:
-    """Ends the sessions, which would otherwise stay for an hour. No message depends on this."""
+    """Close all sessions at exit, instead of leaving them to expire after an hour. This is best effort."""
     for thread in list(_running):
         thread.close_at_exit()

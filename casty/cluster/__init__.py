@@ -1,1 +1,1 @@
-"""Actor systems on several machines: connections, discovery, remote actors, and the replicated log."""
+"""`DistributedActorSystem` and the code that assembles a cluster node from the lower layers."""

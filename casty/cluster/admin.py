@@ -1,14 +1,14 @@
-"""The administration of a cluster, from any node: its members, their changes, and the transfer of leadership.
+"""Cluster administration: status, membership changes and leadership transfer.
 
-Each member has an actor `$cluster`, which carries out the requests that other nodes send. All requests may be
-repeated, because a change that is already true changes nothing.
+Every member runs a `$cluster` actor that serves these requests for other nodes. The requests are idempotent,
+so they are safe to retry.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from casty.actor import Context
 from casty.base.text import shown
@@ -42,29 +42,41 @@ from casty.replicated.store.pauses import Pauses
 type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
 
 
+_RENAMED_FIELDS: Final = {"store_id": "storage_id", "silent": "seconds_since_contact"}
+
+
 class Member(NamedTuple):
-    """One server of the cluster. The leader knows more about the others than they know about each other."""
+    """A cluster member, as seen by the local node. Only the leader knows the other members' progress."""
 
     node_id: str
+    """The member's node id."""
     role: MemberRole
-    """A `voter` decides about leaders and commits. While a change is joint (paper §6), an `incoming` one
-    counts only among the new voters, and an `outgoing` one only among the old. A `learner` has a copy of the
-    log. So has a `newcomer`, which is about to become a voter."""
-    store_id: bytes
-    """Identifies its data directory. A node with another one is not this member (spec FORM-1)."""
+    """A `voter` takes part in elections and commits. During joint consensus (Raft paper §6), an `incoming`
+    member votes only in the new configuration and an `outgoing` member only in the old one. A `learner`
+    replicates the log without voting. A `newcomer` is catching up in order to become a voter."""
+    storage_id: bytes
+    """Identifies the member's data directory. A node with another id is a different member (spec FORM-1)."""
     address: str | None
-    """Where it can be reached, as host:port; None if this node does not know."""
+    """The member's address as `host:port`, or `None` if unknown."""
     is_connected: bool
+    """Whether the local node is connected to this member, or is this member."""
     match: int | None = None
-    """The last log index that is durable there. None if this node does not know."""
+    """The last log index that the member has stored durably, or `None` if unknown."""
     lag: int | None = None
-    """The committed entries that it still lacks. None if this node does not know."""
-    silent: float | None = None
-    """The seconds since its last answer to the leader. None if this node does not lead, and for itself."""
+    """The number of committed entries that the member is missing, or `None` if unknown."""
+    seconds_since_contact: float | None = None
+    """Seconds since the member last answered the leader. `None` on followers, and for the leader itself."""
+
+    if not TYPE_CHECKING:  # Type checkers would take `__getattr__` to mean that any attribute exists.
+
+        def __getattr__(self, name: str) -> object:
+            if name in _RENAMED_FIELDS:
+                raise AttributeError(f"Member.{name} was renamed to Member.{_RENAMED_FIELDS[name]}")
+            raise AttributeError(f"'Member' object has no attribute {name!r}")
 
 
 def members_of(raft: Raft, node: Node, mesh: Mesh) -> tuple[Member, ...]:
-    """The members that the configuration in force names, sorted by role and node id."""
+    """Return the members of the current configuration, sorted by role and node id."""
     configuration = raft.configuration
     if configuration is None:
         return ()
@@ -73,7 +85,8 @@ def members_of(raft: Raft, node: Node, mesh: Mesh) -> tuple[Member, ...]:
     progress = {follower.server: follower for follower in raft.followers()}
 
     def member(server: ServerId, role: MemberRole) -> Member:
-        address, follower = addresses.get(server.node_id), progress.get(server)
+        address = addresses.get(server.node_id)
+        follower = progress.get(server)
         where = str(address) if address is not None else None
         match = follower.match if follower is not None else None
         if server == raft.me:
@@ -82,7 +95,8 @@ def members_of(raft: Raft, node: Node, mesh: Mesh) -> tuple[Member, ...]:
         silent = follower.silent / 1000 if follower is not None else None
         return Member(server.node_id, role, server.store_id, where, server in here, match, lag, silent)
 
-    new, old = configuration.voters, configuration.outgoing or configuration.voters
+    new = configuration.voters
+    old = configuration.outgoing or configuration.voters
     return (
         *(member(server, "voter") for server in new if server in old),
         *(member(server, "incoming") for server in new if server not in old),
@@ -94,26 +108,26 @@ def members_of(raft: Raft, node: Node, mesh: Mesh) -> tuple[Member, ...]:
 
 ACTOR: Final = "$cluster"
 
-ASK_SHARE: Final = 0.95
-"""An ask takes this share of the time that is left, so that its own error can say why it has no answer."""
+ASK_TIME_FRACTION: Final = 0.95
+"""Fraction of the remaining time given to an ask, so that it times out first and reports the reason."""
 
 
 @dataclass(slots=True)
 class _Call:
-    """One request, and what its attempts have shown."""
+    """The state of one administrative request across its retries."""
 
     request: dict[str, Any]
     deadline: float
     last_attempt: float
-    """No attempt begins later. It would end as uncertain, because its answer would come too late."""
+    """The latest time to start an attempt. A later one would time out with an unknown outcome."""
     attempts: int = 0
     is_certain: bool = True
-    """No attempt can have had an effect."""
+    """Whether every attempt so far is known to have had no effect."""
     reason: str = "no leader is known"
 
 
 class LeaderCalls:
-    """Finds the leader and repeats a request until the leader has carried it out."""
+    """Sends administrative requests to the leader, retrying across leader changes."""
 
     def __init__(self, node: Node, remote: RemoteMessaging, host: RaftHost, leader: LeaderRoute) -> None:
         self._node = node
@@ -122,7 +136,7 @@ class LeaderCalls:
         self._leader = leader
 
     async def transfer(self, to: NodeId | None, seconds: float) -> None:
-        """Lets another voter lead, and waits until this node follows it."""
+        """Transfer leadership and wait until this node has caught up with the new leader."""
         await self._host.applier.calls.check_reentrancy("transfer_leadership()")
         deadline = self._node.loop.time() + seconds
         await self.call({"op": "transfer", "to": to}, seconds)
@@ -130,10 +144,15 @@ class LeaderCalls:
             try:
                 await self._host.readiness.wait(max(0.0, deadline - self._node.loop.time()))
             except (TimeoutError, HandshakeError, SystemStoppedError) as error:
-                raise CommitUncertainError(f"the old leader has handed over, but {error}") from error
+                raise CommitUncertainError(f"the old leader has stepped down, but {error}") from error
 
     async def call(self, request: dict[str, Any], seconds: float) -> None:
-        """Raises ChangeRefusedError if nothing has changed, and CommitUncertainError if that is not known."""
+        """Execute a request on the leader, retrying for up to `seconds`.
+
+        Raises:
+            ChangeRefusedError: The request had no effect.
+            CommitUncertainError: The outcome is unknown.
+        """
         await self._node.require_running("this call")
         log_call(ACTOR, request, "this process")
         deadline = self._node.loop.time() + seconds
@@ -142,26 +161,31 @@ class LeaderCalls:
             await self._leader.retry(lambda: self._attempt(call), seconds)
         except NotExecutedError:
             if call.is_certain:
-                raise ChangeRefusedError(f"not done within {seconds:g} s: {call.reason}") from None
-            text = f"not known to be done within {seconds:g} s: {call.reason}; you may repeat the call"
+                raise ChangeRefusedError(
+                    f"the change was not made within {seconds:g} s: {call.reason}"
+                ) from None
+            text = f"the outcome is unknown after {seconds:g} s: {call.reason}; it is safe to retry"
             raise CommitUncertainError(text) from None
         except SystemStoppedError as error:
             if call.is_certain:
                 raise
-            raise CommitUncertainError(f"not known to be done: {error}") from None
+            raise CommitUncertainError(f"the outcome is unknown: {error}") from None
 
     async def _attempt(self, call: _Call) -> None:
-        """Asks one node, and then the leader that it names. Raises NotExecutedError if neither has done it."""
+        """Try one node, following at most one redirect. Raise NotExecutedError to request a retry."""
         target = self._candidate(call.attempts)
         call.attempts += 1
         for _ in range(2):
             if target is None or self._node.loop.time() >= call.last_attempt:
                 break
-            was_certain, reason = call.is_certain, call.reason
-            # These stay if the deadline ends the wait.
-            call.is_certain, call.reason = False, f"node {target} has not finished it"
+            was_certain = call.is_certain
+            reason = call.reason
+            # Assume the worst for now, in case the deadline cancels the ask.
+            call.is_certain = False
+            call.reason = f"node {target} has not finished the request"
             answer = await self._ask(target, call)
-            result, leader = answer["result"], answer["leader"]
+            result = answer["result"]
+            leader = answer["leader"]
             if result == Result.DONE:
                 return
             if result == Result.REFUSED:
@@ -172,20 +196,21 @@ class LeaderCalls:
         raise NotExecutedError(call.reason)
 
     def _candidate(self, attempt: int) -> NodeId | None:
-        """The node to ask: the leader if it is known, then each connected member, then all again."""
-        connections, leader = self._host.mesh.routes.all(), self._host.cluster.leader_id
+        """Choose the node to ask, cycling through the known leader and then the connected members."""
+        connections = self._host.mesh.routes.all()
+        leader = self._host.cluster.leader_id
         nodes = sorted({each.node_id for each in connections if each.hello and each.hello.member} - {leader})
         candidates = [leader, *nodes] if leader is not None else nodes
         return candidates[attempt % len(candidates)] if candidates else None
 
     async def _ask(self, target: str, call: _Call) -> dict[str, Any]:
-        rest = max(0.0, call.deadline - self._node.loop.time())
-        request = {**call.request, "seconds": rest}
+        remaining = max(0.0, call.deadline - self._node.loop.time())
+        request = {**call.request, "seconds": remaining}
         if target == self._node.identity.node_id:
             return await self.perform(request)
         try:
             ref = self._remote.ref(NodeId(target), ACTOR)
-            answer: dict[str, Any] = await ref.ask(request, timeout=rest * ASK_SHARE)
+            answer: dict[str, Any] = await ref.ask(request, timeout=remaining * ASK_TIME_FRACTION)
         except ActorNotFoundError as error:
             return _answer(Result.BUSY, str(error))
         except (ActorUnavailableError, AskTimeoutError) as error:
@@ -193,7 +218,7 @@ class LeaderCalls:
         return answer
 
     async def perform(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Carries out a request if this node leads. Raises ValueError for an invalid one."""
+        """Execute a request if this node is the leader. Raise ValueError if the request is invalid."""
         make = _event_of(request, self._host.policy.best())
         raft = self._host.raft
         if raft is None:
@@ -204,7 +229,7 @@ class LeaderCalls:
             outcome = Outcome(None, Result.UNCERTAIN, str(error))
         leader = raft.leader.node_id if raft.leader is not None else None
         has_no_leader = outcome.result is Result.BUSY and leader is None
-        return _answer(outcome.result, "no node leads" if has_no_leader else outcome.reason, leader)
+        return _answer(outcome.result, "there is no leader" if has_no_leader else outcome.reason, leader)
 
 
 def _answer(result: Result, reason: str, leader: str | None = None) -> dict[str, Any]:
@@ -219,22 +244,22 @@ def _event_of(
             lists = [frozenset(NodeId(str(node_id)) for node_id in each) for each in (add, learn, remove)]
             if len(lists[0] | lists[1] | lists[2]) < len(add) + len(learn) + len(remove):
                 raise ValueError("name each node once, in one of the three lists")
-            timeout = Millis(int(seconds * 900))  # less than the caller has, so that it gets an answer
+            timeout = Millis(int(seconds * 900))  # 90% of the caller's timeout leaves time for the reply.
             return lambda key: ChangeRequested(key, lists[0], lists[1], lists[2], timeout)
         case {"op": "transfer", "to": None | str() as to}:
             return lambda key: TransferRequested(key, NodeId(to) if to is not None else best)
         case _:
             ops = "change (add, learn, remove, seconds), transfer (to), or status"
-            msg = f"{ACTOR} takes an op: {ops}; not {shown(request)}"
+            msg = f"invalid request {shown(request)}; {ACTOR} takes an op: {ops}"
             raise ValueError(msg)
 
 
 ANSWER_SECONDS = 2.0
-"""How long a node has to say its status. A node that takes longer counts as one that does not answer."""
+"""Timeout of a status request. A slower node is reported as not answering."""
 
 
 class Operations(Service):
-    """Answers `status` and `snapshot`, and carries out `change` and `transfer` if this node leads."""
+    """The `$cluster` actor: serves `status` and `snapshot`, plus `change` and `transfer` on the leader."""
 
     def __init__(self, host: RaftHost, replicas: Engine, remote: RemoteMessaging, calls: LeaderCalls) -> None:
         super().__init__()
@@ -253,7 +278,7 @@ class Operations(Service):
     async def _answer(self, request: dict[str, Any]) -> dict[str, Any]:
         try:
             match request:
-                case {"op": "status", "of": str(node_id)}:  # for a command that cannot reach that node
+                case {"op": "status", "of": str(node_id)}:  # Relay for a CLI that cannot reach the node.
                     ref = self._remote.ref(NodeId(node_id), ACTOR)
                     answer: dict[str, Any] = await ref.ask({"op": "status"}, timeout=ANSWER_SECONDS)
                     return answer
@@ -266,8 +291,10 @@ class Operations(Service):
 
 
 def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
-    """The state of one node, for `casty status`."""
-    raft, node, mesh = host.raft, host.node, host.mesh
+    """Return this node's status, as used by `casty status`, the metrics and the web page."""
+    raft = host.raft
+    node = host.node
+    mesh = host.mesh
     identity = node.identity
     answer: dict[str, Any] = {
         "node": identity.node_id,
@@ -297,10 +324,12 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
     }
     if raft is not None:
         answer["members"] = [
-            [each.node_id, each.role, each.store_id, each.address, each.is_connected]
+            [each.node_id, each.role, each.storage_id, each.address, each.is_connected]
             for each in members_of(raft, node, mesh)
         ]
-        now, applier, writer = raft.status(), host.applier, host.log_storage.writer
+        now = raft.status()
+        applier = host.applier
+        writer = host.log_storage.writer
         if raft.leader is None:
             answer["outlook"] = ": ".join(host.readiness.diagnose(raft))
         answer |= {

@@ -1,4 +1,4 @@
-"""Checks the arguments that nodes and light clients have in common. Each raises TypeError or ValueError."""
+"""Argument validation shared by nodes and clients. Every function raises TypeError or ValueError."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from casty.replicated.protocol.lease_messages import MILLIS_MAX, MILLIS_MIN
 from casty.runtime.registry import check_name
 
 
-def own_name(what: str, name: str) -> str:
-    """The name. Raises ValueError for one that no user may give, and TypeError."""
+def checked_name(what: str, name: str) -> str:
+    """Validate and return a user-chosen name. `what` describes the named thing in the error."""
     check_name(checked_text("name", name))
     if is_reserved(name):
-        msg = f"names with $ belong to Casty; a {what} needs another one than {name!r}"
+        msg = f"invalid name {name!r} for a {what}: names starting with $ are reserved for Casty"
         raise ValueError(msg)
     return name
 
@@ -33,20 +33,20 @@ def checked_tls(tls: TLS | None) -> TLS | None:
 
 
 def checked_keys(name: str, prefix: str) -> tuple[str, str]:
-    """The arguments of `keys` and `changes`."""
-    if "/" in own_name("class of replicated actors", name):
-        raise ValueError(f"expected the name of replicated actors without a key, not {name!r}")
+    """Validate and return the actor type and key prefix passed to `keys` or `changes`."""
+    if "/" in checked_name("replicated actor type", name):
+        raise ValueError(f"expected an actor type without a key, such as 'account', not {name!r}")
     if checked_text("prefix", prefix):
         check_name(f"{name}/{prefix}")
     return name, prefix
 
 
 def checked_replicated(name: str, actor: object) -> str:
-    """The arguments of `ref` for a replicated actor. Returns the name."""
+    """Validate the arguments of `ref` for a replicated actor, and return the name."""
     kind: Any = get_origin(actor) or actor
     if actor is not None and not (isinstance(kind, type) and issubclass(kind, ReplicatedActor)):
-        hint = "a node reaches an ordinary actor with node=, or with lookup()"
-        raise TypeError(f"actor must be a class of replicated actors, not {shown_value(actor)}; {hint}")
-    if own_name("replicated actor", name).startswith("/"):
-        raise ValueError(f"the name of a replicated actor comes before its key, as in 'account/42': {name!r}")
+        hint = "to reach an ordinary actor from a node, pass node= or use lookup()"
+        raise TypeError(f"actor must be a subclass of ReplicatedActor, not {shown_value(actor)}; {hint}")
+    if checked_name("replicated actor", name).startswith("/"):
+        raise ValueError(f"the address {name!r} has no actor type before its key; write it like 'account/42'")
     return name

@@ -1,4 +1,4 @@
-"""`Backups`: gives `casty backup` a snapshot with all that is committed, part by part."""
+"""Serves an up-to-date snapshot to `casty backup`, in chunks."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from casty.raft.configuration import encode_configuration
 from casty.raft.types import Configuration, Snapshot
 
 PART_BYTES: Final = 1 << 20
-"""The most data in one answer."""
+"""Maximum size of the chunk in one response."""
 
 APPLY_SECONDS: Final = 30.0
-"""How long this node may take to apply everything before it makes the snapshot."""
+"""Time allowed for applying all committed entries before the snapshot is taken."""
 
 KEEP_SECONDS: Final = 120.0
-"""A backup that asks for no part for so long has ended. Its snapshot would otherwise stay on the disk."""
+"""Idle time after which a backup is considered abandoned, so that its snapshot can be deleted."""
 
 
 class Backups:
-    """The backups that are being copied from this node. Each has a number, and keeps its own snapshot."""
+    """Tracks the backups being downloaded from this node. Each has a number and pins its snapshot."""
 
     def __init__(self, host: RaftHost) -> None:
         self._host = host
@@ -32,13 +32,14 @@ class Backups:
         host.node.on_tick(self._tick)
 
     async def part(self, number: int | None, offset: int) -> dict[str, Any]:
-        """A part of a backup; without a number, of a new one. Raises an error that says why there is none."""
+        """Return the chunk of a backup at byte `offset`. Start a new backup if `number` is None."""
         if number is None:
-            number = platform.current().random.getrandbits(63)  # none from before a restart fits
+            # A random number cannot be confused with one issued before a restart.
+            number = platform.current().random.getrandbits(63)
             self._snapshots[number] = await self._snapshot()
         snapshot = self._snapshots.get(number)
         if snapshot is None:
-            raise RuntimeError("there is no such backup; begin again")
+            raise RuntimeError(f"no such backup is in progress (number {number}); start the backup again")
         self._asked_at[number] = self._host.node.loop.time()
         data = await run_in_thread(self._host.snapshots.read, snapshot, offset, PART_BYTES)
         if offset + len(data) == snapshot.size:
@@ -58,14 +59,16 @@ class Backups:
         }
 
     async def _snapshot(self) -> Snapshot:
-        """A snapshot with every command that was committed before this call."""
-        host, applier, loop = self._host, self._host.applier, self._host.node.loop
+        """Return a snapshot that includes every command committed before this call."""
+        host = self._host
+        applier = self._host.applier
+        loop = self._host.node.loop
         end = loop.time() + APPLY_SECONDS
         await host.readiness.wait(APPLY_SECONDS)
         raft = host.raft
         assert raft is not None, "it is ready"
         index = raft.commit_index
-        while applier.last_applied < index:  # a node without a callback is ready before that
+        while applier.last_applied < index:  # Without an apply callback, being ready does not imply this.
             if applier.missing is not None or loop.time() >= end:
                 why = f": {applier.missing}" if applier.missing is not None else ""
                 raise RuntimeError(f"it has applied {applier.last_applied:,} of {index:,} entries{why}")
@@ -74,7 +77,7 @@ class Backups:
             await asyncio.shield(applier.snapshotter.create())
             if raft.snapshot is not None and raft.snapshot.last_included_index >= index:
                 return raft.snapshot
-        raise RuntimeError(f"it has no snapshot up to entry {index:,}; begin again")
+        raise RuntimeError(f"the node has no snapshot up to entry {index:,}; start the backup again")
 
     def _tick(self) -> None:
         for number, asked_at in list(self._asked_at.items()):

@@ -1,4 +1,4 @@
-"""`Events` finds what changes in the cluster, as one node sees it, and delivers that to readers."""
+"""Turns changes in a node's view of the cluster into events for `DistributedActorSystem.events`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CLI_ADDRESS: Final = "127.0.0.1:1"
 
 
 class View(NamedTuple):
-    """What the events are about, at one moment."""
+    """A node's view of the cluster at one moment."""
 
     nodes: frozenset[str] = frozenset()
     leaving: frozenset[str] = frozenset()
@@ -40,7 +40,7 @@ class View(NamedTuple):
 
 
 def changes(before: View, now: View) -> Iterator[ClusterEvent]:
-    """The events that lead from one view to the next."""
+    """Yield the events that describe the difference between two views."""
     yield from map(NodeDown, sorted(before.nodes - now.nodes))
     yield from map(NodeUp, sorted(now.nodes - before.nodes))
     yield from map(NodeLeaving, sorted(now.leaving - before.leaving))
@@ -53,10 +53,10 @@ def changes(before: View, now: View) -> Iterator[ClusterEvent]:
 
 
 class Events(MeshObserver):
-    """Wakes all who wait for events when something may have changed.
+    """Wakes the event iterators whenever the cluster may have changed.
 
-    Each compares the present view with the one that it knows. So nothing is queued for those who are slow: they
-    get fewer events, and the last ones always tell the present state.
+    Each iterator compares the current view with the last one it saw, so nothing is queued. A slow reader
+    skips intermediate events but always arrives at the current state.
     """
 
     def __init__(self, mesh: Mesh, host: RaftHost) -> None:
@@ -65,18 +65,18 @@ class Events(MeshObserver):
         self._changed: asyncio.Event | None = None
         self._ended = False
         self._leaving: set[bytes] = set()
-        """The boots of connected nodes that are shutting down."""
+        """Boot ids of the connected nodes that are shutting down."""
         self._is_read = False
-        """Whether code reads events. Without that, this node does not find out whether it is ready."""
+        """Whether anyone has started reading events. Readiness is only tracked from then on."""
         self._ready_with: str | None = None
-        """The leader with which this node has become ready."""
+        """The leader that this node has caught up with."""
         self._awaits_readiness = False
         mesh.subscribe(self)
         host.cluster.on_leader(self.changed)
         host.node.on_tick(self.changed)
 
     async def iterate(self, *, include_cli: bool = True) -> AsyncIterator[ClusterEvent]:
-        """The present state as events, then each change, until the node ends."""
+        """Yield events for the current state, then for each change, until the node shuts down."""
         known = View()
         self._is_read = True
         self.changed()
@@ -90,7 +90,8 @@ class Events(MeshObserver):
                 await self._changed.wait()
 
     def _view(self, *, include_cli: bool) -> View:
-        routes, configuration = self._mesh.routes, self._host.cluster.configuration
+        routes = self._mesh.routes
+        configuration = self._host.cluster.configuration
         members = MembersChanged(())
         if configuration is not None:
             lists = configuration.voters, configuration.learners
@@ -109,7 +110,7 @@ class Events(MeshObserver):
         )
 
     def changed(self) -> None:
-        """Something may have changed."""
+        """Update readiness and wake the iterators."""
         leader = self._host.cluster.leader_id
         if leader != self._ready_with:
             self._ready_with = None
@@ -128,22 +129,23 @@ class Events(MeshObserver):
         try:
             await self._host.readiness.wait(None)
             self._ready_with = self._host.cluster.leader_id
-        except CastyError as error:  # Raft has ended here, or the node shuts down
-            logger.debug("this node does not become ready: %s", error)
+        except CastyError as error:  # Raft has failed, or the node is shutting down.
+            logger.debug("this node cannot become ready: %s", error)
             return
         finally:
             self._awaits_readiness = False
         self.changed()
 
     def leave(self) -> None:
-        """Tells the other nodes that this one is shutting down (spec PEER-17)."""
+        """Announce to the other nodes that this node is shutting down (spec PEER-17)."""
         node = self._mesh.node
-        for connection in self._mesh.routes.all():  # on each, so that it comes after all that was sent there
+        # Use every connection, so that the announcement follows everything already sent on each.
+        for connection in self._mesh.routes.all():
             if connection.is_open:
                 connection.send(node.wire.encode(Peers(node.identity.node_id, (), leaving=True)))
 
     def end(self) -> None:
-        """Ends all iterators."""
+        """Stop all event iterators."""
         self._ended = True
         self.changed()
 

@@ -1,6 +1,6 @@
-"""The public interface of a cluster node: one mixin for each subject.
+"""The public methods of `DistributedActorSystem`, grouped by topic.
 
-The mixins have no state. They check their arguments, and call the `Parts` of the node.
+The mixins are stateless: they validate arguments and delegate to the node's `Parts`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from casty.base.arguments import (
     shown_value,
 )
 from casty.cluster.admin import Member, members_of
-from casty.cluster.arguments import checked_duration, checked_keys, checked_replicated, own_name
+from casty.cluster.arguments import checked_duration, checked_keys, checked_name, checked_replicated
 from casty.cluster.parts import Parts
 from casty.events import ClusterEvent
 from casty.log.apply.callbacks import ApplyCallback, CreateSnapshot, RestoreSnapshot
@@ -43,22 +43,22 @@ from casty.system import ActorSystem, check_class
 
 
 class ClusterSystem(ActorSystem):
-    """What the mixins share. `DistributedActorSystem` creates the parts."""
+    """Base class of the mixins. `DistributedActorSystem` sets `_parts`."""
 
     _parts: Parts
 
 
 class PeerMixin(ClusterSystem):
-    """The other nodes of the cluster."""
+    """The node's identity, its peers and cluster events."""
 
     @property
     def node_id(self) -> NodeId | None:
-        """This node's id; None before the start, unless the user gave one."""
+        """This node's id. Unless it was passed to the constructor, it is `None` until the node starts."""
         return self._parts.node.known_as
 
     @property
     def listen(self) -> Address:
-        """The host and port that this node listens on. A port 0 becomes the real one at the start.
+        """The host and port that this node listens on. Port 0 is replaced by the actual port at startup.
 
         The port stays 0 on a node that accepts no connections.
         """
@@ -66,23 +66,27 @@ class PeerMixin(ClusterSystem):
 
     @property
     def peers(self) -> Mapping[NodeId, Address]:
-        """The nodes that are connected to this one now, and their addresses."""
+        """The addresses of the currently connected nodes, by node id."""
         return MappingProxyType(self._parts.peers())
 
     def events(self) -> AsyncIterator[ClusterEvent]:
-        """What this node knows about the cluster, as events, and then each change, until the node ends.
+        """Watch for changes in connectivity, leadership, membership and readiness.
 
-        The events are `NodeUp`, `NodeLeaving`, `NodeDown`, `LeaderChanged`, `MembersChanged` and
-        `ReadinessChanged`. An iterator that is read slowly gets fewer of them, and the last ones always tell
-        the present state. To pass them to an actor, send them: `async for event in system.events(): await
-        ref.send(event)`. Raises RuntimeError outside the node's event loop.
+        The first events describe the current state. A slow reader skips intermediate events, but always
+        arrives at the current state. Iteration stops when the node shuts down.
+
+        Yields:
+            `NodeUp`, `NodeLeaving`, `NodeDown`, `LeaderChanged`, `MembersChanged` and `ReadinessChanged`.
+
+        Raises:
+            RuntimeError: The call was made outside the node's event loop.
         """
         self._parts.node.registry.check_loop()
         return self._parts.cluster_events.iterate()
 
 
 class MessagingMixin(ClusterSystem):
-    """Actors on other nodes."""
+    """Finding and messaging actors on other nodes."""
 
     def register_type[T](
         self,
@@ -92,17 +96,24 @@ class MessagingMixin(ClusterSystem):
         encode: Callable[[T], object] | None = None,
         decode: Callable[[Any], T] | None = None,
     ) -> None:
-        """Allows a dataclass or enum in messages from other nodes, and trusts its package (spec VALUE-2).
+        """Allow a class in messages from other nodes (spec VALUE-2).
 
-        `name` is the type's name on the wire; with it, the class can move between modules. An ApplicationError
-        may get one, too. Message types of spawned actors need no registration. You may call this at any time.
+        Registering a dataclass or enum also trusts its package; registering a class with `encode` and
+        `decode` does not. The message types of spawned actors are registered automatically. You can call
+        this method at any time.
 
-        Any other class needs `encode`, which returns a value that can be sent, and `decode`, which creates the
-        instance from it. Its package is not trusted. An exception of either becomes a SerializationError.
-        `decode` gets data from the network; for commands, it must give the same result on all members, always.
+        `decode` receives data from the network. For commands, it must always give the same result on every
+        member. An exception in `encode` or `decode` becomes a `SerializationError`.
 
-        Raises TypeError for such a class without both functions. Raises ValueError for a name that is taken,
-        and if a class gets the functions after it was sent or registered without them.
+        Args:
+            cls: A dataclass, enum or `ApplicationError` subclass, or any class with `encode` and `decode`.
+            name: A stable name for the type on the wire, which lets you move the class to another module.
+            encode: Converts an instance to a serializable value.
+            decode: Rebuilds an instance from the value that `encode` returned.
+
+        Raises:
+            TypeError: The class needs both `encode` and `decode`.
+            ValueError: The name is taken, or the class was already sent or registered without these functions.
         """
         self._parts.types.register(cls, name, encode=encode, decode=decode)
         self._parts.raft_host.announcer.on_schema_changed()
@@ -120,17 +131,27 @@ class MessagingMixin(ClusterSystem):
     async def lookup(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, name: str, actor: type[Receiver[Any]] | None = None, *, timeout: float | None = 2.0
     ) -> ActorRef[Any]:
-        """Finds the actor of that name: on this node, else on any other. All others are asked at once.
+        """Find an actor by name, on this node or any other.
 
-        If several nodes have one, the smallest node id wins. The search lasts `timeout` seconds, or without
-        limit for None. In that time it also asks nodes that connect later, and asks all nodes again, because
-        the actor may be spawned meanwhile. Before the start of this node, no other node is asked. A replicated
-        actor is found by its name and key, such as "account/42", also before its first message. Under TLS, only
-        nodes with a member's certificate are asked.
+        If there is no local match, all other nodes are asked concurrently, and the smallest node id wins.
+        The search repeats until the timeout, so it finds actors and nodes that appear in the meantime. Before
+        this node starts, only local actors are found. With TLS, only nodes with a member certificate are asked.
 
-        Raises ActorNotFoundError; SystemStoppedError after the shutdown; TypeError if the actor has another
-        class than `actor`; TypeError or ValueError for an invalid timeout; and RuntimeError outside the node's
-        event loop.
+        Args:
+            name: The actor's name. A replicated actor, such as `"account/42"`, is found even before its
+                first message.
+            actor: The expected actor class, which also gives the ref its static type.
+            timeout: Seconds to search, or `None` to search indefinitely.
+
+        Returns:
+            A reference to the actor.
+
+        Raises:
+            ActorNotFoundError: No actor was found in time.
+            TypeError: The actor has a different class, or `timeout` is not a number.
+            ValueError: `timeout` is out of range.
+            SystemStoppedError: The node has shut down.
+            RuntimeError: The call was made outside the node's event loop.
         """
         checked_timeout(timeout)
         ref = self._lookup_here(name, actor)
@@ -158,15 +179,24 @@ class MessagingMixin(ClusterSystem):
     def ref(
         self, name: str, actor: Callable[..., Receiver[Any]] | None = None, *, node: str | None = None
     ) -> ActorRef[Any]:
-        """The ref of the replicated actor with that name, such as "account/42". With `node`, the ref of the
-        ordinary actor with that name on the node with this id.
+        """Return a reference to an actor, without checking that it exists.
 
-        It costs no lookup, and does not check whether the actor exists. You may call this at any time. `actor`
-        is its class, or `ReplicatedActor[M]` if you have only the messages: it types the ref. The class of a
-        replicated actor also lets replies hold the types of its package.
+        This makes no network request, and can be called before the node starts.
 
-        The caller's fault: TypeError or ValueError for an invalid name or node id, and TypeError for the class
-        of an ordinary actor without `node`, or for another class than that of `replicate`.
+        Args:
+            name: The address of a replicated actor, such as `"account/42"`, or with `node`, the name of an
+                ordinary actor.
+            actor: The actor's class, or `ReplicatedActor[M]` if you only have its message types. It gives the
+                ref its static type. Passing a replicated class also allows its package's types in replies.
+            node: The id of the node that hosts an ordinary actor.
+
+        Returns:
+            A `ReplicatedRef`, or an `ActorRef` if `node` is given.
+
+        Raises:
+            TypeError: `actor` is an ordinary actor class but `node` is missing, or it differs from the class
+                passed to `replicate`.
+            ValueError: The name or node id is invalid.
         """
         if node is not None:
             if not checked_text("name", name).startswith("@"):
@@ -174,74 +204,76 @@ class MessagingMixin(ClusterSystem):
             return self._parts.remote.ref(checked_node_id(checked_text("node", node)), name)
         checked_replicated(name, actor)
         kind: Any = get_origin(actor) or actor
-        if (
-            kind not in (None, ReplicatedActor)
-            and (declared := self._parts.replicas.class_at(name)) is not None
-        ):
-            check_class(name, kind, declared)
+        if kind not in (None, ReplicatedActor):
+            declared = self._parts.replicas.class_at(name)
+            if declared is not None:
+                check_class(name, kind, declared)
         self._parts.actors.add(actor)
         return self._parts.replica_client.ref(name)
 
 
 class ElectionMixin(ClusterSystem):
-    """The leader, and whether this node is ready."""
+    """Leadership and readiness."""
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node is the leader, as far as it knows; False before the start and after the end.
+        """Whether this node is running and believes that it is the leader.
 
-        This is a hint: another node may have been elected since. Any thread may read it.
+        This is only a hint, since another node may have been elected in the meantime. Thread-safe.
         """
         raft = self._parts.raft_host.raft
         return raft is not None and raft.role is Role.LEADER
 
     @property
     def leader_id(self) -> NodeId | None:
-        """The leader's node id, as far as this node knows; None if it knows no leader, before the start and
-        after the end. Any thread may read it."""
+        """The last known leader's id, or `None` if there is none or this node is not running. Thread-safe."""
         return self._parts.raft_host.cluster.leader_id
 
     async def wait_ready(self, timeout: float | None = None) -> None:
-        """Waits until this node knows a leader and has applied all that was committed before this call.
+        """Wait until this node knows a leader and has applied everything committed before this call.
 
-        In detail: either this node leads and has committed an entry of its own term; or its leader has answered
-        since the call and has committed an entry of its term, and this node has applied everything up to the
-        leader's commit index at that time. Without an apply callback, committed entries are enough. So set the
-        callback first.
+        A leader is ready once it has committed an entry of its own term. A follower is ready once it has
+        heard from such a leader after this call and has applied the log up to that leader's commit index.
+        Set any apply callback first: without one, entries only need to be committed.
 
-        A node that has lost its data, such as a node without a directory after each restart, also waits until
-        the cluster has put it in its old place, if the cluster does that by itself (`replace_lost_disks`). Then
-        you may restart the next node.
+        A node that lost its data, as an in-memory node does on every restart, also waits to regain its
+        membership if the cluster restores that automatically (`replace_lost_disks`). It is then safe to
+        restart the next node.
 
-        After the return `is_leader` and `leader_id` name the leader. This is not a linearizable read: a leader
-        that was deposed and does not know it yet does not know what its successor has committed. If it is cut
-        off from the majority, it continues to lead for about two election timeouts. If that matters, use
-        `read_barrier`.
+        This does not make reads linearizable, because a partitioned leader takes about two election timeouts
+        to step down; use `read_barrier` for that. Nor does it wait for the compatibility check, which
+        `health` reports. You can call it while the node is still starting.
 
-        It does not wait for the check of the store, which may take minutes or fail. `health` includes that.
+        Args:
+            timeout: Seconds to wait, or `None` to wait indefinitely.
 
-        If the node is still starting, the call waits for the start. `timeout` is in seconds; None means no
-        limit. Raises:
-
-        - TimeoutError, which names what is missing;
-        - HandshakeError if no leader is known and all seeds and this node refuse each other, because they
-          differ in cluster, size or version, or because the node id is in use; also if a member reports that
-          this node's data directory is an older copy;
-        - ReentrancyError in the apply callback or a snapshot callback;
-        - RuntimeError on a node with `member=False`, and the common errors (see `DistributedActorSystem`).
+        Raises:
+            TimeoutError: The node was not ready in time. The message says what it was waiting for.
+            HandshakeError: No leader is known and every seed's handshake failed because of a different
+                cluster, size or version, or a duplicate node id; or this node's data directory is stale.
+            ReentrancyError: The call was made from the apply callback or a snapshot callback.
+            RuntimeError: This is a non-member node.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         await self._parts.raft_host.readiness.wait(checked_timeout(timeout))
 
     async def transfer_leadership(self, to: str | None = None, *, timeout: float = 10.0) -> None:
-        """Lets another voter lead, without the pause of an election. You may call this on any node.
+        """Transfer leadership to another voter without waiting for an election timeout.
 
-        `to` is a node id; None means the best one (ACTOR-62). Commands wait or are refused meanwhile, for
-        some round trips. A leader that is shut down does this by itself. Raises:
+        You can call this on any node. Commands are delayed or rejected for a few round trips. A leader does
+        this automatically during a graceful shutdown.
 
-        - ChangeRefusedError if that node does not take over in time; the old leader leads on;
-        - CommitUncertainError if the outcome is not known after `timeout` seconds;
-        - ReentrancyError in the apply callback or a snapshot callback;
-        - the common errors (see `DistributedActorSystem`).
+        Args:
+            to: The new leader's node id, or `None` to choose the most suitable voter (ACTOR-62).
+            timeout: Seconds to wait.
+
+        Raises:
+            ChangeRefusedError: The target did not take over in time. The leader is unchanged.
+            CommitUncertainError: The outcome was still unknown at the timeout.
+            ReentrancyError: The call was made from the apply callback or a snapshot callback.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         target = checked_node_id(checked_text("to", to)) if to is not None else None
         seconds = checked_seconds("timeout", timeout)
@@ -249,12 +281,11 @@ class ElectionMixin(ClusterSystem):
 
 
 class MembershipMixin(ClusterSystem):
-    """The servers that hold the log, and which of them decide."""
+    """Listing and changing the cluster's members."""
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The members of the cluster, as far as this node knows; empty before it has formed. Any thread may
-        read it."""
+        """The cluster's members as known to this node; empty until the cluster has formed. Thread-safe."""
         raft = self._parts.raft_host.raft
         return members_of(raft, self._parts.node, self._parts.mesh) if raft is not None else ()
 
@@ -266,36 +297,43 @@ class MembershipMixin(ClusterSystem):
         learners: Iterable[str] = (),
         timeout: float = 30.0,
     ) -> None:
-        """Changes the members of the cluster while it runs. You may call this on any node.
+        """Add or remove members while the cluster is running.
 
-        All arguments are node ids. `add` are to vote, `learners` only get a copy of the log, and `remove`
-        leave. New nodes must be running and know one node of the cluster. They get the log first; the change
-        takes effect when they have it, all at once (paper §6). To replace a machine, add the new one and remove
-        the old one in the same call. To replace a lost disk, start the node with an empty directory and add its
-        id again.
+        You can call this on any node, and it is safe to retry. New nodes must be running, with a node of the
+        cluster as a seed. Once they have caught up, the whole change takes effect atomically (Raft paper §6).
 
-        The call may be repeated: what is already true stays as it is. Raises:
+        To replace a machine, add the new node and remove the old one in the same call. To replace a lost
+        disk, start the node with an empty directory and add its id again.
 
-        - ChangeRefusedError if nothing has changed, with the reason: for example, a new node did not get the
-          log within `timeout` seconds;
-        - CommitUncertainError if the outcome is not known, because the leader changed or was not reached;
-        - the common errors (see `DistributedActorSystem`).
+        Args:
+            add: Ids of the nodes that become voters.
+            remove: Ids of the nodes that leave the cluster.
+            learners: Ids of the nodes that replicate the log without voting.
+            timeout: Seconds to wait, including the time that new nodes need to catch up.
+
+        Raises:
+            ChangeRefusedError: Nothing changed, for example because a new node did not catch up in time.
+            CommitUncertainError: The outcome is unknown, because the leader changed or was unreachable.
+            ValueError: A node id is invalid or listed more than once.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         given = {"add": add, "learn": learners, "remove": remove}
         lists = {name: checked_texts(name, ids, "node ids") for name, ids in given.items()}
         every = [checked_node_id(node_id) for ids in lists.values() for node_id in ids]
-        if twice := {node_id for node_id in every if every.count(node_id) > 1}:
-            msg = f"name each node once, in one of the three lists, not {', '.join(sorted(twice))}"
+        repeated = sorted({node_id for node_id in every if every.count(node_id) > 1})
+        if repeated:
+            msg = f"duplicate node ids: {', '.join(repeated)}; name each node once, in add, remove or learners"
             raise ValueError(msg)
         await self._parts.leader_calls.call({"op": "change", **lists}, checked_seconds("timeout", timeout))
 
 
 class PersistenceMixin(ClusterSystem):
-    """The data that survives a crash."""
+    """Access to the node's data directory."""
 
     @property
     def persistence_dir(self) -> Path | None:
-        """The directory with this node's log and snapshots; None if they are only in memory."""
+        """The directory that holds this node's log and snapshots, or `None` if they are kept in memory."""
         return self._parts.node.options.directory
 
 
@@ -304,26 +342,33 @@ class LogReplicationMixin(ClusterSystem):
 
     @property
     def commit_index(self) -> int:
-        """The last log index that this node knows to be committed; 0 before the start and after the end."""
-        return self._parts.raft_host.raft.commit_index if self._parts.raft_host.raft is not None else 0
+        """The last log index that this node knows to be committed, or 0 if the node is not running."""
+        raft = self._parts.raft_host.raft
+        return raft.commit_index if raft is not None else 0
 
     @property
     def last_applied(self) -> int:
-        """The last log index that was applied here. It keeps its value after the end."""
+        """The last log index that this node has applied. It remains available after shutdown."""
         return self._parts.raft_host.applier.last_applied
 
     def set_apply_callback(self, callback: ApplyCallback) -> None:
-        """Sets the function that gets each committed command, in log order. It may be a coroutine function.
+        """Set the function that applies committed commands to your own state machine.
 
-        It gets the whole history: the restore callback gets the state of a snapshot, then this one gets each
-        command after it. After a restart this begins again. If the callback raises, the error is logged, and
-        the caller of `append_command` gets it. Types in the annotation of its parameter are allowed in
-        commands, as with `register_type`, and its package is trusted.
+        The callback sees the full history in log order, even if it is set after the node starts. On every
+        start, Casty restores the latest snapshot and replays the commands after it. If the callback raises,
+        the error is logged and reported to the caller of `append_command`.
 
-        Set it once, before or after the start; it then gets what it has missed. Setting the same function again
-        has no effect. On a node without Raft it is never called. Raises RuntimeError for a second function and
-        outside the node's event loop, TypeError for an object that cannot be called, StorageError if Raft has
-        failed here, and SystemStoppedError after the shutdown.
+        Setting the same function again has no effect. A non-member node never calls it.
+
+        Args:
+            callback: A function or coroutine function that takes one command. The types in its parameter
+                annotation are registered as with `register_type`, and its package is trusted.
+
+        Raises:
+            RuntimeError: Another callback is already set, or the call was made outside the node's event loop.
+            TypeError: `callback` is not callable.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         self._parts.node.require_not_stopped("set_apply_callback()")
         self._parts.raft_host.applier.set_apply_callback(callback)
@@ -331,37 +376,51 @@ class LogReplicationMixin(ClusterSystem):
         self._parts.raft_host.announcer.on_schema_changed()
 
     async def read_barrier(self, *, timeout: float = 5.0) -> None:
-        """Waits until this member has applied everything that was committed before this call.
+        """Wait until this member has applied everything that was committed before this call.
 
-        A read of the local state after it is linearizable: it never misses a command whose
-        `append_command` had returned, on whatever node. This costs one round trip, but no entry in the log.
-        Calls that overlap share it.
+        Reading local state afterwards is linearizable: it reflects every `append_command` that had returned
+        on any node. A barrier costs one round trip and no log entry. Concurrent calls share the round trip.
 
-        Raises NotExecutedError if no leader has answered within `timeout` seconds, ReentrancyError in a
-        callback, and otherwise the errors of `wait_ready`.
+        Args:
+            timeout: Seconds to wait.
+
+        Raises:
+            NotExecutedError: No leader answered in time.
+            ReentrancyError: The call was made from the apply callback or a snapshot callback.
+            RuntimeError: This is a non-member node.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         await self._parts.barriers.wait(checked_seconds("timeout", timeout))
 
     async def append_command(self, command: object, *, timeout: float | None = 5.0) -> bool:
-        """Appends a command to the replicated log. Waits until it is committed and applied here.
+        """Append a command to the replicated log, and wait until it is committed and applied on this node.
 
-        Returns False if the command was certainly not appended: this node is not the leader, has
-        `member=False`, or is starting. Try the leader, or try again later. Other tasks run before False is
-        returned, so a loop of retries does not block them. Commands of one caller commit in call order.
+        One caller's commands commit in call order. Every error except `CommitUncertainError` and `ApplyError`
+        means that the command was not appended.
 
-        Two errors leave the command in the log, or may do so. CommitUncertainError: it may still be committed,
-        because this node lost leadership, the disk failed, the node has shut down, or `timeout` seconds have
-        passed (None means no limit). ApplyError: it is committed, but the callback raised.
+        Args:
+            command: The serializable value to pass to every member's apply callback.
+            timeout: Seconds to wait, or `None` to wait indefinitely.
 
-        After any other error the command was certainly not appended:
+        Returns:
+            `True` on success. `False` if the command was not appended because this node is not the leader or
+            is still starting; try the leader, or retry later. The call yields to the event loop before
+            returning `False`, so a retry loop does not starve other tasks.
 
-        - OverloadedError if too many commands wait to be committed or applied, and DiskFullError;
-        - NotExecutedError if some member has replicated actors, but no apply callback;
-        - SerializationError if some member could not read the command, and MessageTooLargeError if it does not
-          fit a frame;
-        - ReentrancyError in the apply callback or a snapshot callback, because the call would wait for it;
-        - RuntimeError if this node has replicated actors, but no apply callback;
-        - the common errors (see `DistributedActorSystem`).
+        Raises:
+            CommitUncertainError: The command may still be committed. This node lost leadership, its disk
+                failed, it shut down, or the timeout expired.
+            ApplyError: The command was committed, but the apply callback raised.
+            OverloadedError: Too many commands are waiting to be committed or applied.
+            DiskFullError: The cluster is out of disk space.
+            NotExecutedError: Another member has replicated actors but no apply callback.
+            SerializationError: Some member would be unable to decode the command.
+            MessageTooLargeError: The command does not fit in a frame.
+            ReentrancyError: The call was made from the apply callback or a snapshot callback.
+            RuntimeError: This node has replicated actors but no apply callback.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         return await self._parts.raft_host.proposals.append(command, checked_timeout(timeout))
 
@@ -372,22 +431,29 @@ class ReplicatedActorsMixin(ClusterSystem):
     def replicate(
         self, name: str, actor: type[ReplicatedActor[Any]], /, *, changes: bool = False, **kwargs: Any
     ) -> None:
-        """Declares replicated actors of this class. Every member does so, before its start.
+        """Register a replicated actor type. Call this on every member before it starts.
 
-        `ref("name/key")` then reaches the one with that key, and its first message creates it with these
-        arguments. Only the leader runs them, so members may have different versions of the class (ACTOR-62).
+        `ref("name/key")` then refers to one actor of this type, which is created by its first message. Only
+        the leader runs the actors, so members may have different versions of the class (ACTOR-62).
 
-        With `changes`, the store keeps these actors in the order of their last change, for the method
-        `changes`. It does so until the name is retired, whatever later versions declare.
+        Args:
+            name: The name of the actor type, such as `"account"`.
+            actor: A subclass of `ReplicatedActor`.
+            changes: Maintain a change feed for the `changes` method. Once enabled, the feed is maintained
+                until the type is retired, even if later versions omit this option.
+            **kwargs: Arguments for the actor's constructor.
 
-        Raises ValueError for a name that is invalid or taken, TypeError for anything else than such a class and
-        for one that cannot work, and otherwise the errors of `set_apply_callback`.
+        Raises:
+            ValueError: The name is invalid or already registered.
+            TypeError: `actor` is not a valid replicated actor class.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         self._parts.node.require_not_stopped("replicate()")
-        own_name("class of replicated actors", name)
+        checked_name("replicated actor type", name)
         kind: Any = get_origin(actor) or actor
         if not (isinstance(kind, type) and issubclass(kind, ReplicatedActor)):
-            raise TypeError(f"actor must be a class of replicated actors, not {shown_value(actor)}")
+            raise TypeError(f"actor must be a subclass of ReplicatedActor, not {shown_value(actor)}")
         self._parts.types.admit_commands(cast("object", kind), message_hint(actor))
         self._parts.replicas.add(name, actor, kwargs, changes=checked_flag("changes", changes))
 
@@ -399,75 +465,112 @@ class ReplicatedActorsMixin(ClusterSystem):
         concurrency: int = 10,
         stop_timeout: float = 5.0,
     ) -> None:
-        """Works on the jobs of this class, from the start of this node to its shutdown (ACTOR-80).
+        """Run jobs of one class in the background for as long as this node is running (ACTOR-80).
 
-        `handler(job, ctx)` returns the result. It is an async function, or a plain one that runs in a thread.
-        An ApplicationError ends the job; after any other error it is repeated. At most `concurrency` attempts
-        run here at a time, and other processes may work on the same class. At a shutdown, the attempts have
-        `stop_timeout` seconds to end, and are then cancelled. Under TLS, the certificate needs the role worker
-        or member.
+        Several processes may work on the same class. With TLS, this needs a worker or member certificate.
 
-        Raises TypeError or ValueError for a wrong argument and for a second worker of one class, and otherwise
-        the errors of `set_apply_callback`.
+        Args:
+            job: The `Job` subclass to run.
+            handler: Called as `handler(job, ctx)` to compute the result. A synchronous function runs in a
+                thread. An `ApplicationError` fails the job permanently; other exceptions cause a retry.
+            concurrency: Maximum number of attempts that this worker runs at once.
+            stop_timeout: Seconds that running attempts get to finish at shutdown before they are cancelled.
+
+        Raises:
+            TypeError: An argument has the wrong type.
+            ValueError: An argument is invalid, or a worker for this class is already registered here.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         self._parts.node.require_not_stopped("worker()")
         self._parts.workers.add(job, handler, concurrency, stop_timeout)
 
     def changes[R](self, name: str, query: Query[R], *, after: str | None = None) -> AsyncGenerator[Change[R]]:
-        """Yields the answer to the query for each replicated actor of this name, and then for each that changes
-        (ACTOR-83). The members must declare them with `changes=True`.
+        """Read the change feed of an actor type: first every existing actor, then each change (ACTOR-83).
 
-        A reader gets the latest state of each actor, and may skip earlier ones. Each item has a `cursor`; pass
-        it as `after` to continue there, also in another process. `UpToDate` comes when the reader has seen one
-        committed state of all these actors, and then at least every 11 seconds. While there is no leader, it
-        waits. The query cannot ask other actors.
+        The feed delivers each actor's latest state and may skip intermediate ones. It yields `UpToDate` once
+        you have seen a consistent committed state of all the actors, and at least every 11 seconds after
+        that. While there is no leader, it waits.
 
-        Raises CursorExpiredError if the reader must begin again, ActorNotFoundError if the name has no changes,
-        ActorFailedError if the class does not take the query, and TypeError or ValueError for a wrong argument.
+        Args:
+            name: An actor type that the members registered with `changes=True`.
+            query: The query to run on each changed actor. Its handler cannot ask other actors.
+            after: The `cursor` of an earlier item to resume from, which may come from another process.
+
+        Yields:
+            `Changed`, `Deleted`, `QueryFailed` and `UpToDate` items.
+
+        Raises:
+            CursorExpiredError: The cursor is no longer valid. Start again without `after`.
+            ActorNotFoundError: The actor type has no change feed.
+            ActorFailedError: The actor class does not accept the query.
         """
         return read_changes(self._parts.replica_client, checked_keys(name, "")[0], query, after)
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> AsyncGenerator[str]:
-        """Yields the keys of the replicated actors with this name that begin with `prefix`, in order.
+        """List the keys of an actor type, fetching one page at a time. You can call this on any node.
 
-        You may call this on any node. It misses no actor that exists from the call to the end of the iteration.
-        It reads a page at a time, and raises NotExecutedError if no leader answers within `timeout` seconds.
-        Raises the common errors, too (see `DistributedActorSystem`).
+        Args:
+            name: The actor type, as passed to `replicate`.
+            prefix: Only list keys that start with this string.
+            timeout: Seconds to wait for each page.
+
+        Yields:
+            The keys in sorted order. Every actor that exists throughout the iteration is included.
+
+        Raises:
+            NotExecutedError: No leader answered in time.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         return self._parts.replica_client.keys(*checked_keys(name, prefix), checked_seconds("timeout", timeout))
 
     def retire(self, name: str) -> None:
-        """Deletes the replicated actors that earlier versions of your program had under this name.
+        """Delete all actors of a type that your application no longer uses.
 
-        Call it instead of `replicate`. The actors are deleted when no member has their class. Raises ValueError
-        for a name that is invalid or that `replicate` got, and otherwise the errors of `set_apply_callback`.
+        Call this in place of `replicate`. The actors are deleted once no member registers their class.
+
+        Args:
+            name: The name that earlier versions passed to `replicate`.
+
+        Raises:
+            ValueError: The name is invalid, or was also passed to `replicate`.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         self._parts.node.require_not_stopped("retire()")
-        self._parts.replicas.retire(own_name("class of replicated actors", name))
+        self._parts.replicas.retire(checked_name("replicated actor type", name))
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None
     ) -> AbstractAsyncContextManager[Lease]:
-        """A lease on a name, for an `async with` block: at most one node of the cluster holds it at a time.
+        """Hold a cluster-wide lock for the duration of an `async with` block.
 
-        The block begins when this node gets the lease, and its end gives the lease back. Meanwhile the lease is
-        renewed. If that fails for three quarters of `duration` seconds, for example because the majority cannot
-        be reached, the block is cancelled. It then has the last quarter to clean up, and raises LeaseLostError.
-        If a holder dies, another node gets the lease at most 1.25 times `duration` later, and the time of two
-        commits. The duration is from 0.1 to 3,600 seconds.
+        The lease is acquired on entry, renewed in the background and released on exit. If renewal fails for
+        three quarters of `duration`, the block is cancelled and has the last quarter to clean up. If the holder
+        crashes, another node gets the lease within 1.25 times `duration`, plus the time for two commits.
 
-        Code that blocks the event loop cannot be cancelled. It checks `lease.is_held`, or passes `lease.token`
-        on to what it changes. The block raises:
+        Code that blocks the event loop cannot be cancelled. It should check `lease.is_held`, or pass
+        `lease.token` to other systems as a fencing token.
 
-        - TimeoutError if this node does not get the lease within `timeout` seconds; None means no limit;
-        - LeaseLostError, as above;
-        - NotExecutedError if the cluster grants no lease now, and CommitUncertainError if the outcome is lost;
-        - the common errors (see `DistributedActorSystem`).
+        Args:
+            name: The name of the lease. Each name has at most one holder at a time.
+            duration: Seconds until the lease expires unless it is renewed, from 0.1 to 3,600.
+            timeout: Seconds to wait for the lease, or `None` to wait indefinitely.
 
-        Raises TypeError or ValueError for an invalid argument.
+        Returns:
+            A context manager that yields the `Lease`.
+
+        Raises:
+            TimeoutError: The lease was not acquired in time.
+            NotExecutedError: The cluster cannot grant leases at the moment.
+            CommitUncertainError: It is unknown whether the lease was granted.
+            LeaseLostError: The lease could not be renewed, so the block was cancelled.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         return self._parts.leases.hold(
-            own_name("lease", name), checked_duration(duration), checked_timeout(timeout)
+            checked_name("lease", name), checked_duration(duration), checked_timeout(timeout)
         )
 
     async def singleton[T](
@@ -478,25 +581,34 @@ class ReplicatedActorsMixin(ClusterSystem):
         duration: float = 10.0,
         supervision: Supervision | None = None,
     ) -> ActorRef[T]:
-        """Runs one actor for the whole cluster. Call this on every node that may run it, also before the start.
+        """Run a single instance of an ordinary actor across the cluster, with automatic failover.
 
-        One of these nodes gets a lease, calls `make(lease)` and spawns the actor under this name. When the
-        actor has ended or its node is shut down, the next node does so at once. After a crash or when the node
-        is cut off, that takes at most 1.25 times `duration` seconds; the old actor is stopped before.
-        `supervision` is that of `spawn`: it decides first when the actor fails.
+        Call this on every node that may host the actor, before or after the node starts. One node acquires a
+        lease and spawns the actor. If the actor stops or its node shuts down, another node takes over at
+        once. After a crash or partition, failover takes at most 1.25 times `duration`, and the old instance
+        is stopped first.
 
-        The ref works on this node, whichever node runs the actor. `ask` waits while none does, up to its
-        timeout, and then raises ActorNotFoundError; a message that was sent is a dead letter. Other nodes use
-        `lookup`.
+        Args:
+            name: The actor's name. Other nodes can find it with `lookup`.
+            make: A function that receives the `Lease` and returns a new actor instance.
+            duration: The lease duration in seconds, from 0.1 to 3,600.
+            supervision: How to handle the actor's failures locally, as in `spawn`.
 
-        Raises NameTakenError for a second call on this node or if another actor here has the name, TypeError or
-        ValueError for an invalid argument, StorageError and SystemStoppedError as `lease`, and RuntimeError
-        with `member=False`.
+        Returns:
+            A ref for use on this node, which follows the actor wherever it runs. While no instance is
+            running, `send` produces a dead letter, and `ask` waits until its timeout and then raises
+            `ActorNotFoundError`.
+
+        Raises:
+            NameTakenError: This node already has a singleton or another actor with this name.
+            RuntimeError: This is a non-member node.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         strategy = checked_strategy(supervision) if supervision is not None else None
         checked_callable("make", make)
         return await self._parts.singletons.add(
-            own_name("singleton", name), make, checked_duration(duration), strategy
+            checked_name("singleton", name), make, checked_duration(duration), strategy
         )
 
 
@@ -506,19 +618,22 @@ class SnapshotMixin(ClusterSystem):
     def set_snapshot_callbacks(
         self, create: CreateSnapshot, restore: RestoreSnapshot, *, chunks: bool = False
     ) -> None:
-        """Sets the functions that save the callback's state as bytes and load it again. Each may be async.
+        """Set the functions that save and restore the apply callback's state. Both may be async.
 
-        `create` is called between two commands and returns the bytes. If that takes long, it should copy the
-        state and return a function that makes the bytes of the copy: this function runs in another thread,
-        while commands continue.
+        Args:
+            create: Called between two commands; returns the state as bytes. If serializing is slow, copy the
+                state and return a function that serializes the copy, which runs in a thread. If the state
+                does not fit in memory, return an iterator of bytes. Its first chunk is read before the next
+                command and the rest in a thread, so open a stable view, such as a read transaction, first.
+            restore: Replaces the state with a snapshot's bytes. If it raises, Raft stops on this node,
+                because there is no valid state to apply commands to.
+            chunks: Pass `restore` an iterator of bytes. It then runs in a thread and must not be async.
 
-        For a state that is larger than the memory, `create` returns an iterator of bytes. Its first chunk is
-        taken before the next command, the others in another thread. So open a view that later commands do not
-        change, such as a read transaction, before the first chunk. With `chunks=True`, `restore` gets an
-        iterator of bytes, too. It then runs in another thread, and is not async.
-
-        If `restore` raises, Raft ends on this node, because there is no valid state to apply commands to. Both
-        are set once, and raise the same errors as `set_apply_callback`.
+        Raises:
+            RuntimeError: Other callbacks are already set, or the call was made outside the node's event loop.
+            TypeError: `create` or `restore` is not callable.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         self._parts.node.require_not_stopped("set_snapshot_callbacks()")
         self._parts.raft_host.applier.set_snapshot_callbacks(
@@ -526,23 +641,28 @@ class SnapshotMixin(ClusterSystem):
         )
 
     async def create_snapshot(self) -> bool:
-        """Saves the replicated state between two commands, and drops the log entries before it.
+        """Take a snapshot of the replicated state and compact the log.
 
-        Any member may do this. If the node is still starting, the call waits for the start. Returns False if
-        nothing was applied since the last snapshot. Raises:
+        You can call this on any member, even while it is starting. An exception from the `create` callback
+        propagates to the caller.
 
-        - the exception of the callback, TypeError if it returns no bytes, and ValueError if it returns more
-          than the members accept;
-        - OSError if the disk cannot store the snapshot; the log is unchanged and Raft continues;
-        - ReentrancyError in the apply callback or a snapshot callback;
-        - RuntimeError without callbacks or on a node with `member=False`, and the common errors (see
-          `DistributedActorSystem`).
+        Returns:
+            `False` if nothing has been applied since the last snapshot, otherwise `True`.
+
+        Raises:
+            TypeError: The callback did not return bytes.
+            ValueError: The snapshot is larger than the members accept.
+            OSError: The snapshot could not be written. The log is unchanged and Raft keeps running.
+            ReentrancyError: The call was made from the apply callback or a snapshot callback.
+            RuntimeError: The snapshot callbacks are missing, or this is a non-member node.
+            StorageError: Raft has failed on this node.
+            SystemStoppedError: The node has shut down.
         """
         return await self._parts.raft_host.create_snapshot()
 
 
 def _parameter_types(callback: ApplyCallback) -> tuple[Any, ...]:
-    """The types in the callback's annotations, as far as they can be resolved."""
+    """Return the callback's parameter annotations, or an empty tuple if they cannot be resolved."""
     try:
         hints = typing.get_type_hints(callback if inspect.isroutine(callback) else type(callback).__call__)
         return tuple(hints[name] for name in inspect.signature(callback).parameters if name in hints)

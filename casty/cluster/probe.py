@@ -1,4 +1,4 @@
-"""`Probe` says whether one node is live and ready. It never judges the other nodes."""
+"""Liveness and readiness of the local node, independent of the health of other nodes."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from casty.replicated.upgrades.compatibility_check import CompatibilityCheck
 from casty.runtime.host import running_loop
 
 BEHIND_TICKS: Final = 3
-"""A member catches up if it has not applied what the leader had committed so many ticks ago."""
+"""A member is lagging if it has not applied what the leader had committed this many ticks ago."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeHealth:
-    """The answer of `DistributedActorSystem.health`."""
+    """A node's liveness and readiness, as returned by `DistributedActorSystem.health`."""
 
     is_live: bool
-    """False if only a restart helps: Raft has ended on this node, or the node has shut down."""
+    """`False` if the node needs a restart, because Raft has failed on it or it has shut down."""
     is_ready: bool
-    """Whether it should get requests. Losing other nodes, or the leader, does not change this."""
+    """Whether the node should receive traffic. Losing the leader or other nodes does not affect this."""
     reason: str = ""
-    """Why it is not ready; empty if it is."""
+    """Why the node is not ready, or an empty string if it is ready."""
 
 
 class Probe:
@@ -34,11 +34,10 @@ class Probe:
         self._check = check
         self._host = host
         self._commits: deque[Index] = deque(maxlen=BEHIND_TICKS)
-        """One for each tick with a leader. Empty until this member has committed an entry of a leader's
-        term."""
-        host.node.on_tick(self._note_commit)
+        """The leader's commit index at recent ticks. Empty until an entry of a leader's term is committed."""
+        host.node.on_tick(self._record_commit)
 
-    def _note_commit(self) -> None:
+    def _record_commit(self) -> None:
         raft = self._host.raft
         if raft is None or raft.leader is None:
             return
@@ -46,30 +45,31 @@ class Probe:
             self._commits.append(raft.leader_commit)
 
     def health(self) -> NodeHealth:
-        """Any thread may call this."""
+        """Return the node's current health. Thread-safe."""
         node = self._host.node
         if node.failure.error is not None:
-            return NodeHealth(False, False, f"Raft has ended on it: {node.failure.error}")
+            return NodeHealth(False, False, f"Raft has stopped on this node: {node.failure.error}")
         if node.registry.is_closed:
-            return NodeHealth(not node.is_ending, False, "it shuts down")
+            return NodeHealth(not node.is_ending, False, "it is shutting down")
         if not node.start_finished.is_set():
             return NodeHealth(True, False, "it has not started yet")
         if not self._commits and running_loop() is node.loop:
-            self._note_commit()  # so that it is ready as soon as `wait_ready` has returned
-        reason = self._obstacle()
+            self._record_commit()  # so that it is ready as soon as `wait_ready` has returned
+        reason = self._not_ready_reason()
         return NodeHealth(True, reason is None, reason or "")
 
-    def _obstacle(self) -> str | None:
-        host, raft = self._host, self._host.raft
+    def _not_ready_reason(self) -> str | None:
+        host = self._host
+        raft = self._host.raft
         if raft is None:
-            return None  # it takes no part in Raft
+            return None  # A non-member node has no log to catch up with.
         if raft.configuration is None or raft.me not in raft.configuration.servers:
-            return "it is no member of a cluster"
+            return "it is not a member of a cluster"
         if host.health.blocked_reason:
-            return f"it is impaired: {host.health.blocked_reason}"
+            return f"it cannot apply the log: {host.health.blocked_reason}"
         if not self._commits:
-            return "it has not caught up with a leader since its start"
+            return "it has not caught up with a leader since it started"
         applied = host.applier.last_applied if host.applier.is_active else host.applier.in_store.value
         if applied < self._commits[0]:
-            return f"it catches up: {raft.leader_commit - applied:,} entries are not applied yet"
+            return f"it is catching up: {raft.leader_commit - applied:,} entries are not applied yet"
         return self._check.not_ready_reason or None

@@ -1,8 +1,7 @@
-"""`Singletons`: actors of which the whole cluster runs one at a time, on a node that holds the lease for it.
+"""Cluster singletons: actors that run on one node at a time, guarded by a lease.
 
-Every node that may run the actor waits for the lease. The one that gets it spawns the actor, and stops it
-before the lease ends. When the actor has ended for another reason, the node gives the lease back, so that the
-next node spawns one at once.
+Every candidate node waits for the lease. The holder spawns the actor and stops it before the lease expires. If
+the actor stops for another reason, the node releases the lease so that another node can take over at once.
 """
 
 from __future__ import annotations
@@ -37,23 +36,23 @@ from casty.runtime.cell import Cell
 logger = logger_of(__name__)
 
 CANCELS: Final = 32
-"""How often an actor is cancelled that does not stop: each time after a quarter of the rest of its lease.
+"""Maximum number of times to cancel an actor that does not stop, each after a quarter of the remaining lease.
 
-One is needed for each generation of its descendants, because a parent's `on_stop` begins after theirs."""
+Each level of descendants needs one cancellation, because a parent's `on_stop` runs after its children's."""
 
 CANCEL_SECONDS_MIN: Final = 0.001
 
 LATE_SECONDS: Final = 0.1
-"""After the end of the lease, until the log says that the actor still runs."""
+"""Grace period after the lease expires, before logging that the actor is still running."""
 
 PAUSE_SECONDS: Final = 0.1
-"""Until an ask looks again for an actor that does not run yet."""
+"""Polling interval of an ask that is waiting for the actor to start."""
 
 LEASE_PREFIX = "$singleton/"
 
 
 class SingletonRef[M](ActorRef[M]):
-    """A ref that follows the actor from node to node. It works on nodes that have the log."""
+    """A ref that follows a singleton from node to node. It only works on members."""
 
     __slots__ = ("_singletons",)
 
@@ -63,7 +62,7 @@ class SingletonRef[M](ActorRef[M]):
 
     @property
     def node_id(self) -> str | None:
-        """The node that runs the actor, as far as this node knows; this node if there is none."""
+        """The id of the node that holds the singleton's lease, or of the local node if none does."""
         return self._singletons.node_of(self.address)
 
     @property
@@ -81,7 +80,7 @@ class SingletonRef[M](ActorRef[M]):
         return await self._singletons.ask(self.address, msg, timeout)
 
     async def terminated(self) -> Terminated:
-        """Waits until the actor has ended on the node that runs it now."""
+        """Wait until the current instance of the singleton has stopped."""
         target = self._singletons.target(self.address)
         if target is None:
             await asyncio.sleep(0)  # so that a loop of calls does not block the event loop
@@ -90,7 +89,7 @@ class SingletonRef[M](ActorRef[M]):
 
 
 class Singletons:
-    """The singletons that this node may run, and the way to those that others run."""
+    """Runs this node's singletons, and routes messages to whichever node currently hosts each one."""
 
     def __init__(self, node: Node, remote: RemoteMessaging, leases: LeaseClient, held: LeaseExpiry) -> None:
         self._node = node
@@ -99,11 +98,12 @@ class Singletons:
         self._held = held
         self._names: set[str] = set()
         self._early: list[Callable[[], Coroutine[Any, Any, None]]] | None = []
-        """What runs the singletons that were added before the start; None after it."""
+        """Singletons waiting for the node to start, or None once it has started."""
 
     def start(self) -> None:
-        """Begins to wait for the leases of the singletons that were added before."""
-        early, self._early = self._early or [], None
+        """Start competing for the leases of the singletons that were added before startup."""
+        early = self._early or []
+        self._early = None
         for run in early:
             self._node.create_task(run())
 
@@ -114,18 +114,17 @@ class Singletons:
         duration: float,
         supervision: Supervision | None,
     ) -> ActorRef[Any]:
-        """Lets this node run the actor when it gets the lease. Raises NameTakenError for a second call, or if
-        another actor has the name."""
+        """Make this node a candidate to host a singleton. Raise NameTakenError if the name is in use."""
         if not self._node.options.member:
             raise RuntimeError(
-                "singleton() needs a node that has the log. Start this one without member=False; with "
-                "join_only=True and change_members(learners=[...]) it gets the log, but does not vote"
+                "singleton() cannot be used with member=False. To replicate the log without voting, start "
+                "this node with join_only=True and add it with change_members(learners=[...])"
             )
         self._node.require_not_stopped("singleton()")
         if name in self._names:
-            raise NameTakenError(f"singleton({name!r}, ...) was called on this node before")
+            raise NameTakenError(f"singleton({name!r}, ...) was already called on this node; reuse its ref")
         if self._node.registry.find(name) is not None:  # it would get messages for the singleton
-            raise NameTakenError(f"singleton({name!r}, ...) needs the name of an actor that lives on this node")
+            raise NameTakenError(f"singleton({name!r}, ...) clashes with an actor on this node; rename one")
         self._names.add(name)
         run = partial(self._run, name, make, duration, supervision)
         if self._early is None:
@@ -155,14 +154,14 @@ class Singletons:
             except (StorageError, SystemStoppedError):
                 return
             except CastyError as error:
-                text = "node %s did not get singleton %s: %s"
+                text = "node %s could not acquire the lease for singleton %s: %s"
                 logger.warning(text, self._node.known_as, name, error, extra={"actor": name})
-            await asyncio.sleep(duration)  # the actor has ended here, so another node goes first
+            await asyncio.sleep(duration)  # Give another node the chance to take over.
 
     async def _serve(
         self, name: str, make: Callable[[], Actor[Any]], lease: Lease, supervision: Supervision | None
     ) -> None:
-        """Runs the actor until it ends or the lease is lost, which may also happen while it starts."""
+        """Run the actor until it stops or the lease is lost, which can happen even while it is starting."""
         try:
             cell = self._node.registry.admit(make, (), name, supervision, {}, None)
         except SystemStoppedError:
@@ -184,7 +183,7 @@ class Singletons:
         except ActorStartError as error:
             self._log_failed_start(name, error)
         else:
-            text = "node %s runs singleton %s (token %d)"
+            text = "node %s started singleton %s (token %d)"
             logger.info(text, self._node.known_as, name, lease.token, extra={"actor": name})
 
     def _log_failed_start(self, name: str, error: Exception) -> None:
@@ -192,9 +191,9 @@ class Singletons:
         logger.error(text, name, self._node.known_as, text_of(error), extra={"actor": name})
 
     async def _stop(self, cell: Cell, lease: Lease) -> None:
-        """Stops the actor before the lease ends. If it has ended, because this process was stopped, at once.
+        """Stop the actor before its lease expires, or immediately if it has already expired.
 
-        Returns only when the actor has stopped, because the lease is given back then.
+        The caller releases the lease next, so this must not return until the actor has stopped.
         """
         cell.kill()
         stopped = asyncio.ensure_future(cell.wait_stopped())
@@ -204,11 +203,12 @@ class Singletons:
                 return
             for relative in cell.subtree():
                 if relative.task is not None:
-                    relative.task.cancel()  # it cleans up in `receive` or in `on_stop`
+                    relative.task.cancel()  # Interrupt slow cleanup in `receive` or `on_stop`.
         await asyncio.wait([stopped], timeout=lease.seconds_left + LATE_SECONDS)
         if not stopped.done():
             text = (
-                "singleton %s cannot be stopped on node %s, and its lease has ended: another node may run one"
+                "singleton %s cannot be stopped on node %s, and its lease has expired: "
+                "another node may start a second instance"
             )
             logger.error(text, cell.ref.address, self._node.known_as, extra={"actor": cell.ref.address})
         await stopped
@@ -216,17 +216,17 @@ class Singletons:
     # ------------------------------------------------------------------------------------------------- messages
 
     def node_of(self, name: str) -> str | None:
-        """The node that has the lease; this node if there is none."""
+        """Return the id of the node that holds the singleton's lease, or of this node if none does."""
         grant = self._held.grants.get(_lease_of(name))
         return self._node.known_as if grant is None else grant.holder
 
     def token_of(self, name: str) -> int | None:
-        """The token of the lease, which is another one for each actor; None if no node has the lease."""
+        """Return the fencing token of the singleton's current instance, or None if its lease is free."""
         grant = self._held.grants.get(_lease_of(name))
         return None if grant is None else grant.token
 
     def target(self, name: str) -> ActorRef[Any] | None:
-        """The ref of the actor on its present node; None if this node cannot reach one."""
+        """Return a direct ref to the singleton's current instance, or None if none is reachable."""
         self._node.registry.check_loop()
         grant = self._held.grants.get(_lease_of(name))
         if grant is None:
@@ -238,17 +238,16 @@ class Singletons:
         return cell.ref if cell is not None and cell.is_open else None
 
     async def send(self, name: str, message: object) -> None:
-        """Sends a message to the actor. If this node cannot reach one, the message is a dead letter."""
+        """Send a message to the singleton, or record a dead letter if it is unreachable."""
         target = self.target(name)
         if target is not None:
             await target.send(message)
         else:
-            letter = DeadLetter(message, name, self._node.known_as, f"no node runs singleton {name}")
+            letter = DeadLetter(message, name, self._node.known_as, f"no node is running singleton {name}")
             self._node.registry.dead_letters.add(letter)
 
     async def ask(self, name: str, message: Any, timeout: float | None) -> Any:
-        """Waits for the actor if none runs. Raises ActorNotFoundError if there is none in time, and the errors
-        of `ActorRef.ask`."""
+        """Ask the singleton, waiting for it to start. Raise ActorNotFoundError if it does not start in time."""
         if not self._node.is_started:
             await self._node.require_running("ask() of a singleton")
         loop = self._node.loop
@@ -260,15 +259,16 @@ class Singletons:
                 text = f"singleton {name} cannot be found any more: {error}"
                 raise ActorStoppedError(text).with_effect("no") from None
             left = None if deadline is None else max(0.0, deadline - loop.time())
-            change, target = self._held.next_change(_lease_of(name)), self.target(name)
+            change = self._held.next_change(_lease_of(name))
+            target = self.target(name)
             if target is not None:
                 try:
                     return await target.ask(message, timeout=left)
                 except ActorNotFoundError:
-                    pass  # it starts there, or has just ended
+                    pass  # The actor is still starting, or has just stopped.
             if left == 0.0:
                 raise ActorNotFoundError(
-                    f"no node runs singleton {name} after {timeout:g} s; "
+                    f"no node is running singleton {name} after {timeout:g} s; "
                     f"the message was not handled ({type(message).__qualname__})"
                 )
             await asyncio.wait([change], timeout=PAUSE_SECONDS if left is None else min(left, PAUSE_SECONDS))

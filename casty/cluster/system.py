@@ -1,4 +1,4 @@
-"""`DistributedActorSystem`, a node of a cluster: its options, its start and its end."""
+"""`DistributedActorSystem`: the options, startup and shutdown of a cluster node."""
 
 from __future__ import annotations
 
@@ -56,61 +56,79 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     ReplicatedActorsMixin,
     SnapshotMixin,
 ):
-    """An actor system that is one node of a cluster.
+    """An actor system that runs as one node of a cluster.
 
-    - `host` is the address to listen on. An empty one means all interfaces.
-    - `port` is the port to listen on. With 0, the operating system chooses one. With None, the node
-      accepts no connections, and must be the only member of its cluster (see `casty.embedded`).
-    - `seeds` are addresses of other nodes, such as `"10.0.0.1:8001"`. The node learns the rest from them.
-    - `expected_cluster_size` is the number of members that form the cluster; give all of them the same number.
-    - `node_id` names this node permanently. Without it, the node uses the name in its `persistence_dir`, else
-      the address it listens on.
-    - `persistence_dir` holds the log. Without it everything is in memory, and the cluster is lost if a majority
-      of its members is lost.
-    - `advertise` is the address that other nodes get, if it differs from the one listened on.
-    - `cluster` is the name of the cluster. Nodes with different names refuse each other.
-    - `member=False` makes a node that hosts and asks actors, but takes no part in Raft.
-    - `join_only=True` makes a member that waits until `change_members` adds it to a cluster. Give it to nodes
-      that come later. Otherwise new nodes that reach each other, but no member, could form another cluster. On
-      a node that has joined, it has no effect.
-    - `max_frame_size` limits a message or command, in bytes. It should be the same on all nodes: a node closes
-      a connection that brings more.
-    - `tls` demands certificates from both sides.
-    - `trusted_modules` lists the packages whose dataclasses may arrive in messages. None means those of the
-      types that this node registered, spawned actors with, or sent.
-    - `heartbeat_interval` is the time between two heartbeats of the leader, in seconds.
-    - `election_timeout` is in seconds. A member that hears no leader for one to two times this starts an
-      election.
-    - `transaction_timeout` interrupts a message or a query of a replicated actor after so many seconds, but not
-      before 0.2 (ACTOR-85). None means half of `election_timeout`. 0 is for debuggers: it turns off the
-      time limit and the watchdog, and no message is blamed if the process dies.
-    - `snapshot_every` compacts the log by itself after at most so many entries, or after 64 MiB of commands, or
-      as many as the last snapshot had if that is more. An apply callback needs snapshot callbacks for
-      this. None means never.
-    - `kept_entries` is how many entries stay in the log behind a snapshot, for nodes that lack only a few.
-    - `max_store_size` limits the memory of all replicated actors, in bytes. Beyond it, a message that adds data
-      raises StoreFullError. None means a quarter of the container's or the machine's memory.
-    - `erase_every` lets the leader remove deleted data from the disks of all members every so many seconds, as
-      `casty erase` does. None means never. Give all members the same value.
-    - `replace_lost_disks` lets a leader by itself replace a member that comes back with an empty directory.
-      Otherwise `change_members` does that. Without directories the cluster always does it.
-    - `accept_unreadable` makes a member ready although its code cannot read all replicated actors (ACTOR-96).
-      It is for an urgent rollback.
-    - `scrub_rate` is how many bytes a second of the stored data are verified; None means never.
-    - `skip_entries` names log entries that no member can read and that are not applied. The StorageError of
-      each entry gives its name, such as `"4711:3:9a0b1c2d"`. Give all members the same names.
+    Start it with `async with` or `serve`. You can spawn actors before that, but methods that use the log
+    raise `RuntimeError` until the node is started.
 
-    Other keywords are those of `ActorSystem`. Relative paths start at the working directory of this call; `~`
-    is the home directory.
+    The system is bound to the event loop that first uses it. Calls from another loop or thread raise
+    `RuntimeError`, but properties can be read from any thread. Invalid arguments raise `TypeError` or
+    `ValueError`. Relative paths are resolved at construction, and `~` is expanded.
 
-    Actors may be spawned before the start. The first use binds the system to the running event loop; calls from
-    another loop or thread raise RuntimeError. Any thread may read the properties.
+    Args:
+        host: The interface to listen on. An empty string means all interfaces.
+        port: The TCP port to listen on; 0 picks a free one. With `None`, the node accepts no connections and
+            must be the only member of its cluster (see `casty.embedded`).
+        seeds: Addresses of other nodes, such as `["10.0.0.1:8001"]`. The node discovers the rest from them.
+        expected_cluster_size: The number of members that initially form the cluster. Use the same value on
+            all of them.
+        node_id: The node's permanent name. Defaults to the id stored in `persistence_dir`, or else to the
+            listening address.
+        persistence_dir: The data directory for the log and snapshots. With `None`, everything is kept in
+            memory, and losing a majority of the members loses the cluster.
+        advertise: The address that other nodes should connect to, if it differs from the listening address.
+        cluster: The cluster's name. Nodes with different names reject each other.
+        member: With `False`, this is a non-member node: it hosts and calls actors, but takes no part in Raft.
+        join_only: Never form a new cluster; wait to be added with `change_members`. Set this on nodes that
+            you add later, which could otherwise form a second cluster if they only reach each other. It has
+            no effect once the node has joined.
+        tls: Certificates for mutual TLS (mTLS) on all connections between nodes and with clients.
+        trusted_modules: Packages whose dataclasses may be decoded from messages. `None` trusts the packages
+            of the types that this node has registered, spawned actors with, or sent.
+        max_frame_size: Maximum size of a message or command, in bytes. Use the same value on all nodes,
+            because a node closes a connection that exceeds its limit.
+        heartbeat_interval: Seconds between the leader's heartbeats.
+        election_timeout: A member starts an election when it has not heard from a leader for one to two
+            times this many seconds.
+        transaction_timeout: Seconds after which a replicated actor's handler is interrupted, but never less
+            than 0.2 (ACTOR-85). `None` means half of `election_timeout`. Use 0 with a debugger: it disables
+            the time limit, the watchdog and the quarantine of messages that crash the process.
+        snapshot_every: Maximum number of log entries between automatic snapshots; `None` disables them. A
+            snapshot is also taken after 64 MiB of commands, or the size of the last snapshot if that is
+            larger. If you set an apply callback, this requires snapshot callbacks.
+        kept_entries: The number of log entries to retain behind a snapshot, so that a slightly lagging
+            follower can catch up without downloading it.
+        max_store_size: Memory limit for all replicated actors, in bytes. Above it, messages that add data
+            raise `StoreFullError`. `None` means a quarter of the container's or machine's memory.
+        erase_every: Seconds between automatic runs of `casty erase`, which removes deleted data from every
+            member's disk; `None` disables them. Use the same value on all members.
+        replace_lost_disks: Automatically readmit a member that returns with an empty data directory, without
+            a call to `change_members`. In-memory clusters always do this.
+        accept_unreadable: Report this member as ready even if its application version cannot read all
+            replicated actors (ACTOR-96). Intended for urgent rollbacks.
+        scrub_rate: Bytes per second at which stored data is verified in the background; `None` disables this.
+        skip_entries: Log entries to skip because no member can decode them. Copy each name, such as
+            `"4711:3:9a0b1c2d"`, from the entry's `StorageError`. Use the same list on all members.
+        **local_options: The keyword arguments of `ActorSystem`.
 
-    Raises TypeError and ValueError for invalid options, and for options that contradict each other.
+    Raises:
+        TypeError: An option has the wrong type.
+        ValueError: An option is invalid, or conflicts with another.
 
-    The methods that use the log have these common errors. TypeError or ValueError for an invalid argument, and
-    RuntimeError before the start or outside the node's event loop, are the caller's fault. StorageError means
-    that Raft has failed on this node, and SystemStoppedError that the node has shut down.
+    Example:
+        >>> import asyncio
+        >>> import casty
+        >>> class Greeter(casty.ReplicatedActor[str]):
+        ...     async def receive(self, msg, ctx):
+        ...         ctx.reply(f"Hello, {msg}!")
+        >>> async def main():
+        ...     system = casty.DistributedActorSystem("127.0.0.1", 0, expected_cluster_size=1)
+        ...     system.replicate("greeter", Greeter)
+        ...     async with system:
+        ...         await system.wait_ready()
+        ...         return await system.ref("greeter/en", Greeter).ask("world")
+        >>> asyncio.run(main())
+        'Hello, world!'
     """
 
     def __init__(
@@ -143,7 +161,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         **local_options: Any,
     ) -> None:
         super().__init__(**local_options)
-        # Refs outlive a process. So the next process must not give the same numbers to other actors.
+        # Remote refs can outlive this process, so a restart must not reuse actor numbers.
         self._registry.number_actors_from(platform.current().random.getrandbits(48))
         options = NodeOptions(
             listen=listen_address(host, 0 if port is None else port),
@@ -170,9 +188,9 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             random_seed=platform.current().seed,
             skip_entries=tuple(checked_texts("skip_entries", skip_entries, "names")),
         )
-        trusted = (
-            checked_texts("trusted_modules", trusted_modules, "names") if trusted_modules is not None else None
-        )
+        trusted = None
+        if trusted_modules is not None:
+            trusted = checked_texts("trusted_modules", trusted_modules, "names")
         self._parts = Parts(options, self._registry, new_registry(trusted), checked_tls(tls))
         self._parts.node.failure.listen(self._on_failure)
         self._http: list[HttpPort] = []
@@ -181,16 +199,19 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     """The node id for a new data directory if the user gives none. None derives it from the address."""
     _scope: CancelScope | None = None
     _ended: asyncio.Future[None] | None = None
-    """Set by `serve`, which waits for it."""
+    """The future that `serve` waits on until the node shuts down or fails."""
 
     # ------------------------------------------------------------------------------------ starting, serving
 
     async def serve(self) -> None:
-        """Starts the node and runs it until `shutdown()`.
+        """Start the node and run it until `shutdown` is called.
 
-        Raises OSError if it cannot listen, UnusableStorageError if it cannot use its data directory,
-        StorageError if the disk fails later, SystemStoppedError if it is shut down before it has started, and
-        RuntimeError if it was started before or belongs to another event loop.
+        Raises:
+            OSError: The node could not listen on its port.
+            UnusableStorageError: The data directory cannot be used.
+            StorageError: The disk failed while the node was running.
+            SystemStoppedError: The node was shut down before it finished starting.
+            RuntimeError: The node was already started, or is bound to another event loop.
         """
         await self._start()
         self._ended = self._parts.node.loop.create_future()
@@ -202,10 +223,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             raise self._parts.node.failure.error
 
     async def __aenter__(self) -> Self:
-        """Starts the node. On return it listens, and connects to the others in the background.
-
-        Raises the same errors as `serve`.
-        """
+        """Start the node like `serve`, but return once it is listening. It finds peers in the background."""
         await self._start()
         self._scope = CancelScope()
         return self
@@ -235,11 +253,11 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
                 raise node.failure.error
         except BaseException:
             await self.shutdown()
-            await self._disconnect()  # a shutdown during the start has not seen what the start made later
+            await self._disconnect()  # A concurrent shutdown may have missed components started after it.
             raise
         finally:
             node.start_finished.set()
-            with suppress(ValueError):  # a task that is destroyed ends in another context
+            with suppress(ValueError):  # A garbage-collected task is finalized in another context.
                 current_node.reset(token)
 
     def _require_open(self) -> None:
@@ -248,19 +266,19 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             raise SystemStoppedError(msg)
 
     def _on_failure(self, error: StorageError) -> None:
-        """Ends Raft on this node: all open calls get the error."""
+        """Stop Raft after a storage failure, and interrupt `serve` or the `async with` block."""
         cause = error.__cause__
-        bug = None if isinstance(cause, OSError) else cause  # an error of the disk needs no traceback
-        text = "Raft has ended on node %s: %s"
+        bug = None if isinstance(cause, OSError) else cause  # Disk errors need no traceback.
+        text = "Raft has stopped on node %s: %s"
         logger.error(text, self.node_id, error, exc_info=for_log(bug), extra={"node": self.node_id})
-        self._parts.end_raft(error)
+        self._parts.stop_raft(error)
         if self._scope is not None:
             self._scope.interrupt()
         if self._ended is not None and not self._ended.done():
             self._ended.set_result(None)
 
     def _admitted(self, kind: Any) -> None:
-        """Allows the messages of a spawned actor from other nodes, and trusts its package (VALUE-2)."""
+        """Register a spawned actor's message types and trust its package (VALUE-2)."""
         cls = get_origin(kind) or kind
         self._parts.types.trust(cls)
         self._parts.types.admit(message_hint(kind))
@@ -268,12 +286,14 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     # -------------------------------------------------------------------------------------------- monitoring
 
     def health(self) -> NodeHealth:
-        """Whether this node is live, and whether it is ready for requests. Any thread may call this, at any
-        time.
+        """Report this node's liveness and readiness. You can call this from any thread, at any time.
 
-        A member is not ready until it has caught up with a leader, while it is some seconds behind, while it is
-        impaired, and from the start of its shutdown. With new code, it is not ready until it has checked that
-        it can read the store (ACTOR-96). It stays ready if other nodes, or the leader, are lost.
+        A member becomes ready once it has caught up with a leader and, after an upgrade, has passed the
+        compatibility check (ACTOR-96). It is not ready while it lags by several seconds, cannot apply the
+        log, or is shutting down. Losing the leader or other nodes does not affect readiness.
+
+        Returns:
+            Whether the node is live and ready, and the reason if it is not ready.
         """
         return self._parts.probe.health()
 
@@ -308,28 +328,27 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         where = http_address(str(address) if isinstance(address, int) else checked_text("address", address))
         self._require_open()
         self._registry.bind()
-        self._http.append(port := HttpPort(self._parts, names, browse=browse))
+        port = HttpPort(self._parts, names, browse=browse)
+        self._http.append(port)
         real = await port.open(where)
         if self._registry.is_closed:
             await port.close()
             self._require_open()
-        logger.info("the page, the probes and the metrics of this node are at http://%s/", real)
+        logger.info("serving the web page, health probes and metrics at http://%s/", real)
         return real
 
-    # ----------------------------------------------------------------------------------------------- the end
+    # ---------------------------------------------------------------------------------------------- shutdown
 
     async def _shut_down(self) -> None:
-        current_node.set(self._parts.node.log_name)  # this task is the node's own
+        current_node.set(self._parts.node.log_name)  # No reset is needed: shutdown runs in its own task.
         await super()._shut_down()
 
     async def _announce_leave(self) -> None:
-        """Phase 2: stops the workers, tells the other nodes, and lets another voter lead. The actors here still
-        answer."""
+        """Stop the workers, notify the peers and transfer leadership, while local actors are still running."""
         await self._parts.leave()
 
     async def _disconnect(self) -> None:
-        """Phases 4 to 7: fails open asks, ends Raft, sends what is queued and closes connections, closes the
-        store."""
+        """Finish the shutdown: fail in-flight calls, stop Raft, and close the connections and storage."""
         try:
             if self._parts.node.is_started:
                 await self._parts.end()
@@ -341,5 +360,5 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
 
 
 def parts_of(system: DistributedActorSystem) -> Parts:
-    """The parts of a node, for `casty node` and `casty.testing`. They are not public."""
+    """Return a node's internal components, for `casty node` and `casty.testing`."""
     return system._parts  # pyright: ignore[reportPrivateUsage] (the one way in)

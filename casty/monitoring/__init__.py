@@ -1,1 +1,1 @@
-"""What a node shows to operators: its health, its metrics, the state of its cluster, and the port for them."""
+"""Monitoring for operators: health probes, metrics, the cluster status report and the web page."""

@@ -1,4 +1,4 @@
-"""Turns samples into the objects and the text of `prometheus_client`. Only this module imports it."""
+"""Exports metrics in the Prometheus format. This is the only module that imports `prometheus_client`."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ COLLECT_SECONDS = 2.0
 """How long a scrape waits for the application's collectors. Prometheus waits 10 s by default."""
 
 _SUFFIXES: Final = ("", "_total", "_created", "_bucket", "_count", "_sum", "_info")
-"""A family may have samples with these, so it takes all such names."""
+"""Suffixes that Prometheus may append to a metric name. A metric reserves all the resulting names."""
 
 
 def families(sample: Sample) -> Iterator[Metric]:
-    """One family for each metric of the sample, in the order of `METRICS`."""
+    """Yield a Prometheus metric family for each metric in the sample, in the order of `METRICS`."""
     for name, (kind, text, labels) in METRICS.items():
         value = sample.get(name)
         if isinstance(value, Histogram):
@@ -51,7 +51,7 @@ def families(sample: Sample) -> Iterator[Metric]:
 
 
 def all_families() -> Iterator[Metric]:
-    """Each family that a node may have, without values."""
+    """Return an empty family for every metric that a node can export."""
     return families({name: Histogram() if of.kind == "histogram" else {} for name, of in METRICS.items()})
 
 
@@ -64,16 +64,17 @@ class _Page(Collector):
 
 
 class Exposition:
-    """The text of `/metrics`. The application's collectors run in a thread, because they may block."""
+    """Renders `/metrics`. The application's collectors run in a thread, because they may block."""
 
     def __init__(self, limiter: LogLimiter) -> None:
         self._log = LimitedLogger(logger, limiter)
         self._collected: asyncio.Future[str | None] | None = None
-        """The end of the last thread, with its error. While one hangs, no other begins."""
+        """Resolves to the last collector thread's error, if any. No new thread starts while it is pending."""
 
     async def text_of(self, sample: Sample) -> bytes:
-        """The sample, the usual metrics of the process, and the default registry, in the text format 0.0.4."""
-        process, texts = list(ProcessCollector(registry=None).collect()), list[bytes]()
+        """Render the sample, process metrics and the default registry in Prometheus text format 0.0.4."""
+        process = list(ProcessCollector(registry=None).collect())
+        texts = list[bytes]()
         own = generate_latest(_Page(*families(sample), *process))
         if self._collected is None or self._collected.done():
             self._collected = asyncio.get_running_loop().create_future()
@@ -81,14 +82,15 @@ class Exposition:
             arguments = taken, texts, self._collected
             threading.Thread(target=_collect, args=arguments, name="casty-metrics", daemon=True).start()
             await asyncio.wait([self._collected], timeout=COLLECT_SECONDS)
-        if problem := self._collected.result() if self._collected.done() else "has not returned in time":
-            text = f"/metrics lacks metrics of the application, because a collector {problem}"
+        problem = self._collected.result() if self._collected.done() else "has not returned in time"
+        if problem:
+            text = f"/metrics is missing application metrics, because a collector {problem}"
             self._log.warning(text, key=("collector",))
         return b"".join([own, *texts])
 
 
 def _collect(taken: set[str], texts: list[bytes], collected: asyncio.Future[str | None]) -> None:
-    """Adds the families of the default registry to `texts`. One whose name is taken would spoil the scrape."""
+    """Append the default registry's metrics to `texts`, skipping duplicate names, which break a scrape."""
     problem = None
     try:
         for family in REGISTRY.collect():

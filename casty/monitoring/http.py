@@ -1,6 +1,6 @@
-"""`HttpPort`: the probes, the metrics and the page of one node. All of it is read-only.
+"""A read-only HTTP server for a node's health probes, metrics and web page.
 
-It runs in the node's event loop, so a blocked loop fails the probes. It answers one GET on each connection.
+It runs in the node's event loop, so a blocked loop fails the probes. Each connection serves one request.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ if TYPE_CHECKING:
 logger = logger_of(__name__)
 
 CONNECTIONS_MAX: Final = 64
-"""One more ends the oldest of the host with the most, so that idle connections cannot keep a probe out."""
+"""At this limit, the busiest host's oldest connection is evicted, so idle connections cannot block probes."""
 REQUEST_SECONDS: Final = 15.0
 HEAD_BYTES_MAX: Final = 32 << 10
 PAUSE_FACTOR: Final = 4
 PAUSE_SECONDS_MAX: Final = 1.0
-"""After a costly answer, its path pauses PAUSE_FACTOR times as long as it took, but at most so long."""
+"""An expensive path is throttled for PAUSE_FACTOR times its last response time, up to this limit."""
 EVENTS_MAX: Final = 30
 BUSY_MAX: Final = 10
-OF_CLUSTER: Final = ("/cluster", "/top")
-"""These paths need a node that runs."""
+CLUSTER_PATHS: Final = ("/cluster", "/top")
+"""Paths that are only available while the node is running."""
 POLICY: Final = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
 PRIVATE_DOMAINS: Final = (".localhost", ".internal", ".svc", ".cluster.local")
-"""The public DNS has no names in them."""
+"""Domain suffixes that cannot be registered in the public DNS."""
 _HOST: Final = re.compile(r"\r\nhost:[ \t]*(\[[^\]\r]*\]|[^:\r]*)", re.IGNORECASE)
 
 
@@ -79,9 +79,12 @@ def _json(value: object) -> Answer:
 
 
 def http_address(text: str) -> Address:
-    """Parses `HOST:PORT`, or `PORT` for the loopback address. Port 0 means a free one. Raises ValueError."""
+    """Parse `HOST:PORT`, or a bare `PORT` on the loopback interface. Raise ValueError if it is invalid."""
     whole = f"127.0.0.1:{text}" if text.isdecimal() else text
-    return parse_address(f"{whole[:-1]}1")._replace(port=0) if whole.endswith(":0") else parse_address(whole)
+    if whole.endswith(":0"):
+        # `parse_address` rejects port 0, which here means "pick a free port".
+        return parse_address(f"{whole[:-1]}1")._replace(port=0)
+    return parse_address(whole)
 
 
 def _plain_name(host: str) -> str:
@@ -89,10 +92,10 @@ def _plain_name(host: str) -> str:
 
 
 def is_own_host(host: str, names: Collection[str]) -> bool:
-    """Whether a request with this `Host` may be answered. `names` may have "*" for all.
+    """Return whether to accept a request with this `Host` header. A "*" in `names` accepts any host.
 
-    A web page can point its own domain at this port (DNS rebinding). It cannot do that with an IP address, or
-    with a name that the public DNS does not have.
+    This prevents DNS rebinding, in which a malicious site points its own domain at this port. IP addresses
+    and private names cannot be used for that attack, so they are always accepted.
     """
     name = _plain_name(host)
     with contextlib.suppress(ValueError):
@@ -102,12 +105,12 @@ def is_own_host(host: str, names: Collection[str]) -> bool:
 
 
 class HttpPort:
-    """Serves one node until `close`. `hosts` are further names under which it answers."""
+    """The HTTP server of one node. `hosts` lists additional names to accept in the `Host` header."""
 
     def __init__(self, parts: Parts, hosts: Collection[str], *, browse: bool) -> None:
         advertise = parts.node.options.advertise
         self._hosts = {*hosts, *([advertise.host] if advertise else [])}
-        self._places = Slots[asyncio.Task[Any]]()
+        self._slots = Slots[asyncio.Task[Any]]()
         self._parts = parts
         self._browser = StoreBrowser(parts.replicas) if browse else None
         self._server: asyncio.Server | None = None
@@ -119,18 +122,18 @@ class HttpPort:
         self._exposition: Exposition | None = None
 
     async def open(self, address: Address) -> Address:
-        """Listens, and returns the real address. Raises OSError."""
+        """Start listening and return the bound address. Raise OSError if it cannot be bound."""
         self._hosts.add(address.host)
         try:
             self._server = await asyncio.start_server(self._serve, *address, limit=HEAD_BYTES_MAX)
         except OSError as error:
             raise OSError(error.errno, f"cannot serve HTTP on {address}: {error.strerror}") from error
         measure(self._parts.node.registry, self._parts)
-        self._tasks.append(asyncio.create_task(self._note_events()))
+        self._tasks.append(asyncio.create_task(self._record_events()))
         return address._replace(port=self._server.sockets[0].getsockname()[1])
 
     async def close(self) -> None:
-        """Ends the port and all its requests."""
+        """Stop listening and cancel all in-flight requests."""
         if self._server is not None:
             self._server.close()
         tasks: list[asyncio.Task[Any]] = [*self._tasks, *self._requests, *self._shared.values()]
@@ -138,7 +141,7 @@ class HttpPort:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _note_events(self) -> None:
+    async def _record_events(self) -> None:
         await self._parts.node.start_finished.wait()
         if self._parts.node.is_running:
             async for event in self._parts.cluster_events.iterate(include_cli=False):
@@ -147,17 +150,18 @@ class HttpPort:
 
     def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._requests) >= CONNECTIONS_MAX:
-            oldest = self._places.largest()[0]
+            oldest = self._slots.largest()[0]
             oldest.cancel()
             self._end(oldest)
         task = asyncio.create_task(self._respond(reader, writer))
         self._requests[task] = writer
-        self._places.add(task, identity_of_host(_peer_of(writer)))
+        self._slots.add(task, identity_of_host(_peer_of(writer)))
         task.add_done_callback(self._end)
 
     def _end(self, task: asyncio.Task[Any]) -> None:
-        self._places.discard(task)
-        if (writer := self._requests.pop(task, None)) is not None:
+        self._slots.discard(task)
+        writer = self._requests.pop(task, None)
+        if writer is not None:
             writer.transport.abort()
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -169,16 +173,17 @@ class HttpPort:
                     refusal = self._refusal(head, _peer_of(writer))
                     answer = refusal or await self._answer(method, target)
                 except Exception:
-                    logger.exception("the HTTP port has failed to answer %r", target[:100])
-                    answer = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "the log of the node says why")
+                    logger.exception("the HTTP server failed to handle %r", target[:100])
+                    answer = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error; see the node's log")
                 writer.write(answer.encode(has_body=method != "HEAD"))
                 writer.close()
                 await writer.wait_closed()
 
     def _refusal(self, head: str, peer: str) -> Answer | None:
-        """The answer to a request for another host. A request without `Host` comes from no browser."""
-        if len(hosts := _HOST.findall(head)) > 1:  # RFC 9112 §3.2; a check of thousands would block the loop
-            return _text(HTTPStatus.BAD_REQUEST, f"a request has one Host, not {len(hosts)}")
+        """Return an error response if the `Host` header is not allowed. Only non-browser clients omit it."""
+        hosts = _HOST.findall(head)
+        if len(hosts) > 1:  # RFC 9112 §3.2. Checking thousands of headers would also block the loop.
+            return _text(HTTPStatus.BAD_REQUEST, f"expected one Host header, got {len(hosts)}")
         for host in hosts:
             if not is_own_host(host, self._hosts):
                 text = f"the host {shown(host)} is not a name of this node; add it to http_hosts if it is one"
@@ -192,11 +197,15 @@ class HttpPort:
         path, _, query = target.partition("?")
         health = self._parts.probe.health()
         match path:
-            case "/livez" | "/readyz" if health.is_live if path == "/livez" else health.is_ready:
+            case "/livez" if health.is_live:
                 return _text(HTTPStatus.OK, "ok")
-            case _ if path in ("/metrics", "/status") or (path in OF_CLUSTER and self._parts.node.is_running):
+            case "/readyz" if health.is_ready:
+                return _text(HTTPStatus.OK, "ok")
+            case _ if path in ("/metrics", "/status") or (
+                path in CLUSTER_PATHS and self._parts.node.is_running
+            ):
                 if path not in self._shared or self._shared[path].done():
-                    self._shared[path] = asyncio.create_task(self._costly(path))
+                    self._shared[path] = asyncio.create_task(self._throttled_answer(path))
                 return await asyncio.shield(self._shared[path])
             case "/livez" | "/readyz" | "/cluster" | "/top":
                 return _text(HTTPStatus.SERVICE_UNAVAILABLE, health.reason)
@@ -207,7 +216,7 @@ class HttpPort:
                 return Answer(HTTPStatus.OK, page, "text/html; charset=utf-8")
             case _:
                 paths = "/ /livez /readyz /metrics /status /cluster /top /browse"
-                return _text(HTTPStatus.NOT_FOUND, f"the paths are {paths}")
+                return _text(HTTPStatus.NOT_FOUND, f"not found; the available paths are {paths}")
 
     async def _browse(self, query: str) -> Answer:
         if self._browser is None:
@@ -227,8 +236,11 @@ class HttpPort:
         except NotStoredError as error:
             return _text(HTTPStatus.NOT_FOUND, str(error))
 
-    async def _costly(self, path: str) -> Answer:
-        """One answer for all requests that wait. It visits every actor, so a flood would delay heartbeats."""
+    async def _throttled_answer(self, path: str) -> Answer:
+        """Compute one throttled response for all the requests that are waiting on an expensive path.
+
+        These paths visit every actor, so a flood of requests could otherwise delay heartbeats.
+        """
         now = asyncio.get_running_loop().time
         await asyncio.sleep(self._paused_until.get(path, 0) - now())
         began = now()
@@ -243,7 +255,7 @@ class HttpPort:
 
     async def _metrics(self) -> Answer:
         try:
-            from casty.monitoring.exposition import Exposition  # it needs an extra
+            from casty.monitoring.exposition import Exposition  # Needs an optional dependency.
         except ImportError as error:
             return _text(HTTPStatus.NOT_IMPLEMENTED, str(error))
         self._exposition = self._exposition or Exposition(self._parts.node.log_limiter)
@@ -251,7 +263,8 @@ class HttpPort:
         return Answer(HTTPStatus.OK, text, "text/plain; version=0.0.4; charset=utf-8")
 
     def _status(self) -> dict[str, object]:
-        parts, sample = self._parts, of_node(self._parts)
+        parts = self._parts
+        sample = of_node(self._parts)
         cells = [cell for cell in parts.node.registry.cells() if cell.queued and cell.ref.address[0] != "$"]
         return {
             "health": dataclasses.asdict(parts.probe.health()),
@@ -266,7 +279,7 @@ class HttpPort:
         }
 
     async def _cluster(self) -> dict[str, object]:
-        """What `casty status` prints."""
+        """Return the `casty status` report as JSON-compatible data for the web page."""
         report = await survey(self._parts)
         several = several_clusters(report)
         return {
@@ -274,6 +287,8 @@ class HttpPort:
             "table": rows(report),
             "troubles": sorted(report.troubles),
             "jobs": job_rows(report.jobs),
-            "troubled_jobs": [name for name, figures in report.jobs.items() if figures["needs_attention"]],
+            "troubled_jobs": [
+                name for name, statistics in report.jobs.items() if statistics["needs_attention"]
+            ],
             "conclusions": [several] if several else [text.strip() for text in conclusions(report, "")],
         }

@@ -1,6 +1,6 @@
-"""The metrics: their names, their meaning, and where their values come from. No library is needed here.
+"""Defines the metrics and collects their values, independently of any metrics library.
 
-Names and units follow the conventions of Prometheus. A label is never the key or the address of an actor.
+Names and units follow Prometheus conventions. To bound cardinality, labels never contain actor keys.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from casty.runtime.registry import Registry
 
 
 class Metric(NamedTuple):
-    """One family of samples. Its full name begins with `casty_`."""
+    """The definition of a metric. Its exported name has the prefix `casty_`."""
 
     kind: Literal["gauge", "counter", "histogram"]
     help: str
@@ -31,63 +31,69 @@ _JOB: Final = ("job_class",)
 _OWN_PACKAGES: Final = ("casty.cluster.", "casty.log.", "casty.remote.", "casty.replicated.")
 
 METRICS: Final = {
-    "node_info": Metric("gauge", "Always 1; the labels name this node.", ("node", "cluster", "version")),
-    "node_ready": Metric("gauge", "1 if this node is ready, as /readyz says."),
-    "node_apply_blocked": Metric("gauge", "1 if this member lacks a callback that the log needs."),
-    "raft_role": Metric("gauge", "1 for the role that this member has, else 0.", ("role",)),
-    "raft_term": Metric("gauge", "The current term."),
-    "raft_has_leader": Metric("gauge", "1 if this member knows a leader."),
-    "raft_commit_index": Metric("gauge", "The last entry that this member knows to be committed."),
-    "raft_applied_index": Metric("gauge", "The last entry that this member has applied."),
-    "raft_peer_lag_entries": Metric("gauge", "Committed entries that a peer lacks; on the leader.", ("peer",)),
-    "raft_peer_connected": Metric("gauge", "1 if this member is connected with that one.", ("peer",)),
-    "raft_elections_total": Metric("counter", "Elections that this member has begun."),
-    "raft_leader_changes_total": Metric("counter", "Terms in which this member has known a leader."),
-    "log_size_bytes": Metric("gauge", "The size of the log on disk."),
-    "snapshot_size_bytes": Metric("gauge", "The size of the latest snapshot."),
+    "node_info": Metric("gauge", "Always 1; the labels identify this node.", ("node", "cluster", "version")),
+    "node_ready": Metric("gauge", "1 if this node is ready, as reported by /readyz."),
+    "node_apply_blocked": Metric("gauge", "1 if a missing callback keeps this member from applying the log."),
+    "raft_role": Metric("gauge", "1 for this member's current Raft role, 0 for the others.", ("role",)),
+    "raft_term": Metric("gauge", "Current Raft term."),
+    "raft_has_leader": Metric("gauge", "1 if this member knows of a leader."),
+    "raft_commit_index": Metric("gauge", "Highest log index that this member knows to be committed."),
+    "raft_applied_index": Metric("gauge", "Highest log index that this member has applied."),
+    "raft_peer_lag_entries": Metric("gauge", "Committed entries a peer is missing (leader only).", ("peer",)),
+    "raft_peer_connected": Metric("gauge", "1 if this member is connected to the peer.", ("peer",)),
+    "raft_elections_total": Metric("counter", "Elections started by this member."),
+    "raft_leader_changes_total": Metric("counter", "Terms in which this member has seen a leader."),
+    "log_size_bytes": Metric("gauge", "Size of the Raft log on disk."),
+    "snapshot_size_bytes": Metric("gauge", "Size of the latest snapshot."),
     "snapshot_failures_total": Metric("counter", "Snapshots that could not be taken or saved."),
-    "disk_free_bytes": Metric("gauge", "Free space on the disk of the data directory."),
-    "disk_size_bytes": Metric("gauge", "The size of that disk."),
-    "disk_reserve_bytes": Metric("gauge", "Commands are refused if a majority has less free space."),
-    "disk_low": Metric("gauge", "1 if the free space comes near the reserve."),
-    "store_size_bytes": Metric("gauge", "The memory that replicated actors, jobs and sessions take."),
-    "store_limit_bytes": Metric("gauge", "Messages that add data are refused if the store takes more."),
-    "store_checking": Metric("gauge", "1 until this member has read its whole store with its own code."),
-    "store_unreadable": Metric("gauge", "The actors, messages and jobs that this member cannot read."),
-    "clock_skew_seconds": Metric("gauge", "How far this clock is ahead of those of the voters."),
-    "certificate_expiry_timestamp_seconds": Metric("gauge", "When a certificate expires.", ("certificate",)),
-    "certificate_warning_timestamp_seconds": Metric("gauge", "When it needs a renewal.", ("certificate",)),
+    "disk_free_bytes": Metric("gauge", "Free space on the disk that holds the data directory."),
+    "disk_size_bytes": Metric("gauge", "Capacity of the disk that holds the data directory."),
+    "disk_reserve_bytes": Metric("gauge", "Free space that a majority of voters needs to accept new data."),
+    "disk_low": Metric("gauge", "1 if free disk space is close to the reserve."),
+    "store_size_bytes": Metric("gauge", "Memory used by replicated actors, jobs and sessions."),
+    "store_limit_bytes": Metric("gauge", "Store size above which messages that add data are rejected."),
+    "store_checking": Metric("gauge", "1 until this member has finished its compatibility check."),
+    "store_unreadable": Metric("gauge", "Stored actors, messages and jobs that this member cannot read."),
+    "clock_skew_seconds": Metric("gauge", "How far this node's clock is ahead of the voters' clocks."),
+    "certificate_expiry_timestamp_seconds": Metric(
+        "gauge", "Unix time at which the certificate expires.", ("certificate",)
+    ),
+    "certificate_warning_timestamp_seconds": Metric(
+        "gauge", "Unix time at which the certificate is due for renewal.", ("certificate",)
+    ),
     "sessions": Metric("gauge", "Open sessions of clients and members."),
-    "leases": Metric("gauge", "Leases that are held."),
-    "outbox_messages": Metric("gauge", "Messages of replicated actors that wait for delivery."),
-    "outbox_age_seconds": Metric("gauge", "The age of the oldest of them; results of jobs count, too."),
-    "outbox_dead_letters": Metric("gauge", "Messages of the outbox that have failed and wait for an operator."),
+    "leases": Metric("gauge", "Leases currently held."),
+    "outbox_messages": Metric("gauge", "Messages sent by replicated actors and awaiting delivery."),
+    "outbox_age_seconds": Metric("gauge", "Age of the oldest undelivered message or job result."),
+    "outbox_dead_letters": Metric("gauge", "Failed outbox messages that an operator must retry or drop."),
     "timer_overdue_seconds": Metric("gauge", "How long the oldest timer has been due; 0 except on the leader."),
-    "paused": Metric("gauge", "1 for each name of replicated actors that is paused; * is all.", ("name",)),
-    "jobs": Metric("gauge", "Jobs that are waiting, running, paused, or dead letters.", (*_JOB, "state")),
-    "job_age_seconds": Metric("gauge", "The age of the oldest job that has not ended.", _JOB),
-    "job_unattended_seconds": Metric("gauge", "How long jobs have waited while no attempt has run.", _JOB),
-    "job_failing_seconds": Metric("gauge", "The age of the oldest job whose last attempt has failed.", _JOB),
-    "job_attempts_total": Metric("counter", "Attempts in the whole cluster, since its first start.", _JOB),
-    "job_failures_total": Metric("counter", "Jobs that have ended without success, counted likewise.", _JOB),
-    "dead_letters_total": Metric("counter", "Sent messages that no actor has handled."),
-    "refusals_total": Metric("counter", "Requests that this node has refused.", ("reason",)),
-    "fsync_pending_seconds": Metric("gauge", "How long the present write of the log has taken so far."),
-    "fsync_duration_seconds": Metric("histogram", "One write of the log, with its fsync."),
-    "commit_duration_seconds": Metric("histogram", "From appending an entry to its result; on the leader."),
-    "loop_lag_seconds": Metric("histogram", "How late a timer of the event loop runs."),
-    "actors": Metric("gauge", "Actors that live here; replicated actors that are stored.", _CLASS),
-    "actor_messages_total": Metric("counter", "Messages that actors have handled on this node.", _CLASS),
+    "paused": Metric("gauge", "1 for each paused actor type; * stands for all types.", ("name",)),
+    "jobs": Metric("gauge", "Jobs by state: waiting, running, retrying or dead.", (*_JOB, "state")),
+    "job_age_seconds": Metric("gauge", "Age of the oldest unfinished job.", _JOB),
+    "job_unattended_seconds": Metric("gauge", "How long jobs have been waiting with none running.", _JOB),
+    "job_failing_seconds": Metric("gauge", "Age of the oldest job whose last attempt failed.", _JOB),
+    "job_attempts_total": Metric("counter", "Job attempts over the lifetime of the whole cluster.", _JOB),
+    "job_failures_total": Metric("counter", "Unsuccessful jobs over the lifetime of the whole cluster.", _JOB),
+    "dead_letters_total": Metric("counter", "Sent messages that no actor handled."),
+    "refusals_total": Metric("counter", "Requests rejected by this node.", ("reason",)),
+    "fsync_pending_seconds": Metric("gauge", "Elapsed time of the log write in progress."),
+    "fsync_duration_seconds": Metric("histogram", "Latency of log writes, including fsync."),
+    "commit_duration_seconds": Metric("histogram", "Time from appending an entry to its result (leader only)."),
+    "loop_lag_seconds": Metric("histogram", "Scheduling delay of the event loop."),
+    "actors": Metric("gauge", "Ordinary actors running on this node, and stored replicated actors.", _CLASS),
+    "actor_messages_total": Metric("counter", "Messages handled by actors on this node.", _CLASS),
     "actor_failures_total": Metric(
-        "counter", "Exceptions of receive and of hooks; for replicated actors, each failed message.", _CLASS
+        "counter", "Exceptions in receive and lifecycle hooks; for replicated actors, failed messages.", _CLASS
     ),
     "replicated_failures_total": Metric(
         "counter", "Failed messages, queries and timers of replicated actors.", (*_CLASS, "cause")
     ),
-    "actor_application_errors_total": Metric("counter", "ApplicationErrors; they are no failures.", _CLASS),
-    "actor_restarts_total": Metric("counter", "Restarts by a supervision strategy.", _CLASS),
-    "actor_mailbox_messages": Metric("gauge", "Messages that wait in mailboxes.", _CLASS),
-    "actor_receive_seconds_total": Metric("counter", "Time in receive, including its awaits.", _CLASS),
+    "actor_application_errors_total": Metric(
+        "counter", "ApplicationErrors raised by actors, which do not count as failures.", _CLASS
+    ),
+    "actor_restarts_total": Metric("counter", "Actor restarts triggered by supervision.", _CLASS),
+    "actor_mailbox_messages": Metric("gauge", "Messages queued in mailboxes.", _CLASS),
+    "actor_receive_seconds_total": Metric("counter", "Time spent in receive, including awaits.", _CLASS),
 }
 
 REFUSALS: Final = (
@@ -108,17 +114,20 @@ REFUSALS: Final = (
     "shed",
     "store_full",
 )
-"""These begin at 0, so that a rate shows the first refusal."""
+"""Rejection reasons, exported as 0 from the start so that `rate()` sees the first rejection."""
+
+_JOB_STATES: Final = {"waiting": "waiting", "running": "running", "retrying": "paused", "dead": "dead"}
+"""Maps each `state` label of the `jobs` metric to its field in a status response."""
 
 type Value = float | Histogram | Mapping[str, float] | Mapping[tuple[str, ...], float]
-"""A metric with labels has a number for each value of them."""
+"""A metric's value. Labeled metrics map label values to numbers."""
 
 type Sample = dict[str, Value]
-"""The values of the metrics that apply to a system."""
+"""The current metric values of one actor system, by metric name."""
 
 
 def measure(registry: Registry, parts: Parts | None) -> None:
-    """Switches on the measurements that cost time. A second call does nothing."""
+    """Enable the measurements that add runtime overhead. Calling this again has no effect."""
     registry.measure()
     if parts is not None:
         parts.raft_host.proposals.measure()
@@ -129,17 +138,20 @@ def class_label(kind: type) -> str:
 
 
 def of_actors(registry: Registry, stored: Mapping[type, int]) -> Sample:
-    """The metrics of any system. `stored` counts the replicated actors. Call `measure` first."""
+    """Collect per-class actor metrics. `stored` counts the replicated actors. Call `measure` first."""
     assert registry.meter is not None, "`measure` was called"
     cells = registry.cells()
     busy = [cell for cell in cells if cell.task is not None or cell.inbox is not None]
-    counts, queued = Counter([cell.kind for cell in cells]) + Counter(stored), Counter[type]()
+    counts = Counter([cell.kind for cell in cells]) + Counter(stored)
+    queued = Counter[type]()
     for cell in busy:
         queued[cell.kind] += cell.queued
-    totals, by_class = registry.meter.read(busy), defaultdict[str, dict[str, float]](dict)
+    totals = registry.meter.read(busy)
+    by_class = defaultdict[str, dict[str, float]](dict)
     for kind in {*counts, *totals, *stored}:
         if not kind.__module__.startswith(_OWN_PACKAGES):
-            label, total = class_label(kind), totals[kind]
+            label = class_label(kind)
+            total = totals[kind]
             for name, value in {
                 "actors": counts[kind],
                 "actor_messages_total": total.messages,
@@ -155,8 +167,9 @@ def of_actors(registry: Registry, stored: Mapping[type, int]) -> Sample:
 
 
 def of_node(parts: Parts) -> Sample:
-    """All metrics of a node. Call `measure` first, and this in the node's event loop."""
-    node, data = parts.node, parts.replicas.store.data
+    """Collect all of a node's metrics. Call this in the node's event loop, after `measure`."""
+    node = parts.node
+    data = parts.replicas.store.data
     stored = Counter[type]()
     for name, actor_class in parts.replicas.registry.classes.items():
         key = store_keys.actor_key(name)
@@ -174,10 +187,10 @@ def of_node(parts: Parts) -> Sample:
     sample["loop_lag_seconds"] = parts.loop_lag
     sample["certificate_expiry_timestamp_seconds"] = now.get("expires") or {}
     sample["certificate_warning_timestamp_seconds"] = now.get("warns") or {}
-    return sample | _of_member(parts, now) | _of_jobs(now.get("jobs", {})) | _of_disk(parts, now)
+    return sample | _collect_member(parts, now) | _collect_jobs(now.get("jobs", {})) | _collect_disk(parts, now)
 
 
-def _of_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
+def _collect_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
     host = parts.raft_host
     if host.raft is None:
         return {}
@@ -210,20 +223,20 @@ def _of_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
     }
 
 
-def _of_jobs(classes: Mapping[str, Mapping[str, float]]) -> Sample:
+def _collect_jobs(classes: Mapping[str, Mapping[str, float]]) -> Sample:
     states: dict[tuple[str, ...], float] = {
-        (name, state): figures[state]
-        for name, figures in classes.items()
-        for state in ("waiting", "running", "paused", "dead")
+        (name, state): statistics[field]
+        for name, statistics in classes.items()
+        for state, field in _JOB_STATES.items()
     }
     sample: Sample = {"jobs": states}
     for metric in METRICS:
         if metric.startswith("job_"):
-            sample[metric] = {name: figures[metric.split("_")[1]] for name, figures in classes.items()}
+            sample[metric] = {name: statistics[metric.split("_")[1]] for name, statistics in classes.items()}
     return sample
 
 
-def _of_disk(parts: Parts, now: Mapping[str, Any]) -> Sample:
+def _collect_disk(parts: Parts, now: Mapping[str, Any]) -> Sample:
     if not (space := now.get("space")):
         return {}
     return {

@@ -1,4 +1,4 @@
-"""`Report`: the state of a cluster as its nodes describe it, what follows from it, and what to do. Pure."""
+"""Diagnoses a cluster from its nodes' status responses, and formats the `casty status` report. Pure."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from casty.replicated.store.pauses import BY_RESTORE
 from casty.replicated.upgrades.compatibility_check import describe_unreadable
 
 type Status = dict[str, Any]
-"""The answer of one node (`casty.cluster.admin.status`)."""
+"""One node's status response, as built by `casty.cluster.admin.status`."""
 
 WRITE_SECONDS: Final = 1.0
-"""A disk hangs if one write has taken so long."""
+"""A disk is considered hung once a single write has taken this long."""
 STUCK_SECONDS: Final = 5.0
-"""A member that has applied nothing for so long does not catch up."""
+"""A lagging member is considered stuck once it has applied nothing for this long."""
 SKEW_SECONDS: Final = 2.0
-"""A clock that is off by more is reported."""
+"""Clock skew above this threshold is reported."""
 OUTBOX_SECONDS: Final = 60.0
-"""The outbox needs attention if a message or a timer has waited so long."""
+"""The outbox needs attention once a message or timer has waited this long."""
 UNATTENDED_SECONDS: Final = 60.0
-"""A class of jobs has no worker if its jobs have waited so long while no attempt has run."""
+"""A job class is assumed to have no worker once its jobs have waited this long with none running."""
 FAILING_SECONDS: Final = 900.0
-"""A job needs attention if it is so old, and its last attempt has failed."""
+"""A job needs attention if it is still failing at this age."""
 
 
 class State(StrEnum):
@@ -41,15 +41,15 @@ class State(StrEnum):
     AWAY = "does not answer"
     FAILED = "has failed"
     LOST = "lost its data"
-    TWICE = "runs twice"
+    TWICE = "is running twice"
     FULL = "has a full disk"
     STORE_FULL = "has a full store"
-    HANGS = "waits for its disk"
-    IMPAIRED = "is impaired"
+    HANGS = "has a stalled disk"
+    IMPAIRED = "cannot apply the log"
     MISSING_CODE = "lacks code"
     STUCK = "is stuck"
     UNREADABLE = "cannot read the store"
-    CHECKING = "checks the store"
+    CHECKING = "is checking the store"
     DAMAGED = "has a damaged log"
     UNSAVED = "fails to take snapshots"
     LOW = "is low on disk space"
@@ -64,7 +64,7 @@ GONE: Final = frozenset({State.AWAY, State.FAILED, State.LOST})
 
 
 class Listed(NamedTuple):
-    """A server that the configuration in force names."""
+    """A server in the current cluster configuration."""
 
     node_id: str
     role: str
@@ -75,20 +75,20 @@ class Listed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The cluster at one moment."""
+    """The status of all nodes at one moment, and the conclusions drawn from it."""
 
     nodes: dict[str, Status | None]
-    """The answer of each node; None for a member that does not answer."""
+    """Each node's status, or None for a member that did not answer."""
     committed: int = 0
     """The log index up to which every member should have applied the log by now."""
     relays: Mapping[str, str] = field(default_factory=dict[str, str])
-    """For each node that did not answer the command itself, the node that has asked it instead."""
+    """Maps each node that could not be reached directly to the node that relayed its status."""
     duplicates: Sequence[tuple[str, str]] = ()
-    """The processes that the command itself has refused, like `twins` in an answer."""
+    """(node id, address) of processes that the surveying node rejected for using a duplicate node id."""
 
     @property
     def clusters(self) -> dict[bytes, list[Status]]:
-        """The answers by cluster id. If there are several ids, the rest of this report means nothing."""
+        """The statuses grouped by cluster id. The rest of the report is only valid if there is one group."""
         clusters: dict[bytes, list[Status]] = {}
         for status in self.nodes.values():
             if status is not None and status.get("cluster_id"):
@@ -97,27 +97,30 @@ class Report:
 
     @property
     def newest(self) -> Status | None:
-        """The answer of the leader, or else of the node that knows most; None if no node has a log."""
+        """The status of the leader or else the most up-to-date node, or None if no node has a log."""
         views = [status for status in self.nodes.values() if status and status["members"]]
         ranks = [(view.get("term", 0), view["role"] == "leader", view["leader"] is not None) for view in views]
         return views[ranks.index(max(ranks))] if views else None
 
     @property
     def known_leader(self) -> str | None:
-        """The node that leads, as the others say. It may not answer, or be one without `$cluster`."""
+        """The leader according to the newest status, whether or not that leader answered."""
         return self.newest["leader"] if self.newest is not None else None
 
     @property
     def leader(self) -> str | None:
-        """The node that leads; None if it does not answer, or says that it no longer leads."""
+        """The confirmed leader, or None if the reported leader did not answer or has stepped down."""
         leader = self.known_leader or ""
-        status, member = self.nodes.get(leader), self.members.get(leader)
-        if status is None or status["role"] == "leader":
-            return leader if status is not None else None
+        status = self.nodes.get(leader)
+        member = self.members.get(leader)
+        if status is None:
+            return None
+        if status["role"] == "leader":
+            return leader
         is_duplicate = (
             member and member.is_connected and (status["store"] != member.store or self.duplicates_of(leader))
         )
-        return leader if is_duplicate else None  # the answer is that of another process
+        return leader if is_duplicate else None  # A duplicate process answered in place of the real leader.
 
     @property
     def listed(self) -> tuple[Listed, ...]:
@@ -126,7 +129,7 @@ class Report:
 
     @property
     def members(self) -> dict[str, Listed]:
-        """The members by node id, without those that another server with their id replaces."""
+        """The members by node id. While a server is being replaced, only one entry has its id."""
         members: dict[str, Listed] = {}
         for member in self.listed:  # the voters come first
             members.setdefault(member.node_id, member)
@@ -134,7 +137,7 @@ class Report:
 
     @property
     def others(self) -> list[str]:
-        """The nodes that answer, and are no members."""
+        """The ids of the nodes that answered but are not members."""
         return [node_id for node_id, status in self.nodes.items() if status and node_id not in self.members]
 
     @property
@@ -142,12 +145,12 @@ class Report:
         return any(member.role in ("newcomer", "incoming", "outgoing") for member in self.listed)
 
     def lag(self, node_id: str) -> int:
-        """How many committed entries the node has not applied."""
+        """Return the number of committed entries that a node has not applied."""
         status = self.nodes[node_id] or {}
         return max(0, self.committed - status.get("applied", self.committed))
 
     def missing_code(self, node_id: str) -> list[str]:
-        """The callback and the classes that other members have, and this one has not, each as a phrase."""
+        """Describe the apply callback and actor types that other members have but this node is missing."""
         own = self.nodes[node_id] or {}
         if "classes" not in own:
             return []
@@ -159,30 +162,31 @@ class Report:
 
     @property
     def outbox(self) -> dict[str, Any] | None:
-        """The figures of the outbox, and whether it needs attention; None if no node tells them."""
-        if (outbox := (self.newest or {}).get("outbox")) is None:
+        """Outbox statistics with a `needs_attention` flag, or None if no node reported them."""
+        outbox = (self.newest or {}).get("outbox")
+        if outbox is None:
             return None
         seconds = max(outbox["age"], outbox.get("overdue", 0))
         return {**outbox, "needs_attention": outbox["dead"] > 0 or seconds >= OUTBOX_SECONDS}
 
     @property
     def jobs(self) -> dict[str, dict[str, Any]]:
-        """The figures of each class of jobs, and whether it needs attention."""
+        """Statistics for each job class, with a `needs_attention` flag."""
         classes: dict[str, dict[str, Any]] = (self.newest or {}).get("jobs", {})
         return {name: {**of, "needs_attention": any(job_findings(name, of))} for name, of in classes.items()}
 
     @property
     def paused(self) -> dict[str, str]:
-        """The cause of each pause, by the name of its actors. The empty name is that of all."""
+        """The reason why each paused actor type is paused. An empty name stands for all types."""
         return dict((self.newest or {}).get("paused", {}))
 
     def duplicates_of(self, node_id: str) -> list[str]:
-        """The addresses of the processes that some node has refused, because another one has this node id."""
+        """Return the addresses of processes that were rejected because this node id was already in use."""
         seen = chain(self.duplicates, *(status.get("twins", ()) for status in self.nodes.values() if status))
         return [address for who, address in seen if who == node_id]
 
     def flaws(self, member: Listed) -> list[State]:
-        """All that is wrong with a member, the worst first."""
+        """Return all of a member's problems, most severe first."""
         status = self.nodes[member.node_id]
         if status is None:
             return [State.AWAY]
@@ -191,7 +195,7 @@ class Report:
         if status["store"] != member.store:
             return [State.TWICE if member.is_connected else State.LOST]
         if self.duplicates_of(member.node_id):
-            return [State.TWICE]  # the answer may be that of either process
+            return [State.TWICE]  # Either process may have answered, so the status cannot be trusted.
         causes = {
             State.HANGS: status.get("writing", 0) >= WRITE_SECONDS,
             State.CUT_OFF: self._is_cut_off(member, status),
@@ -221,7 +225,7 @@ class Report:
         return [state for state, is_so in found.items() if is_so]
 
     def _is_cut_off(self, member: Listed, status: Status) -> bool:
-        """Whether it does not hear the leader. Without one: whether the network keeps it from a majority."""
+        """Return whether a member is partitioned from the leader or, if there is none, from a majority."""
         if self.leader is not None:
             return not member.is_connected or status["leader"] != self.leader
         voters = [each for each in starmap(Listed, status["members"]) if each.role in ("voter", "incoming")]
@@ -233,8 +237,9 @@ class Report:
         return next(iter(self.flaws(member)), State.OK)
 
     def counts(self, member: Listed) -> bool:
-        """Whether a member helps to commit a command now. For that it needs the log, but no state."""
-        status, flaws = self.nodes[member.node_id] or {}, self.flaws(member)
+        """Return whether a member counts toward the quorum, which requires storing the log, not applying it."""
+        status = self.nodes[member.node_id] or {}
+        flaws = self.flaws(member)
         if State.TWICE in flaws:
             return member.is_connected
         has_log = status.get("last", self.committed) >= self.committed
@@ -245,7 +250,7 @@ class Report:
 
     @property
     def may_settle(self) -> bool:
-        """Whether something is wrong that a healthy cluster has for a moment, too."""
+        """Whether the report shows a problem that may be transient, such as an election or a short lag."""
         writing = max((status.get("writing", 0) for status in self.nodes.values() if status), default=0)
         if writing > WRITE_SECONDS / 10 or any(map(self.lag, self.members)):
             return True
@@ -255,15 +260,15 @@ class Report:
 
     @property
     def troubles(self) -> dict[str, State]:
-        """The members with which something is wrong, and the worst of it."""
+        """The most severe problem of each unhealthy member, by node id."""
         states = {node_id: self.state(member) for node_id, member in self.members.items()}
         return {node_id: state for node_id, state in states.items() if state is not State.OK}
 
     @property
     def voters(self) -> tuple[int, int, int]:
-        """How many voters work, how many there are, and how many are needed.
+        """The numbers of working, total and required voters.
 
-        A joint change needs a majority of the new and of the old voters (MEMBERS-3), so the weaker list counts.
+        Joint consensus needs a majority of both the old and new voters (MEMBERS-3), so the weaker set is used.
         """
         return min(map(self._voters_with, ("incoming", "outgoing")), key=lambda each: each[0] - each[2])
 
@@ -273,9 +278,9 @@ class Report:
 
     @property
     def spare(self) -> int:
-        """How many more voters may fail; negative if too many have failed already.
+        """The number of further voter failures that the cluster can tolerate; negative if it is unavailable.
 
-        A majority must be left, and one voter that can apply commands.
+        The cluster needs a majority, including at least one voter that can apply commands.
         """
         working, _, needed = self.voters
         voters = (member for member in self.listed if member.role in ("voter", "incoming", "outgoing"))
@@ -283,30 +288,33 @@ class Report:
 
     @property
     def obstacle(self) -> str | None:
-        """Why a command would get no result now; None if it would get one."""
+        """Why the cluster cannot process commands, or None if it can."""
         if self.spare < 0:
             return "it accepts no commands"
         if self.leader is None:
             is_silent = self.troubles.get(self.known_leader or "") is State.AWAY
-            return "its leader does not answer" if is_silent else "they are electing a leader"
+            return "its leader does not answer" if is_silent else "an election is in progress"
         status = self.nodes[self.leader] or {}
         if refusing := status.get("refusing"):
             return f"it accepts no commands, because {refusing}"
         if refusing := status.get("memory", {}).get("refusing"):
             return f"it refuses messages that add data, because {refusing}"
         leader = self.members.get(self.leader)
-        return "its leader applies no commands" if leader and State.STUCK in self.flaws(leader) else None
+        return "its leader is not applying commands" if leader and State.STUCK in self.flaws(leader) else None
 
     @property
     def exit_status(self) -> int:
-        """0 if all is well, 1 if something is wrong with a member or the members are being changed, 2 if the
-        cluster refuses commands, or if there are several."""
+        """The exit status of `casty status`.
+
+        It is 0 for a healthy cluster, 1 if a member has a problem or a membership change is in progress, and
+        2 if the cluster rejects commands or the nodes belong to several clusters.
+        """
         if self.obstacle is not None or len(self.clusters) > 1:
             return 2
         return int(self.is_changing or bool(self.troubles))
 
     def lets_deploy_go_on(self, restarted: str) -> bool:
-        """Whether this member is ready, and nothing is wrong but what two versions of a program cause."""
+        """Return whether a restarted member is ready and any remaining problems are due to mixed versions."""
         if self.exit_status == 2 or self.is_changing or restarted not in self.members:
             return False
         flaws = {flaw for member in self.members.values() for flaw in self.flaws(member)}
@@ -317,7 +325,7 @@ class Report:
         return is_sound and self._check(restarted).get("is_ready", True)
 
     def stops_deploy(self, restarted: str) -> bool:
-        """Whether this member is not ready because it cannot read the store."""
+        """Return whether a restarted member has failed its compatibility check."""
         check = self._check(restarted)
         return bool(check.get("findings")) and not check["is_ready"] and not check.get("awaits_peer")
 
@@ -325,7 +333,7 @@ class Report:
         return (self.nodes.get(node_id) or {}).get("check") or {}
 
     def summary(self) -> dict[str, Any]:
-        """What `casty status --json` prints."""
+        """Return the data that `casty status --json` prints."""
         troubles = {node_id: str(state) for node_id, state in self.troubles.items()}
         conclusion: dict[str, Any] = {"leader": self.leader, "spare": self.spare, "troubles": troubles}
         conclusion |= {"outbox": self.outbox, "jobs": self.jobs, "paused": self.paused}
@@ -341,36 +349,42 @@ HEADER = ("NODE", "ROLE", "STATE", *NUMBERS, "DISK", "VERSION", "ADDRESS")
 JOB_NUMBERS = {
     "WAITING": "waiting",
     "RUNNING": "running",
-    "PAUSED": "paused",
+    "RETRYING": "paused",
     "AGE": "age",
     "ATTEMPTS": "attempts",
     "FAILED": "failures",
     "DEAD": "dead",
 }
 TOP_NUMBERS = ("MESSAGES", "SIZE")
-RED, END = "\x1b[31m", "\x1b[0m"
+RED = "\x1b[31m"
+END = "\x1b[0m"
 INDEXES = ("commit", "applied", "snapshot")
 LONG = 10**12
-"""Only the log of a restored cluster has such indexes, because it begins at the time of the restore."""
+"""Log indexes this large only occur after a restore, which derives the first index from the current time."""
 
 
 def rows(report: Report) -> list[tuple[str, ...]]:
-    """The header, and the cells of each node."""
+    """Return the status table: a header row, then one row per node."""
     return [HEADER, *(_row(report, node_id) for node_id in sorted([*report.members, *report.others]))]
 
 
 def table(report: Report, *, is_coloured: bool) -> Iterator[str]:
-    """A line for each node. Those of members that do not work are red."""
+    """Yield the lines of the status table, optionally showing unhealthy members in red."""
     cells = rows(report)
     for row, line in zip(cells, aligned(cells), strict=True):
         yield f"{RED}{line}{END}" if is_coloured and row[0] in report.troubles else line
 
 
 def _row(report: Report, node_id: str) -> tuple[str, ...]:
-    status, member = report.nodes[node_id], report.members.get(node_id)
-    role, state, lag = "no member" if report.members else "-", "-", None
+    status = report.nodes[node_id]
+    member = report.members.get(node_id)
+    role = "non-member" if report.members else "-"
+    state = "-"
+    lag = None
     if member is not None:
-        role, state, lag = member.role, str(report.state(member)), report.lag(node_id)
+        role = member.role
+        state = str(report.state(member))
+        lag = report.lag(node_id)
         if status is None:
             return node_id, role, state, *["-"] * (len(NUMBERS) + 2), member.address or "-"
     assert status is not None, "only members are known without an answer"
@@ -383,9 +397,11 @@ def _row(report: Report, node_id: str) -> tuple[str, ...]:
         snapshot,
     )
     disk = "yes" if status["disk"] else "memory"
-    if space := status.get("space"):
+    space = status.get("space")
+    if space:
         disk = f"{1 - space['free'] / space['total']:.0%}"
-    role = "leader" if node_id == report.leader else role
+    if node_id == report.leader:
+        role = "leader"
     return node_id, role, state, *shown, disk, status.get("version", "-"), status["address"]
 
 
@@ -394,7 +410,7 @@ def _number(number: int | None) -> str:
 
 
 def _index(report: Report, index: int | None) -> str:
-    """A long index is shown without its first digits, if all long ones in the table have the same."""
+    """Format a log index, omitting leading digits that all the very large indexes in the table share."""
     indexes = (status.get(name, 0) for status in report.nodes.values() if status for name in INDEXES)
     starts = {each // 10**9 for each in indexes if each >= LONG}
     if index is None or index < LONG or len(starts) > 1:
@@ -403,7 +419,7 @@ def _index(report: Report, index: int | None) -> str:
 
 
 def aligned(cells: Sequence[Sequence[str]]) -> Iterator[str]:
-    """The lines of a table. The first row is its header."""
+    """Yield the lines of a table with aligned columns. The first row is the header."""
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     for row in cells:
         yield "  ".join(
@@ -413,35 +429,39 @@ def aligned(cells: Sequence[Sequence[str]]) -> Iterator[str]:
 
 
 def job_rows(classes: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
-    """The header, and the cells of each class of jobs."""
+    """Return the jobs table: a header row, then one row per job class."""
 
-    def cell(figures: Mapping[str, Any], key: str) -> str:
+    def cell(statistics: Mapping[str, Any], key: str) -> str:
         if key != "age":
-            return _number(figures[key])
-        return duration(figures[key]) if figures["waiting"] + figures["running"] + figures["paused"] else "-"
+            return _number(statistics[key])
+        return (
+            duration(statistics[key])
+            if statistics["waiting"] + statistics["running"] + statistics["paused"]
+            else "-"
+        )
 
     lines = [(name, *(cell(of, key) for key in JOB_NUMBERS.values())) for name, of in classes.items()]
     return [("CLASS", *JOB_NUMBERS), *lines]
 
 
 def top_rows(top: Mapping[str, Any]) -> dict[str, list[tuple[str, ...]]]:
-    """The header and the cells of the "busiest" and of the "largest" replicated actors."""
+    """Return the tables of the "busiest" and "largest" replicated actors, each with a header row."""
     busiest = [(printable(address), _number(count)) for address, count in top["busiest"]]
     largest = [(printable(address), in_units(size)) for address, size in top["largest"]]
     return {"busiest": [("ACTOR", "MESSAGES"), *busiest], "largest": [("ACTOR", "SIZE"), *largest]}
 
 
-# --------------------------------------------------------------------------------------------- what it means
+# ------------------------------------------------------------------------------------------------- diagnosis
 
 
 def conclusions(report: Report, options: str) -> Iterator[str]:
-    """Whether the cluster works, and what to do. `options` complete the commands that this proposes."""
+    """Yield the diagnosis and remedies as paragraphs. `options` is appended to each suggested command."""
     if not report.members:
         diagnoses = dict.fromkeys(status["outlook"] for status in report.nodes.values() if status)
         yield from (_sentence(diagnosis) for diagnosis in diagnoses or ["no node answers"])
         return
     if report.is_changing:
-        yield "The members are being changed."
+        yield "A membership change is in progress."
     working, total, needed = report.voters
     conclusion = report.obstacle or f"{report.spare or 'none'} may fail"
     yield f"The cluster has {working} of {total} voters and needs {needed}: {conclusion}."
@@ -452,65 +472,70 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
             yield f"\n{node_id} {state}. {advice}"
     yield from (f"\n{note}" for note in _notes(report))
     yield from (f"\n{text}" for text in pause_findings(report.paused, options))
-    if (outbox := report.outbox) is not None and outbox["needs_attention"]:
+    outbox = report.outbox
+    if outbox is not None and outbox["needs_attention"]:
         yield f"\n{outbox_summary(outbox)} It needs attention:\n  casty actors outbox{options}"
     elif outbox is not None and outbox["waiting"]:
         yield f"\n{outbox_summary(outbox)}"
-    for name, figures in report.jobs.items():
-        if findings := " ".join(job_findings(name, figures)):
+    for name, statistics in report.jobs.items():
+        if findings := " ".join(job_findings(name, statistics)):
             yield f"\n{findings}\n  casty actors jobs {shlex.quote(name)}{options}"
     if report.spare >= 0:
         for node_id in others:
-            yield f"\n{node_id} is no member. Stop it, or add it:\n  casty members add {node_id}{options}"
+            yield f"\n{node_id} is not a member. Stop it, or add it:\n  casty members add {node_id}{options}"
         return
     states = [report.state(member) for member in report.listed if member.role not in ("learner", "newcomer")]
     if states.count(State.AWAY) >= needed:
-        yield "\nIf those nodes run, check the network: they may accept commands behind the cut."
+        yield "\nIf those nodes are running, check the network: they may be accepting commands in a partition."
     if sum(state not in GONE for state in states) < needed:
         yield "\nIf a majority of the disks is lost for good: casty recover --help"
 
 
 def _notes(report: Report) -> Iterator[str]:
-    """What an operator should know, although the cluster needs nothing."""
+    """Yield informational notes that require no action."""
     for node_id, via in report.relays.items():
-        if status := report.nodes.get(node_id):
-            yield f"This command cannot reach {node_id} at {status['address']}, so {via} has asked it."
+        status = report.nodes.get(node_id)
+        if status:
+            yield f"This command cannot reach {node_id} at {status['address']}, so {via} relayed its status."
     ahead = max(status.get("log_ahead", 0) for status in report.nodes.values() if status)
     if ahead > SKEW_SECONDS:
-        yield f"The time of the log is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
+        yield f"The cluster's time is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
 
 
 def pause_findings(paused: Mapping[str, str], options: str) -> Iterator[str]:
-    """What is paused, and the command that ends each pause."""
+    """Describe each paused actor type and the command that resumes it."""
     for name, cause in paused.items():
         what = f"The actors {name!r} are" if name else "All replicated actors are"
         why = ", because the cluster was restored from a backup" if cause == BY_RESTORE else ""
         command = f"casty actors resume {shlex.quote(name)}" if name else "casty actors resume"
-        yield f"{what} paused{why}. Their timers, sent messages and jobs wait until:\n  {command}{options}"
+        effect = "Their timers, outgoing messages and jobs wait until you run"
+        yield f"{what} paused{why}. {effect}:\n  {command}{options}"
 
 
 def outbox_summary(outbox: Mapping[str, Any]) -> str:
-    """The size of the outbox, the age of its oldest message and timer, and the number of dead letters."""
+    """Describe the outbox: its size, its oldest message and timer, and its dead letters."""
     age = f" (the oldest for {outbox['age']:,.0f} s)" if outbox["age"] else ""
-    waiting, dead = counted(outbox["waiting"], "waiting message"), counted(outbox["dead"], "dead letter")
+    waiting = counted(outbox["waiting"], "waiting message")
+    dead = counted(outbox["dead"], "dead letter")
     overdue = outbox.get("overdue", 0)
     timer = f" A timer is {duration(overdue)} overdue." if overdue >= 1 else ""
     return f"The outbox has {waiting}{age} and {dead}.{timer}"
 
 
-def job_findings(name: str, figures: Mapping[str, Any]) -> Iterator[str]:
-    """What needs attention about a class of jobs. A backlog that workers work on does not."""
-    if figures["unattended"] >= UNATTENDED_SECONDS:
-        waiting, time = counted(figures["waiting"], "waiting job"), duration(figures["unattended"])
+def job_findings(name: str, statistics: Mapping[str, Any]) -> Iterator[str]:
+    """Yield warnings about a job class. A backlog that workers are processing is not a problem."""
+    if statistics["unattended"] >= UNATTENDED_SECONDS:
+        waiting = counted(statistics["waiting"], "waiting job")
+        time = duration(statistics["unattended"])
         yield f"{name} has {waiting}, and no worker has taken one for {time}. Start a worker."
-    if figures["failing"] >= FAILING_SECONDS:
-        yield f"A job of {name} still fails after {duration(figures['failing'])}."
-    if figures["dead"]:
-        yield f"{name} has {counted(figures['dead'], 'failed job')} among the dead letters."
+    if statistics["failing"] >= FAILING_SECONDS:
+        yield f"A job of {name} is still failing after {duration(statistics['failing'])}."
+    if statistics["dead"]:
+        yield f"{name} has {counted(statistics['dead'], 'failed job')} among the dead letters."
 
 
 def duration(seconds: float) -> str:
-    """For example "90 s", "5 min" or "3 d", rounded down."""
+    """Format a duration, rounded down, such as "90 s", "5 min" or "3 d"."""
     for unit, size in (("d", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * size:
             return f"{seconds // size:,.0f} {unit}"
@@ -518,12 +543,12 @@ def duration(seconds: float) -> str:
 
 
 def counted(number: int, thing: str) -> str:
-    """For example "1 row" or "2 rows"."""
+    """Format a count with its noun, such as "1 row" or "2 rows"."""
     return f"{number:,} {thing}{'' if number == 1 else 's'}"
 
 
 def several_clusters(report: Report) -> str | None:
-    """Which nodes belong to which cluster, and what to do; None if they all belong to one."""
+    """Describe how the nodes are split among clusters, or return None if they all belong to one."""
     if len(report.clusters) < 2:
         return None
     lines = [f"The nodes belong to {len(report.clusters)} clusters of the same name:"]
@@ -537,14 +562,15 @@ def several_clusters(report: Report) -> str | None:
 
 
 def _sentence(diagnosis: str) -> str:
-    """The diagnosis of a node, with each reason on a line of its own."""
+    """Format a node's diagnosis as a sentence, followed by one reason per line."""
     first, *reasons = diagnosis.split("; ")
     return "\n  ".join([f"{first[0].upper()}{first[1:]}.", *reasons])
 
 
 def _finding(report: Report, node_id: str, state: State) -> str | None:
-    """What is wrong with a member that runs, and what to do; None for the states that `_advice` knows."""
-    status, lag = report.nodes[node_id] or {}, report.lag(node_id)
+    """Describe a running member's problem and its remedy. Return None for the states that `_advice` covers."""
+    status = report.nodes[node_id] or {}
+    lag = report.lag(node_id)
     match state:
         case State.BEHIND:
             return f"Its lag is {lag:,}. Wait until that is 0." if lag < LONG else "Wait until its lag is 0."
@@ -561,14 +587,12 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
             return f"A write has not finished in {status['writing']:,.0f} s. Check the disk."
         case State.FULL | State.LOW:
             free, reserve = (in_units(status["space"][name]) for name in ("free", "reserve"))
-            return f"It has {free} free, and its reserve is {reserve}. Free space, or grow the disk."
+            return f"It has {free} free, and its reserve is {reserve}. Free up space or enlarge the disk."
         case State.STORE_FULL | State.STORE_LOW:
             size, limit = (in_units(status["memory"][name]) for name in ("size", "limit"))
-            return (
-                f"Its store takes {size} of {limit}. Delete data, or give it more memory and --max-store-size."
-            )
+            return f"Its store uses {size} of {limit}. Delete data, or add memory and raise --max-store-size."
         case State.SLOW:
-            return f"A recent write has taken {status['fsync']:,.1f} s. Check the disk, and what else uses it."
+            return f"A recent write took {status['fsync']:,.1f} s. Check the disk, and what else uses it."
         case State.MISSING_CODE:
             names = ", ".join(report.missing_code(node_id))
             return f"Other members have {names}. Start the same version of your program on all members."
@@ -583,13 +607,13 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
         case State.UNREADABLE:
             return _unreadable(status["check"])
         case State.DAMAGED:
-            return f"{status['damage']}. It cannot restart with it. Give it an empty directory, and replace it."
+            return f"{status['damage']}. It cannot restart from this log. Replace it, using an empty directory."
         case State.UNSAVED:
-            how = "Its log grows. Remove the cause; its next snapshot, or a restart, then ends this report."
+            how = "Its log keeps growing. Fix the cause; the next snapshot or a restart clears this warning."
             return f"The last one raised {status['snapshot_failure']}.\n  {how}"
         case State.SKEWED:
             way = "ahead of" if status["skew"] > 0 else "behind"
-            return f"It is {abs(status['skew']):,.1f} s {way} the other voters. Set it."
+            return f"It is {abs(status['skew']):,.1f} s {way} the other voters. Synchronize its clock."
         case State.EXPIRING:
             return f"It {status['expiring']}. Replace the files; it needs no restart: casty certificates --help"
         case _:
@@ -604,8 +628,11 @@ def _check_progress(check: Mapping[str, Any]) -> str:
 
 
 def _unreadable(check: Mapping[str, Any]) -> str:
-    """The findings of a member, and the remedy."""
-    lines = ["Its code fails for:", *(printable(describe_unreadable(each)) for each in check["findings"])]
+    """List the records that a member cannot read, followed by the remedy."""
+    lines = [
+        "Its application version cannot read:",
+        *(printable(describe_unreadable(each)) for each in check["findings"]),
+    ]
     lines.append("Start a version that reads them, or repair or delete them with `casty actors`.")
     if check.get("awaits_peer"):
         lines.append("It is not ready yet: another member is still checking whether it can read them.")
@@ -617,16 +644,17 @@ def _unreadable(check: Mapping[str, Any]) -> str:
 
 
 def _advice(report: Report, node_id: str, state: State, others: Iterator[str], options: str) -> str:
-    """What to do about a member that is gone. One of the `others` may take its place."""
-    status, replace = report.nodes[node_id] or {}, f"casty members replace {node_id}"
+    """Suggest how to recover a lost member, possibly by replacing it with the next node of `others`."""
+    status = report.nodes[node_id] or {}
+    replace = f"casty members replace {node_id}"
     why = f"{status['failure']}. " if state is State.FAILED else ""
     match state:
         case State.LOST if status["replaces"]:
-            return "It gets everything from the others, and soon its vote."
+            return "It is copying the data from the other members and will regain its vote automatically."
         case State.LOST if report.spare >= 0:
-            return f"It gets everything from the others. Give it its vote back:\n  {replace}{options}"
+            return f"It is copying the data from the other members. Restore its vote:\n  {replace}{options}"
         case State.LOST:
-            return "It can get everything from the others if they elect a leader again."
+            return "It can copy the data from the other members once they elect a leader."
         case _ if report.spare < 0:
             return f"{why}Start it again."
         case _:

@@ -1,4 +1,4 @@
-"""`survey` asks all nodes of a cluster for their state."""
+"""Collects the status of every node in a cluster."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from casty.monitoring.report import Report, Status
 from casty.raft.types import NodeId
 
 CATCH_UP_SECONDS = 1.0
-"""How long a member has to apply what was committed when it was first asked. Later it counts as behind.
-An election and a slow write get this time, too."""
+"""How long a survey waits for replication lag, an election or a slow write to clear before reporting it."""
 
 
 async def survey(parts: Parts) -> Report:
-    """The state of the cluster now. Entries that were committed just before may still be on their way."""
-    loop, asker = asyncio.get_running_loop(), _Survey(parts)
+    """Return a report on the cluster, polling briefly to let transient problems clear."""
+    loop = asyncio.get_running_loop()
+    asker = _Survey(parts)
     nodes = await asker.statuses()
     committed = max((status.get("commit", 0) for status in nodes.values() if status), default=0)
     end = loop.time() + CATCH_UP_SECONDS
@@ -34,12 +34,13 @@ async def survey(parts: Parts) -> Report:
 
 
 async def ask_again(parts: Parts, node_id: str, request: dict[str, Any], seconds: float) -> dict[str, Any]:
-    """Asks a node's `$cluster`, and again for ANSWER_SECONDS if there is no connection. Raises like `ask`.
+    """Ask a node's `$cluster` actor, retrying connection failures for up to ANSWER_SECONDS.
 
-    A connection to a healthy node may end: if a seed names the node by another address than its own, a new
-    node dials both, and the second connection replaces the first (spec PEER-7).
+    Even a connection to a healthy node can close. If a seed address differs from the node's advertised
+    address, both are dialed and the second connection replaces the first (spec PEER-7).
     """
-    loop, end = asyncio.get_running_loop(), math.inf
+    loop = asyncio.get_running_loop()
+    end = math.inf
     while True:
         try:
             answer: dict[str, Any] = await parts.remote.ref(NodeId(node_id), ACTOR).ask(
@@ -55,19 +56,20 @@ async def ask_again(parts: Parts, node_id: str, request: dict[str, Any], seconds
 
 
 class _Survey:
-    """Asks all nodes of a cluster for their status, also those that only other nodes can reach."""
+    """Asks every node for its status, relaying through other nodes where there is no direct route."""
 
     def __init__(self, parts: Parts) -> None:
         self.relays: dict[str, str] = {}
-        """See `Report.relays`."""
+        """Maps each node that could not be reached directly to the node that relayed its status."""
         self._parts = parts
         self._silent: set[str] = set()
-        """The nodes that have not answered. Each further question would take seconds."""
+        """Nodes that did not answer. They are not asked again, since each timeout takes seconds."""
 
     async def statuses(self) -> dict[str, Status | None]:
-        """The answer of each node, by node id; None for a member that does not answer."""
+        """Return each node's status by node id, with None for a member that does not answer."""
         answers: dict[str, Status | None] = dict.fromkeys(self._silent)
-        members, known = set[str](), set[str](self._parts.peers())
+        members = set[str]()
+        known = set[str](self._parts.peers())
         if self._parts.node.options.member:
             known.add(self._parts.node.identity.node_id)
         while new := sorted(known - answers.keys()):

@@ -1,6 +1,6 @@
-"""Stored values as text, without the classes of the application. Pure.
+"""Formats stored values as text without importing the application's classes. Pure.
 
-All stored text is untrusted: a key or a name in a message may contain escape sequences of a terminal.
+Stored text is untrusted: any key or name may contain terminal escape sequences.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from casty.values.packing import is_array, is_map, unpack
 from casty.values.records import LOOSE, UNSET
 
 LAST_MILLIS: Final = 253_402_300_799_000
-"""The end of the year 9999. A later time is shown as this one."""
+"""The end of the year 9999. Later times are clamped to it for display."""
 
 OUTSIDE_QUEUE: Final = {"dead": "failed, see its dead letter", "outbox": "waiting in the outbox"}
 """Descriptions of the phases in which an actor's job is not in its queue (spec REPLICA-12)."""
@@ -32,14 +32,16 @@ def time_text(millis: int) -> str:
 
 
 def value_text(stored: bytes | int) -> str:
-    """A value as Python would write it, such as `Hold(who='ann', seats=2)`. An int is the size of a value that
-    was too large for the answer. Never raises."""
+    """Format an encoded value like a Python repr, such as `Hold(who='ann', seats=2)`. Never raises.
+
+    An int stands for the size in bytes of a value that was too large to include in a response.
+    """
     if isinstance(stored, int):
         return f"<{stored:,} bytes>"
     try:
         return printable(_text(unpack(stored)))
     except Exception:  # another implementation may have stored any bytes
-        return f"<{len(stored):,} bytes that are no value>"
+        return f"<{len(stored):,} undecodable bytes>"
 
 
 def _text(value: Any) -> str:
@@ -60,13 +62,15 @@ def _extension(code: int, body: Any) -> str:
         case p.EXT_ENUM:
             return f"{_class_name(body[0])}({_text(body[1])})"
         case p.EXT_MEMBER:
-            kind, names = _class_name(body[0]), body[1] if is_array(body[1]) else body[1:]
+            kind = _class_name(body[0])
+            names = body[1] if is_array(body[1]) else body[1:]
             texts = (f"{kind}.{name}" if type(name) is str else f"{kind}({name})" for name in names or [0])
             return " | ".join(texts)
         case p.EXT_REF:
             return f"<ref {body[1]}>"
         case p.EXT_TUPLE:
-            return f"({_text(body)[1:-1]}{',' * (len(body) == 1)})"
+            trailing_comma = "," if len(body) == 1 else ""
+            return f"({_text(body)[1:-1]}{trailing_comma})"
         case p.EXT_SET | p.EXT_FROZENSET:
             items = "{" + _text(body)[1:-1] + "}" if body else ""
             return f"frozenset({items})" if code == p.EXT_FROZENSET else items or "set()"

@@ -188,8 +188,8 @@ def test_other_values_are_shown_without_their_classes() -> None:
         "2027-01-02, 2027-01-02T03:00:00+00:00]"
     )
     assert value_text(pack(extension(1, pack([f"m:{EVIL}", {EVIL: 1}])))).isprintable()
-    assert value_text(b"\xc1") == "<1 bytes that are no value>"
-    assert value_text(pack(extension(99, b"\0"))) == "<3 bytes that are no value>"
+    assert value_text(b"\xc1") == "<1 undecodable bytes>"
+    assert value_text(pack(extension(99, b"\0"))) == "<3 undecodable bytes>"
 
 
 @pytest.mark.usefixtures("failing_actors")

@@ -215,7 +215,7 @@ async def test_a_job_that_no_worker_can_read_needs_attention(
         client.register_type(Other, "shop:Mail")
         client.worker(Other, lambda job, ctx: None)
         await asyncio.sleep(121)
-        assert await findings(system) == ["A job of shop:Mail still fails after 2 min."]
+        assert await findings(system) == ["A job of shop:Mail is still failing after 2 min."]
         (job,) = (await jobs(system, "Mail"))["jobs"]
         assert "has no field 'to'" in job["error"]
 
@@ -322,7 +322,7 @@ async def test_each_member_has_the_metrics_of_jobs(cluster: Cluster) -> None:
     expected = {
         "jobs Ship waiting": 2,
         "jobs Ship running": 0,
-        "jobs Charge paused": 1,
+        "jobs Charge retrying": 1,
         "jobs Mail dead": 1,
         "job_age_seconds Ship": 20,
         "job_age_seconds Charge": 20,

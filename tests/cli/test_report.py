@@ -88,7 +88,7 @@ def test_an_election_is_no_loss() -> None:
     members = rows("n1", "n2", "n3")
     report = Report({name: answer(name, members, None) for name in ("n1", "n2", "n3")})
     assert report.exit_status == 2
-    assert text(report) == "The cluster has 3 of 3 voters and needs 2: they are electing a leader."
+    assert text(report) == "The cluster has 3 of 3 voters and needs 2: an election is in progress."
 
 
 @pytest.mark.parametrize("replaces", [True, False])
@@ -124,7 +124,7 @@ def test_the_newest_answer_counts() -> None:
     old = answer("n3", rows("n1", "n2", "n3"), "n3", term=2)
     report = Report({**cluster("n1", "n2", "n4"), "n3": old})
     assert (report.leader, [*report.members]) == ("n1", ["n1", "n2", "n4"])
-    assert "n3 is no member" in text(report)
+    assert "n3 is not a member" in text(report)
 
 
 def test_a_member_whose_place_is_being_taken_is_listed_once() -> None:
@@ -133,7 +133,7 @@ def test_a_member_whose_place_is_being_taken_is_listed_once() -> None:
     members += [["n3", "incoming", "n3", None, True], ["n3", "outgoing", "n3-old", None, False]]
     report = Report(cluster("n1", "n2", "n3", members=members))
     assert (report.exit_status, report.troubles) == (1, {})
-    assert text(report).startswith("The members are being changed.\n")
+    assert text(report).startswith("A membership change is in progress.\n")
 
 
 def test_a_joint_change_needs_the_old_voters_too() -> None:
@@ -141,7 +141,7 @@ def test_a_joint_change_needs_the_old_voters_too() -> None:
     members = rows("n1", "n2", "n3", away="n3") + [[n, "incoming", n, None, True] for n in ("n4", "n5")]
     report = Report(cluster("n1", "n2", "n4", "n5", members=members, n3=None))
     assert text(report).splitlines()[:2] == [
-        "The members are being changed.",
+        "A membership change is in progress.",
         "The cluster has 2 of 3 voters and needs 2: none may fail.",
     ]
 
@@ -232,7 +232,7 @@ def test_a_leader_that_has_ended_does_not_lead_because_others_name_it() -> None:
     silent = Report(nodes | {"n1": None})
     assert (silent.exit_status, silent.obstacle) == (2, "its leader does not answer")
     failed = Report(nodes | {"n1": nodes["n1"] | {"failure": "no space left", "role": "none", "members": []}})
-    assert (failed.exit_status, failed.obstacle) == (2, "they are electing a leader")
+    assert (failed.exit_status, failed.obstacle) == (2, "an election is in progress")
 
 
 def test_the_table_leaves_out_the_digits_that_all_long_indexes_share() -> None:

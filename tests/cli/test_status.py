@@ -73,7 +73,9 @@ async def test_nodes_that_only_the_command_cannot_reach_are_asked_through_anothe
         report = await fetch_report(system)
         assert (report.exit_status, report.leader, report.relays) == (0, "n1", {"n1": "n3", "n2": "n3"})
         await asyncio.sleep(3)
-    assert f"This command cannot reach n1 at 127.1.1.1:{PORT}, so n3 has asked it." in format_report(report, "")
+    assert f"This command cannot reach n1 at 127.1.1.1:{PORT}, so n3 relayed its status." in format_report(
+        report, ""
+    )
     await cluster.kill("n2")
     report = await fetch_report(system)
     assert (report.exit_status, report.troubles) == (1, {"n2": State.AWAY})

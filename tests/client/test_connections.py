@@ -103,7 +103,7 @@ async def test_wrong_seeds_are_explained(cluster: Cluster, system: DistributedAc
     member = seeds_of(cluster)["n1"]
     wrong = [member.replace(":4000", ":1"), str(system.listen)]
     async with casty.connect(wrong) as client:
-        with pytest.raises(TimeoutError, match=f"after 3 s .*{wrong[0]}.*node test is no member"):
+        with pytest.raises(TimeoutError, match=f"after 3 s .*{wrong[0]}.*node test is not a member"):
             await client.wait_ready(3)
     async with casty.connect([*wrong, member]) as client:
         await client.wait_ready(3)
@@ -122,7 +122,7 @@ async def test_a_lease_warns_once_while_it_finds_no_leader(
         with pytest.raises(TimeoutError):
             async with client.lease("crawler", timeout=30):
                 pytest.fail("no member has granted it")
-    [warning] = [each for each in caplog.records if "still waits" in each.getMessage()]
+    [warning] = [each for each in caplog.records if "still waiting" in each.getMessage()]
     assert warning.levelname == "WARNING" and wrong in warning.getMessage()
 
 

@@ -15,6 +15,7 @@ import casty.testing
 from casty import ChangeRefusedError, CommitUncertainError, SystemStoppedError
 from casty.storage.files import FileStorage
 from casty.testing import Cluster
+from casty.types import Member
 from tests.cluster.harness import (
     BOUND,
     Recorder,
@@ -39,7 +40,7 @@ def voters(system: Any) -> list[str]:
 def has_vote(system: Any) -> bool:
     """Whether this very server votes, and not another one with its node id."""
     store_id = identity_of(system).store_id
-    return any(member.role == "voter" and member.store_id == store_id for member in system.members)
+    return any(member.role == "voter" and member.storage_id == store_id for member in system.members)
 
 
 def is_settled(system: Any) -> bool:
@@ -112,7 +113,7 @@ async def test_a_member_that_lost_its_disk_is_added_again(tmp_path: Path) -> Non
             await until(lambda: machine.commands == [1])
             listed = next(member for member in leader.members if member.node_id == name)
             assert not listed.is_connected
-            assert listed.store_id != identity_of(back).store_id
+            assert listed.storage_id != identity_of(back).store_id
             await within(back.change_members([name]))
             await until(lambda: has_vote(back))
 
@@ -224,3 +225,10 @@ async def test_nodes_without_raft_know_the_leader() -> None:
         await until(lambda: client.leader_id == leader.node_id)
         await leader.shutdown()
         await until(lambda: client.leader_id in {each.node_id for each in others(nodes, leader)})
+
+
+@pytest.mark.parametrize(("old", "new"), [("store_id", "storage_id"), ("silent", "seconds_since_contact")])
+def test_old_member_field_fails_with_its_new_name(old: str, new: str) -> None:
+    member = Member("n1", "voter", bytes(16), None, True)
+    with pytest.raises(AttributeError, match=f"renamed to Member.{new}"):
+        getattr(member, old)

@@ -37,7 +37,7 @@ async def test_other_code_that_blocks_the_loop_is_named(caplog: pytest.LogCaptur
         assert lag.sum > 0.3
     finally:
         watchdog.end()
-    assert "the machine is overloaded, or code outside of actors takes too long (" in blocks(caplog, "")[0]
+    assert "the machine is overloaded, or code outside of actors is too slow (" in blocks(caplog, "")[0]
 
 
 @pytest.mark.extended
@@ -56,6 +56,6 @@ async def test_the_log_names_the_actor_that_blocks_the_loop(caplog: pytest.LogCa
     first, second = blocks(caplog)
     assert "node n1 was blocked for" in first
     assert "by actor sleeper on node n1 (" in first
-    assert "Sleeper.receive); run such work in a thread" in first
+    assert "Sleeper.receive); run blocking code in a thread" in first
     assert "by the apply callback (" in second
     assert {r.levelno for r in caplog.records if "event loop" in r.getMessage()} == {logging.WARNING}

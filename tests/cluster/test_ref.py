@@ -33,5 +33,5 @@ async def test_the_class_lets_replies_hold_the_types_of_its_package(cluster: Clu
                 await caller.ref("till/1", untrusted).ask(1)
         assert await caller.ref("till/1", Till).ask(2) == Receipt(2)
         assert caller.ref("till/1", Till) == caller.ref("till/1")
-        with pytest.raises(TypeError, match="a node reaches an ordinary actor with node="):
+        with pytest.raises(TypeError, match="to reach an ordinary actor from a node, pass node="):
             caller.ref("echo", Echo)

@@ -131,7 +131,7 @@ async def test_messages_while_none_runs(virtual_time: None) -> None:
 
     async def work(system: DistributedActorSystem) -> None:
         ref = await system.singleton("scheduler", Scheduler)
-        with pytest.raises(ActorNotFoundError, match=r"no node runs singleton scheduler after 0\.05 s"):
+        with pytest.raises(ActorNotFoundError, match=r"no node is running singleton scheduler after 0\.05 s"):
             await ref.ask("who", timeout=0.05)
         await ref.send("who")
         assert [(letter.message, letter.address) for letter in letters] == [("who", "scheduler")]
@@ -167,9 +167,9 @@ async def test_invalid_calls() -> None:
         with pytest.raises(NameTakenError):
             await alone.singleton("scheduler", Scheduler)
         await alone.spawn(Probe[str], name="probe")
-        with pytest.raises(NameTakenError, match="the name of an actor that lives on this node"):
+        with pytest.raises(NameTakenError, match="clashes with an actor on this node"):
             await alone.singleton("probe", Scheduler)
-        with pytest.raises(RuntimeError, match=r"singleton\(\) needs a node that has the log"):
+        with pytest.raises(RuntimeError, match=r"singleton\(\) cannot be used with member=False"):
             await outside.singleton("scheduler", Scheduler)
         with pytest.raises(TypeError, match="make must be a function"):
             await alone.singleton("other", Scheduler(None))  # type: ignore[arg-type]

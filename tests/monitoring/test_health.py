@@ -46,7 +46,7 @@ async def test_the_loss_of_other_nodes_changes_nothing_but_a_start_needs_a_leade
             assert cluster.systems["n3"].health().is_ready
     restart = asyncio.create_task(cluster.restart("n3"))
     await asyncio.sleep(20)
-    reason = "it has not caught up with a leader since its start"
+    reason = "it has not caught up with a leader since it started"
     assert cluster.systems["n3"].health() == NodeHealth(True, False, reason)
     await asyncio.gather(restart, cluster.restart("n2"))
     assert await cluster.run_on("n2", health_of) == NodeHealth(True, True)
@@ -65,7 +65,7 @@ async def test_a_member_is_not_ready_while_it_is_behind_or_replays_its_log(clust
     await start(cluster)
     await commit(cluster, 10.0)
     await asyncio.sleep(5)
-    assert "it catches up" in cluster.systems["n3"].health().reason
+    assert "it is catching up" in cluster.systems["n3"].health().reason
     now = await cluster.run_on("n3", scrape_here)
     assert (now["node_ready"], now["raft_applied_index"] < now["raft_commit_index"]) == (0, True)
     await asyncio.sleep(6)
@@ -103,7 +103,7 @@ async def test_an_impaired_member_is_live_but_not_ready(cluster: Cluster) -> Non
     async def impair(system: DistributedActorSystem) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(type(raft_host_of(system).health), "blocked_reason", "it needs a callback")
-            assert system.health() == NodeHealth(True, False, "it is impaired: it needs a callback")
+            assert system.health() == NodeHealth(True, False, "it cannot apply the log: it needs a callback")
             assert (await scrape_here(system))["node_apply_blocked"] == 1
 
     await start(cluster)
@@ -115,7 +115,7 @@ async def test_a_node_that_is_removed_leaves_or_has_failed_is_not_ready(cluster:
         ending = asyncio.create_task(system.shutdown())
         for _ in range(2):
             await asyncio.sleep(0)
-        assert system.health() == NodeHealth(True, False, "it shuts down")
+        assert system.health() == NodeHealth(True, False, "it is shutting down")
         await ending
         assert not system.health().is_live
 
@@ -127,8 +127,10 @@ async def test_a_node_that_is_removed_leaves_or_has_failed_is_not_ready(cluster:
     test = await start(cluster)
     await test.change_members(remove=["n3"])
     await asyncio.sleep(3)
-    assert cluster.systems["n3"].health().reason == "it is no member of a cluster"
-    assert await cluster.run_on("n2", fail) == NodeHealth(False, False, "Raft has ended on it: no disk")
+    assert cluster.systems["n3"].health().reason == "it is not a member of a cluster"
+    assert await cluster.run_on("n2", fail) == NodeHealth(
+        False, False, "Raft has stopped on this node: no disk"
+    )
     await cluster.run_on("n1", leave)
 
 

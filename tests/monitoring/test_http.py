@@ -115,7 +115,7 @@ async def test_the_port_answers_from_before_the_start_to_the_end(tmp_path: Path)
         status = json.loads((await get(port, "/status"))[1])
         assert status["mailboxes"] == [{"actor": "stuck", "class": f"{__name__}.Stuck", "messages": 2}]
         ending = asyncio.create_task(system.shutdown())
-        assert await get(port, "/readyz") == (503, "it shuts down\n")
+        assert await get(port, "/readyz") == (503, "it is shutting down\n")
         assert await get(port, "/livez") == (200, "ok\n")
         release.set()
         await ending
@@ -206,7 +206,7 @@ async def test_the_metrics_of_the_application_never_break_ours(
         assert "\ncasty_raft_has_leader 1.0\n" in text
         assert "\norders_total 3.0\n" in text or fault == "hangs"
     assert len(calls) <= 1 if fault == "hangs" else len(calls) == 2
-    assert ("lacks metrics of the application" in caplog.text) == (fault not in ("none", "clashes"))
+    assert ("missing application metrics" in caplog.text) == (fault not in ("none", "clashes"))
 
 
 @pytest.mark.slow

@@ -63,7 +63,7 @@ def test_a_disk_error_ends_the_process_with_its_status_and_one_line(
             assert str(tmp_path / "n1") in said[0]
             assert words in said[0]
             assert "Traceback" not in failing.log
-            assert sum("Raft has ended on node n1: " in line for line in lines) == 1
+            assert sum("Raft has stopped on node n1: " in line for line in lines) == 1
         async with node(tmp_path, *ALONE) as healed:
             await healed.ready()
             peer = await healed.connect()

@@ -202,7 +202,7 @@ class Fault(NamedTuple):
 FAULTS: Final = (
     Fault(slow_fsync, "CastySlowFsync: The disk of n1", "n1 has a slow disk"),
     Fault(
-        lagging_follower, "CastyFollowerLags: n3 lacks", r"n3 +voter +waits for its disk( +\S+){3} +1,\d+"
+        lagging_follower, "CastyFollowerLags: n3 is", r"n3 +voter +has a stalled disk( +\S+){3} +1,\d+"
     ),  # LAG
     Fault(nearly_full_disk, "CastyDiskLow: The disk of n2", "n2 is low on disk space"),
     Fault(

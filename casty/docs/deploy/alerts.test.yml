@@ -1,4 +1,4 @@
-# `promtool test rules alerts.test.yml`. The node "bad" has each fault. The node "good" is just within each limit.
+# Run with `promtool test rules alerts.test.yml`. Node "bad" has every fault; "good" stays just within each limit.
 
 rule_files: [alerts.yml]
 tests:

@@ -9,10 +9,10 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader"
+          summary: "{{ $labels.instance }} has no leader"
           reason: >-
-            An election takes a few seconds. This node is cut off, or a majority of the voters is down. In the
-            second case the cluster accepts no commands.
+            Elections take only seconds, so either this node is partitioned or a majority of the voters is down.
+            Without a majority, the cluster accepts no commands.
           remedy: Run `casty status`. Start the nodes that do not answer, or repair the network between them.
 
       - alert: CastyNodeDown
@@ -20,10 +20,10 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          reason: One voter fewer may fail. A node that does not answer also raises none of the other alerts.
+          summary: "{{ $labels.instance }} is down"
+          reason: The cluster tolerates one failure fewer, and no other alert can fire for this node.
           remedy: >-
-            Read its log, and start it again. If its machine is lost, put a new node in its place with
+            Check the node's log and restart it. If its machine is lost, replace the node with
             `casty members replace`.
 
       - alert: CastyApplyBlocked
@@ -32,9 +32,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot apply commands"
-          reason: The node stores the log, but lacks a callback for it. So the state of its apply callback is old.
+          reason: The node stores the log but is missing a callback needed to apply it, so its state is stale.
           remedy: >-
-            `casty status` names the cause. Often the node runs another version of your program than the others.
+            `casty status` shows the cause. Often the node runs a different application version than the others.
 
       - alert: CastyStoreUnreadable
         expr: casty_store_unreadable > 0
@@ -42,7 +42,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot read all replicated actors"
-          reason: Its code does not fit some stored data. Messages for these actors fail or wait while it leads.
+          reason: >-
+            The node's application version is incompatible with some stored data. While it is the leader, messages
+            for the affected actors fail or wait.
           remedy: >-
             Stop the deploy. `casty status` names the class and an example.
 
@@ -51,10 +53,10 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} sees frequent changes of the leader"
-          reason: Commands wait during each election. Heartbeats arrive late, or nodes restart again and again.
+          summary: "{{ $labels.instance }} sees frequent leader changes"
+          reason: Heartbeats are arriving late, or nodes keep restarting. Commands stall during each election.
           remedy: >-
-            Look at `casty_loop_lag_seconds` for code that blocks the event loop, and at the limits of the CPU.
+            Check `casty_loop_lag_seconds` for a blocked event loop, and check for CPU throttling.
             On a slow network, raise `--election-timeout`.
 
       - alert: CastyFollowerLags
@@ -62,10 +64,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.peer }} lacks {{ $value }} entries of the log"
-          reason: The follower does not help to commit. If another voter fails, commands wait until it has caught up.
+          summary: "{{ $labels.peer }} is {{ $value }} log entries behind"
+          reason: A lagging follower cannot help commit. If another voter fails, commands wait until it catches up.
           remedy: >-
-            Check its disk and its network. A new member needs no help while its lag in `casty status` falls.
+            Check the follower's disk and network. Lag is normal for a new member as long as it keeps falling.
 
       - alert: CastyApplyLags
         expr: casty_raft_commit_index - casty_raft_applied_index > 1000
@@ -77,7 +79,7 @@ groups:
           remedy: Check what the apply callback waits for, and whether the node has enough CPU time.
 
       - alert: CastySlowFsync
-        # The second part finds a write that never ends, because the histogram counts only finished ones.
+        # The second condition catches a hung write, because the histogram only counts completed ones.
         expr: >-
           histogram_quantile(0.99, rate(casty_fsync_duration_seconds_bucket[5m])) > 0.5
           or casty_fsync_pending_seconds > 1
@@ -87,7 +89,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} is slow"
           reason: Each command waits until a majority of the disks has stored it.
           remedy: >-
-            Give the node a faster disk, or one that it does not share. If it leads, run `casty transfer-leadership` first.
+            Give the node a faster or dedicated disk. If it is the leader, run `casty transfer-leadership` first.
 
       - alert: CastyDiskLow
         expr: casty_disk_low == 1
@@ -106,19 +108,19 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is below its reserve"
-          reason: If that is so on a majority of the voters, all that adds data fails with `DiskFullError`.
+          reason: Once this affects a majority of the voters, writes that add data fail with `DiskFullError`.
           remedy: >-
-            Enlarge the disk, delete other files on it, or let replicated actors delete data. The cluster then resumes
-            by itself.
+            Enlarge the disk, delete other files on it, or delete data from replicated actors. The cluster then
+            recovers automatically.
 
       - alert: CastyStoreNearLimit
         expr: casty_store_size_bytes >= 0.8 * casty_store_limit_bytes
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The store of {{ $labels.instance }} is near its limit of memory"
-          reason: At the limit of any member, all that adds data fails with `StoreFullError`.
-          remedy: Let replicated actors delete data, or give the node more memory and raise `--max-store-size`.
+          summary: "The store on {{ $labels.instance }} is near its memory limit"
+          reason: Once any member reaches its limit, writes that add data fail with `StoreFullError`.
+          remedy: Delete data from replicated actors, or give the node more memory and raise `--max-store-size`.
 
       - alert: CastySnapshotsFail
         expr: increase(casty_snapshot_failures_total[1h]) > 0
@@ -127,7 +129,7 @@ groups:
         annotations:
           summary: "A snapshot has failed on {{ $labels.instance }}"
           reason: Without snapshots the log grows until the disk is full.
-          remedy: The log of the node and `casty status` show the error. Remove its cause; the node tries again.
+          remedy: Fix the error shown in the node's log and in `casty status`. The node retries automatically.
 
       - alert: CastyClockSkew
         expr: abs(casty_clock_skew_seconds) > 2
@@ -135,8 +137,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.instance }} is wrong"
-          reason: If a majority of the clocks is wrong, the time of the log is wrong, and so are its timers.
-          remedy: Check the time service of that machine.
+          reason: If a majority of the clocks is wrong, so is the cluster's time, and timers fire early or late.
+          remedy: Check time synchronization (NTP) on that machine.
 
       - alert: CastyCertificateExpires
         expr: casty_certificate_warning_timestamp_seconds < time()
@@ -144,15 +146,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires soon"
-          reason: The other nodes refuse an expired certificate. Certificates from one day all expire on one day.
-          remedy: Make a new one with `casty certificates`, and replace the files. The node needs no restart.
+          reason: Nodes reject expired certificates, and certificates that were issued together expire together.
+          remedy: Issue a new certificate with `casty certificates` and replace the files. No restart is needed.
 
       - alert: CastyOutboxStuck
         expr: casty_outbox_age_seconds > 60
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A message in the outbox of {{ $labels.instance }} is not delivered"
+          summary: "A message is stuck in the outbox of {{ $labels.instance }}"
           reason: >-
             No member can read the message or its receiver, or the disks are full. Later messages from the same
             sender to that receiver wait, too.
@@ -177,10 +179,12 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The replicated actors {{ $labels.name }} are paused"
-          reason: An operator or a restore holds their timers, sent messages and jobs. That work raises no other alert.
+          summary: "Actor type {{ $labels.name }} is paused"
+          reason: >-
+            An operator or a restore has paused these actors' timers, outgoing messages and jobs. Paused work
+            triggers no other alert.
           remedy: >-
-            `casty status` shows the command that ends the pause.
+            `casty status` shows the command that resumes them.
 
       - alert: CastyDeadLetters
         expr: casty_outbox_dead_letters > 0
@@ -189,8 +193,8 @@ groups:
         annotations:
           summary: "The outbox of {{ $labels.instance }} has dead letters"
           reason: >-
-            A replicated actor has raised an error for a message or a timer, or a job has failed and its actor was
-            not told. That work is not done.
+            A replicated actor failed to handle a message or timer, or a job failed without its actor being
+            notified. That work has not been done.
           remedy: >-
             `casty actors outbox` shows the error. Remove its cause. Then use `--retry ID`, or `--drop ID`.
 
@@ -199,19 +203,19 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No worker takes the jobs {{ $labels.job_class }}"
-          reason: Jobs of this class wait, and no attempt runs. A backlog that workers work on does not raise this.
-          remedy: Start a worker for the class. If one runs, read its log, or restart it.
+          summary: "No worker is running {{ $labels.job_class }} jobs"
+          reason: Jobs of this class are waiting and none is running. A backlog alone does not trigger this alert.
+          remedy: Start a worker for the class. If one is already running, check its log or restart it.
 
       - alert: CastyJobKeepsFailing
         expr: casty_job_failing_seconds > 900
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A job {{ $labels.job_class }} still fails after 15 minutes"
+          summary: "A {{ $labels.job_class }} job is still failing after 15 minutes"
           reason: Its handler raises an error or takes too long, or the workers cannot read the job.
           remedy: >-
-            `casty actors jobs CLASS` shows the error. Remove its cause, or give the job up with `--cancel ID`.
+            `casty actors jobs CLASS` shows the error. Fix the cause, or cancel the job with `--cancel ID`.
 
       - alert: CastyOverloaded
         expr: rate(casty_refusals_total{reason="shed"}[2m]) > 0

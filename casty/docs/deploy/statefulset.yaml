@@ -1,4 +1,4 @@
-# Three nodes of Casty. ../operations/kubernetes.md says how to use this file.
+# A three-node Casty cluster. See ../operations/kubernetes.md for instructions.
 
 apiVersion: v1
 kind: Service
@@ -78,7 +78,7 @@ spec:
           ports:
             - {name: cluster, containerPort: 8001}
             - {name: http, containerPort: 9400}
-          # The start reads the log. It may take five minutes.
+          # Allow five minutes for replaying the log at startup.
           startupProbe:
             httpGet: {path: /livez, port: http}
             periodSeconds: 2
@@ -92,7 +92,7 @@ spec:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
             timeoutSeconds: 2
-          # No limit of the CPU: a throttled leader sends its heartbeats late.
+          # No CPU limit: a throttled leader sends its heartbeats late.
           resources:
             requests: {cpu: 500m, memory: 1Gi}
             limits: {memory: 1Gi}

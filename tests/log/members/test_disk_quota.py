@@ -302,7 +302,7 @@ async def test_a_slow_disk_and_a_nearly_full_one_are_reported(
     disk.sync_seconds = usual
     found = report(cluster)
     assert (found.exit_status, found.troubles) == (1, {"n1": State.SLOW, "n2": State.LOW})
-    assert "A recent write has taken" in "".join(conclusions(found, ""))
+    assert "A recent write took" in "".join(conclusions(found, ""))
     assert "39%" in list(table(found, is_coloured=False))[2]
     assert "the disk of n1 is slow" in caplog.text
     assert "the disk of n2 is nearly full" in caplog.text

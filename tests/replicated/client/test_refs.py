@@ -206,7 +206,7 @@ async def test_names_have_no_slash() -> None:
     for wrong in ("", "$log", "a\n"):
         with pytest.raises(ValueError, match="name"):
             member.replicate(wrong, Account)
-    with pytest.raises(TypeError, match="must be a class of replicated actors"):
+    with pytest.raises(TypeError, match="must be a subclass of ReplicatedActor"):
         member.replicate("a", Echo)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     member.replicate("a", Account)
     with pytest.raises(ValueError, match="already"):

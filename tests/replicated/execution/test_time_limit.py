@@ -370,7 +370,7 @@ async def test_a_node_whose_loop_stays_blocked_ends(tmp_path: Path, is_told: boo
         if is_told:
             member.signal(signal.SIGTERM)
         assert await member.ended() == status
-        assert "the process ends, because" in member.log
+        assert "exiting because" in member.log
         assert is_told or "is blocked by actor" in member.log
         asking.cancel()
         await asyncio.gather(asking, return_exceptions=True)

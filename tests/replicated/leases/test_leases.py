@@ -315,7 +315,7 @@ async def test_invalid_calls() -> None:
     """[ACTOR-37], [ACTOR-50]."""
     alone = node(size=1)
     for name, options in (("$mine", {}), ("", {}), ("a", {"duration": 0.05}), ("a", {"timeout": -1})):
-        with pytest.raises(ValueError, match=r"names with|bytes|duration must|timeout must"):
+        with pytest.raises(ValueError, match=r"names starting with|bytes|duration must|timeout must"):
             alone.lease(name, **options)
     with pytest.raises(RuntimeError, match="needs a started node"):
         await held(alone)

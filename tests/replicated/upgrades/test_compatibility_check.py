@@ -194,7 +194,7 @@ async def test_changed_class_waits_for_its_check(cluster: Cluster, monkeypatch: 
         await deploy.roll(Extended, node)
         assert not deploy.is_ready(node)
         report = await fetch_report(deploy.system)
-        assert report.troubles == {node: "checks the store"}
+        assert report.troubles == {node: "is checking the store"}
         assert not report.lets_deploy_go_on(node)
         assert "0% done, and has decoded 0 records. It is not ready" in format_report(report, "")
     assert await deploy.exit_status() == 0
@@ -216,7 +216,7 @@ async def test_deploy_does_not_wait_for_the_complete_pass(
     assert len(reads) == decoded
     report = await wait_for_restart(deploy.system, node, "")
     assert report.lets_deploy_go_on(node)
-    assert report.troubles == {node: "checks the store"}
+    assert report.troubles == {node: "is checking the store"}
 
 
 async def test_filtered_pass_finds_a_rare_class_in_a_row(
