@@ -271,7 +271,7 @@ async def test_held_timers_are_skipped_once_and_in_bulk(
         ctx.send_after(3, do(lambda self, ctx: self.notes.append(ctx.time - self.value)))
 
     await ask(system, "it-2", do(start))
-    skips = calls_of(monkeypatch, Timers, "_skip_held")
+    skips = calls_of(monkeypatch, Timers, "_skip_paused")
     await asyncio.sleep(6)
     assert await ask(system, "it-2", NOTES) == [pytest.approx(3, abs=0.005)]
     assert len(skips) < 150
