@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, cast
 from casty.base.arguments import shown_value
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.monitoring.exposition import BaseCollector, all_families, families
-from casty.monitoring.metrics import Sample, measure, of_actors, of_node
+from casty.monitoring.metrics import Sample, collect_actor_metrics, collect_node_metrics, measure
 from casty.runtime.host import running_loop
 from casty.system import ActorSystem, registry_of
 
@@ -72,4 +72,8 @@ class Collector(BaseCollector):
         return self.collect()
 
     def _sample(self) -> Sample:
-        return of_actors(self._registry, {}) if self._parts is None else of_node(self._parts)
+        return (
+            collect_actor_metrics(self._registry, {})
+            if self._parts is None
+            else collect_node_metrics(self._parts)
+        )

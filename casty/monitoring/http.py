@@ -24,7 +24,7 @@ from casty.base.text import shown
 from casty.cluster.admin import status
 from casty.cluster.parts import Parts
 from casty.monitoring.browse import BadQueryError, NotStoredError, StoreBrowser
-from casty.monitoring.metrics import class_label, measure, of_node
+from casty.monitoring.metrics import class_label, collect_node_metrics, measure
 from casty.monitoring.report import conclusions, job_rows, rows, several_clusters, top_rows
 from casty.monitoring.survey import survey
 from casty.network.address import Address, parse_address
@@ -259,12 +259,12 @@ class HttpPort:
         except ImportError as error:
             return _text(HTTPStatus.NOT_IMPLEMENTED, str(error))
         self._exposition = self._exposition or Exposition(self._parts.node.log_limiter)
-        text = await self._exposition.text_of(of_node(self._parts))
+        text = await self._exposition.text_of(collect_node_metrics(self._parts))
         return Answer(HTTPStatus.OK, text, "text/plain; version=0.0.4; charset=utf-8")
 
     def _status(self) -> dict[str, object]:
         parts = self._parts
-        sample = of_node(self._parts)
+        sample = collect_node_metrics(self._parts)
         cells = [cell for cell in parts.node.registry.cells() if cell.queued and cell.ref.address[0] != "$"]
         return {
             "health": dataclasses.asdict(parts.probe.health()),
@@ -285,7 +285,7 @@ class HttpPort:
         return {
             "exit_status": report.exit_status,
             "table": rows(report),
-            "troubles": sorted(report.troubles),
+            "troubles": sorted(report.problems),
             "jobs": job_rows(report.jobs),
             "troubled_jobs": [
                 name for name, statistics in report.jobs.items() if statistics["needs_attention"]

@@ -137,7 +137,7 @@ def class_label(kind: type) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
 
 
-def of_actors(registry: Registry, stored: Mapping[type, int]) -> Sample:
+def collect_actor_metrics(registry: Registry, stored: Mapping[type, int]) -> Sample:
     """Collect per-class actor metrics. `stored` counts the replicated actors. Call `measure` first."""
     assert registry.meter is not None, "`measure` was called"
     cells = registry.cells()
@@ -166,7 +166,7 @@ def of_actors(registry: Registry, stored: Mapping[type, int]) -> Sample:
     return {**by_class, "dead_letters_total": registry.dead_letters.count, "refusals_total": refusals}
 
 
-def of_node(parts: Parts) -> Sample:
+def collect_node_metrics(parts: Parts) -> Sample:
     """Collect all of a node's metrics. Call this in the node's event loop, after `measure`."""
     node = parts.node
     data = parts.replicas.store.data
@@ -174,7 +174,7 @@ def of_node(parts: Parts) -> Sample:
     for name, actor_class in parts.replicas.registry.classes.items():
         key = store_keys.actor_key(name)
         stored[actor_class.kind] += data.count(key + b"/") + (data.get(key) is not None)
-    sample = of_actors(node.registry, stored) | {"node_ready": parts.probe.health().is_ready}
+    sample = collect_actor_metrics(node.registry, stored) | {"node_ready": parts.probe.health().is_ready}
     if not node.is_running:
         return sample
     now = status(parts.raft_host, parts.replicas)

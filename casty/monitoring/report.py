@@ -38,14 +38,14 @@ class State(StrEnum):
     OK = "ok"
     BEHIND = "is catching up"
     CUT_OFF = "is cut off"
-    AWAY = "does not answer"
+    UNREACHABLE = "does not answer"
     FAILED = "has failed"
     LOST = "lost its data"
-    TWICE = "is running twice"
+    DUPLICATE = "is running twice"
     FULL = "has a full disk"
     STORE_FULL = "has a full store"
     HANGS = "has a stalled disk"
-    IMPAIRED = "cannot apply the log"
+    APPLY_BLOCKED = "cannot apply the log"
     MISSING_CODE = "lacks code"
     STUCK = "is stuck"
     UNREADABLE = "cannot read the store"
@@ -59,7 +59,7 @@ class State(StrEnum):
     EXPIRING = "needs a new certificate"
 
 
-GONE: Final = frozenset({State.AWAY, State.FAILED, State.LOST})
+GONE: Final = frozenset({State.UNREACHABLE, State.FAILED, State.LOST})
 """The states of members whose data may be lost."""
 
 
@@ -173,7 +173,7 @@ class Report:
     def jobs(self) -> dict[str, dict[str, Any]]:
         """Statistics for each job class, with a `needs_attention` flag."""
         classes: dict[str, dict[str, Any]] = (self.newest or {}).get("jobs", {})
-        return {name: {**of, "needs_attention": any(job_findings(name, of))} for name, of in classes.items()}
+        return {name: {**of, "needs_attention": any(job_warnings(name, of))} for name, of in classes.items()}
 
     @property
     def paused(self) -> dict[str, str]:
@@ -185,22 +185,22 @@ class Report:
         seen = chain(self.duplicates, *(status.get("twins", ()) for status in self.nodes.values() if status))
         return [address for who, address in seen if who == node_id]
 
-    def flaws(self, member: Listed) -> list[State]:
+    def problems_of(self, member: Listed) -> list[State]:
         """Return all of a member's problems, most severe first."""
         status = self.nodes[member.node_id]
         if status is None:
-            return [State.AWAY]
+            return [State.UNREACHABLE]
         if status["failure"] is not None:
             return [State.FAILED]
         if status["store"] != member.store:
-            return [State.TWICE if member.is_connected else State.LOST]
+            return [State.DUPLICATE if member.is_connected else State.LOST]
         if self.duplicates_of(member.node_id):
-            return [State.TWICE]  # Either process may have answered, so the status cannot be trusted.
+            return [State.DUPLICATE]  # Either process may have answered, so the status cannot be trusted.
         causes = {
             State.HANGS: status.get("writing", 0) >= WRITE_SECONDS,
             State.CUT_OFF: self._is_cut_off(member, status),
             State.MISSING_CODE: self.missing_code(member.node_id),
-            State.IMPAIRED: status.get("impaired"),
+            State.APPLY_BLOCKED: status.get("impaired"),
         }
         is_late = self.lag(member.node_id) and not any(causes.values())
         space: dict[str, Any] = status.get("space") or {}
@@ -234,19 +234,19 @@ class Report:
         return reached < majority(len(voters)) <= running
 
     def state(self, member: Listed) -> State:
-        return next(iter(self.flaws(member)), State.OK)
+        return next(iter(self.problems_of(member)), State.OK)
 
     def counts(self, member: Listed) -> bool:
         """Return whether a member counts toward the quorum, which requires storing the log, not applying it."""
         status = self.nodes[member.node_id] or {}
-        flaws = self.flaws(member)
-        if State.TWICE in flaws:
+        problems = self.problems_of(member)
+        if State.DUPLICATE in problems:
             return member.is_connected
         has_log = status.get("last", self.committed) >= self.committed
-        return has_log and not {*GONE, State.CUT_OFF, State.HANGS}.intersection(flaws)
+        return has_log and not {*GONE, State.CUT_OFF, State.HANGS}.intersection(problems)
 
     def _applies(self, member: Listed) -> bool:
-        return not {State.IMPAIRED, State.STUCK}.intersection(self.flaws(member))
+        return not {State.APPLY_BLOCKED, State.STUCK}.intersection(self.problems_of(member))
 
     @property
     def may_settle(self) -> bool:
@@ -256,10 +256,10 @@ class Report:
             return True
         if self.leader is None:
             return self.spare >= 0
-        return not {State.CUT_OFF, State.CHECKING}.isdisjoint(self.troubles.values())
+        return not {State.CUT_OFF, State.CHECKING}.isdisjoint(self.problems.values())
 
     @property
-    def troubles(self) -> dict[str, State]:
+    def problems(self) -> dict[str, State]:
         """The most severe problem of each unhealthy member, by node id."""
         states = {node_id: self.state(member) for node_id, member in self.members.items()}
         return {node_id: state for node_id, state in states.items() if state is not State.OK}
@@ -287,12 +287,12 @@ class Report:
         return min(working - needed, sum(self.counts(each) and self._applies(each) for each in voters) - 1)
 
     @property
-    def obstacle(self) -> str | None:
+    def unavailable_reason(self) -> str | None:
         """Why the cluster cannot process commands, or None if it can."""
         if self.spare < 0:
             return "it accepts no commands"
         if self.leader is None:
-            is_silent = self.troubles.get(self.known_leader or "") is State.AWAY
+            is_silent = self.problems.get(self.known_leader or "") is State.UNREACHABLE
             return "its leader does not answer" if is_silent else "an election is in progress"
         status = self.nodes[self.leader] or {}
         if refusing := status.get("refusing"):
@@ -300,7 +300,11 @@ class Report:
         if refusing := status.get("memory", {}).get("refusing"):
             return f"it refuses messages that add data, because {refusing}"
         leader = self.members.get(self.leader)
-        return "its leader is not applying commands" if leader and State.STUCK in self.flaws(leader) else None
+        return (
+            "its leader is not applying commands"
+            if leader and State.STUCK in self.problems_of(leader)
+            else None
+        )
 
     @property
     def exit_status(self) -> int:
@@ -309,19 +313,21 @@ class Report:
         It is 0 for a healthy cluster, 1 if a member has a problem or a membership change is in progress, and
         2 if the cluster rejects commands or the nodes belong to several clusters.
         """
-        if self.obstacle is not None or len(self.clusters) > 1:
+        if self.unavailable_reason is not None or len(self.clusters) > 1:
             return 2
-        return int(self.is_changing or bool(self.troubles))
+        return int(self.is_changing or bool(self.problems))
 
-    def lets_deploy_go_on(self, restarted: str) -> bool:
+    def can_continue_deploy(self, restarted: str) -> bool:
         """Return whether a restarted member is ready and any remaining problems are due to mixed versions."""
         if self.exit_status == 2 or self.is_changing or restarted not in self.members:
             return False
-        flaws = {flaw for member in self.members.values() for flaw in self.flaws(member)}
-        checking = [node_id for node_id, member in self.members.items() if State.CHECKING in self.flaws(member)]
+        problems = {problem for member in self.members.values() for problem in self.problems_of(member)}
+        checking = [
+            node_id for node_id, member in self.members.items() if State.CHECKING in self.problems_of(member)
+        ]
         if all(self._check(node_id)["is_ready"] for node_id in checking):
-            flaws.discard(State.CHECKING)  # a ready member finishes its check in the background
-        is_sound = flaws <= {State.MISSING_CODE, State.UNREADABLE} and not any(map(self.lag, self.members))
+            problems.discard(State.CHECKING)  # a ready member finishes its check in the background
+        is_sound = problems <= {State.MISSING_CODE, State.UNREADABLE} and not any(map(self.lag, self.members))
         return is_sound and self._check(restarted).get("is_ready", True)
 
     def stops_deploy(self, restarted: str) -> bool:
@@ -334,8 +340,8 @@ class Report:
 
     def summary(self) -> dict[str, Any]:
         """Return the data that `casty status --json` prints."""
-        troubles = {node_id: str(state) for node_id, state in self.troubles.items()}
-        conclusion: dict[str, Any] = {"leader": self.leader, "spare": self.spare, "troubles": troubles}
+        problems = {node_id: str(state) for node_id, state in self.problems.items()}
+        conclusion: dict[str, Any] = {"leader": self.leader, "spare": self.spare, "troubles": problems}
         conclusion |= {"outbox": self.outbox, "jobs": self.jobs, "paused": self.paused}
         if len(self.clusters) > 1:
             conclusion = dict.fromkeys(conclusion)
@@ -372,7 +378,7 @@ def table(report: Report, *, is_coloured: bool) -> Iterator[str]:
     """Yield the lines of the status table, optionally showing unhealthy members in red."""
     cells = rows(report)
     for row, line in zip(cells, aligned(cells), strict=True):
-        yield f"{RED}{line}{END}" if is_coloured and row[0] in report.troubles else line
+        yield f"{RED}{line}{END}" if is_coloured and row[0] in report.problems else line
 
 
 def _row(report: Report, node_id: str) -> tuple[str, ...]:
@@ -463,29 +469,31 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
     if report.is_changing:
         yield "A membership change is in progress."
     working, total, needed = report.voters
-    conclusion = report.obstacle or f"{report.spare or 'none'} may fail"
+    conclusion = report.unavailable_reason or f"{report.spare or 'none'} may fail"
     yield f"The cluster has {working} of {total} voters and needs {needed}: {conclusion}."
     others = iter(report.others)
     for node_id, member in report.members.items():
-        for state in report.flaws(member):
-            advice = _finding(report, node_id, state) or _advice(report, node_id, state, others, options)
+        for state in report.problems_of(member):
+            advice = _describe_problem(report, node_id, state) or _advice(
+                report, node_id, state, others, options
+            )
             yield f"\n{node_id} {state}. {advice}"
     yield from (f"\n{note}" for note in _notes(report))
-    yield from (f"\n{text}" for text in pause_findings(report.paused, options))
+    yield from (f"\n{text}" for text in pause_warnings(report.paused, options))
     outbox = report.outbox
     if outbox is not None and outbox["needs_attention"]:
         yield f"\n{outbox_summary(outbox)} It needs attention:\n  casty actors outbox{options}"
     elif outbox is not None and outbox["waiting"]:
         yield f"\n{outbox_summary(outbox)}"
     for name, statistics in report.jobs.items():
-        if findings := " ".join(job_findings(name, statistics)):
+        if findings := " ".join(job_warnings(name, statistics)):
             yield f"\n{findings}\n  casty actors jobs {shlex.quote(name)}{options}"
     if report.spare >= 0:
         for node_id in others:
             yield f"\n{node_id} is not a member. Stop it, or add it:\n  casty members add {node_id}{options}"
         return
     states = [report.state(member) for member in report.listed if member.role not in ("learner", "newcomer")]
-    if states.count(State.AWAY) >= needed:
+    if states.count(State.UNREACHABLE) >= needed:
         yield "\nIf those nodes are running, check the network: they may be accepting commands in a partition."
     if sum(state not in GONE for state in states) < needed:
         yield "\nIf a majority of the disks is lost for good: casty recover --help"
@@ -502,7 +510,7 @@ def _notes(report: Report) -> Iterator[str]:
         yield f"The cluster's time is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
 
 
-def pause_findings(paused: Mapping[str, str], options: str) -> Iterator[str]:
+def pause_warnings(paused: Mapping[str, str], options: str) -> Iterator[str]:
     """Describe each paused actor type and the command that resumes it."""
     for name, cause in paused.items():
         what = f"The actors {name!r} are" if name else "All replicated actors are"
@@ -522,7 +530,7 @@ def outbox_summary(outbox: Mapping[str, Any]) -> str:
     return f"The outbox has {waiting}{age} and {dead}.{timer}"
 
 
-def job_findings(name: str, statistics: Mapping[str, Any]) -> Iterator[str]:
+def job_warnings(name: str, statistics: Mapping[str, Any]) -> Iterator[str]:
     """Yield warnings about a job class. A backlog that workers are processing is not a problem."""
     if statistics["unattended"] >= UNATTENDED_SECONDS:
         waiting = counted(statistics["waiting"], "waiting job")
@@ -567,7 +575,7 @@ def _sentence(diagnosis: str) -> str:
     return "\n  ".join([f"{first[0].upper()}{first[1:]}.", *reasons])
 
 
-def _finding(report: Report, node_id: str, state: State) -> str | None:
+def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
     """Describe a running member's problem and its remedy. Return None for the states that `_advice` covers."""
     status = report.nodes[node_id] or {}
     lag = report.lag(node_id)
@@ -576,7 +584,7 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
             return f"Its lag is {lag:,}. Wait until that is 0." if lag < LONG else "Wait until its lag is 0."
         case State.CUT_OFF:
             return _sentence(status.get("stale") or status["outlook"] or "it has no connection with the leader")
-        case State.TWICE:
+        case State.DUPLICATE:
             address = report.members[node_id].address
             duplicates = " and ".join(sorted({status["address"], *report.duplicates_of(node_id)} - {address}))
             which = (
@@ -596,7 +604,7 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
         case State.MISSING_CODE:
             names = ", ".join(report.missing_code(node_id))
             return f"Other members have {names}. Start the same version of your program on all members."
-        case State.IMPAIRED:
+        case State.APPLY_BLOCKED:
             return f"{_sentence(status['impaired'])} It stores the log, but takes no snapshot."
         case State.STUCK:
             return (

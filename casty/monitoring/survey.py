@@ -33,7 +33,7 @@ async def survey(parts: Parts) -> Report:
         nodes = await asker.statuses()
 
 
-async def ask_again(parts: Parts, node_id: str, request: dict[str, Any], seconds: float) -> dict[str, Any]:
+async def ask_with_retry(parts: Parts, node_id: str, request: dict[str, Any], seconds: float) -> dict[str, Any]:
     """Ask a node's `$cluster` actor, retrying connection failures for up to ANSWER_SECONDS.
 
     Even a connection to a healthy node can close. If a seed address differs from the node's advertised
@@ -88,7 +88,7 @@ class _Survey:
         request = {"op": "status"} if via == node_id else {"op": "status", "of": node_id}
         with contextlib.suppress(CastyError, TimeoutError):
             async with asyncio.timeout(ANSWER_SECONDS):
-                answer = await ask_again(self._parts, via, request, ANSWER_SECONDS)
+                answer = await ask_with_retry(self._parts, via, request, ANSWER_SECONDS)
             if answer.get("node") == node_id:
                 answers[node_id] = answer
                 if via != node_id:

@@ -246,7 +246,7 @@ async def test_a_pause_holds_timers_and_messages_through_a_failover(
     assert "attention" not in format_report(report, "")
     assert "its receiver is paused" in await casty(system, "casty actors outbox")
     metrics.measure(parts.node.registry, parts)
-    assert metrics.of_node(parts)["paused"] == {"*": 0} | {name or "*": 1}
+    assert metrics.collect_node_metrics(parts)["paused"] == {"*": 0} | {name or "*": 1}
     with pytest.raises(ChangeRefusedError, match="a different pause"):
         await casty(system, f"casty actors resume {'' if name else 'it'}")
     await casty(system, f"casty actors resume {name}")

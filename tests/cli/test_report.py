@@ -51,7 +51,7 @@ def text(report: Report) -> str:
 def test_a_cluster_that_works_says_how_many_voters_may_fail() -> None:
     report = Report(cluster("n1", "n2", "n3", "n4", "n5"), committed=9)
     assert text(report) == "The cluster has 5 of 5 voters and needs 3: 2 may fail."
-    assert (report.exit_status, report.leader, report.troubles) == (0, "n1", {})
+    assert (report.exit_status, report.leader, report.problems) == (0, "n1", {})
 
 
 def test_a_lost_node_is_named_with_the_command_that_replaces_it() -> None:
@@ -98,7 +98,7 @@ def test_a_lost_disk_is_no_working_voter(replaces: bool) -> None:
     for status in nodes.values():
         status["replaces"] = replaces
     report = Report(nodes)
-    assert report.troubles == {"n2": State.LOST}
+    assert report.problems == {"n2": State.LOST}
     assert ("casty members replace n2 --seeds" in text(report)) is not replaces
 
 
@@ -107,7 +107,7 @@ def test_a_second_process_with_the_id_of_a_member_is_not_taken_for_it() -> None:
     nodes = cluster("n1", "n2", "n3")
     nodes["n2"] |= {"store": "another", "members": [], "address": "n2:2"}
     report = Report(nodes)
-    assert report.troubles == {"n2": State.TWICE}
+    assert report.problems == {"n2": State.DUPLICATE}
     assert "The member is at n2:1. Stop the one at n2:2." in text(report)
 
 
@@ -116,7 +116,7 @@ def test_a_node_that_catches_up_is_not_safe_yet() -> None:
     nodes = cluster("n1", "n2", "n3")
     nodes["n3"] |= {"applied": 2}
     report = Report(nodes, committed=9)
-    assert (report.exit_status, report.troubles, report.lag("n3")) == (1, {"n3": State.BEHIND}, 7)
+    assert (report.exit_status, report.problems, report.lag("n3")) == (1, {"n3": State.BEHIND}, 7)
 
 
 def test_the_newest_answer_counts() -> None:
@@ -132,7 +132,7 @@ def test_a_member_whose_place_is_being_taken_is_listed_once() -> None:
     members = rows("n1", "n2")
     members += [["n3", "incoming", "n3", None, True], ["n3", "outgoing", "n3-old", None, False]]
     report = Report(cluster("n1", "n2", "n3", members=members))
-    assert (report.exit_status, report.troubles) == (1, {})
+    assert (report.exit_status, report.problems) == (1, {})
     assert text(report).startswith("A membership change is in progress.\n")
 
 
@@ -172,14 +172,18 @@ def test_a_member_that_the_leader_refuses_is_not_said_to_catch_up() -> None:
         "stale": "it is a copy; stop it",
     }
     report = Report(nodes, committed=9)
-    assert report.troubles == {"n3": State.CUT_OFF}
+    assert report.problems == {"n3": State.CUT_OFF}
     assert text(report).endswith("n3 is cut off. It is a copy.\n  stop it")
 
 
 @pytest.mark.parametrize(
     ("more", "state", "words"),
     [
-        ({"impaired": "it needs a type", "applied": 2}, State.IMPAIRED, "It needs a type. It stores the log"),
+        (
+            {"impaired": "it needs a type", "applied": 2},
+            State.APPLY_BLOCKED,
+            "It needs a type. It stores the log",
+        ),
         ({"skew": -2.5}, State.SKEWED, "It is 2.5 s behind the other voters."),
         ({"stuck": 7.0, "applied": 2}, State.STUCK, "It has applied nothing for 7 s."),
         ({"damage": "/data/1.log: corrupt"}, State.DAMAGED, "/data/1.log: corrupt. It cannot restart"),
@@ -192,8 +196,8 @@ def test_voters_that_store_the_log_count_for_a_majority(more: dict[str, Any], st
     nodes["n2"] |= more
     nodes["n3"] |= more
     report = Report(nodes, committed=9)
-    assert (report.exit_status, report.flaws(report.members["n3"])) == (1, [state])
-    spare = "none" if state in (State.IMPAIRED, State.STUCK) else 1  # only n1 could apply commands
+    assert (report.exit_status, report.problems_of(report.members["n3"])) == (1, [state])
+    spare = "none" if state in (State.APPLY_BLOCKED, State.STUCK) else 1  # only n1 could apply commands
     assert text(report).startswith(f"The cluster has 3 of 3 voters and needs 2: {spare} may fail.")
     assert f"n3 {state}. {words}" in text(report)
 
@@ -214,7 +218,7 @@ def test_a_cluster_of_impaired_members_accepts_no_commands() -> None:
 def test_all_that_is_wrong_with_a_member_is_said() -> None:
     nodes = cluster("n1", "n2", "n3")
     nodes["n3"] |= {"skew": 60.0, "snapshot_failure": "OSError(28)"}
-    assert Report(nodes).flaws(Report(nodes).members["n3"]) == [State.UNSAVED, State.SKEWED]
+    assert Report(nodes).problems_of(Report(nodes).members["n3"]) == [State.UNSAVED, State.SKEWED]
     assert text(Report(nodes)).count("\nn3 ") == 2
 
 
@@ -230,9 +234,9 @@ def test_a_log_that_is_ahead_of_the_clocks_is_only_mentioned() -> None:
 def test_a_leader_that_has_ended_does_not_lead_because_others_name_it() -> None:
     nodes = cluster("n1", "n2", "n3")
     silent = Report(nodes | {"n1": None})
-    assert (silent.exit_status, silent.obstacle) == (2, "its leader does not answer")
+    assert (silent.exit_status, silent.unavailable_reason) == (2, "its leader does not answer")
     failed = Report(nodes | {"n1": nodes["n1"] | {"failure": "no space left", "role": "none", "members": []}})
-    assert (failed.exit_status, failed.obstacle) == (2, "an election is in progress")
+    assert (failed.exit_status, failed.unavailable_reason) == (2, "an election is in progress")
 
 
 def test_the_table_leaves_out_the_digits_that_all_long_indexes_share() -> None:

@@ -14,7 +14,7 @@ from casty import DistributedActorSystem
 from casty.cli.admin.backup import back_up
 from casty.cluster.backups import KEEP_SECONDS, PART_BYTES
 from casty.log.disk.snapshot_files import SnapshotFiles
-from casty.monitoring.survey import ask_again
+from casty.monitoring.survey import ask_with_retry
 from casty.replicated.store.keys import NAME_COLLISIONS
 from casty.storage import snapshots
 from casty.testing import Cluster
@@ -48,11 +48,11 @@ async def test_several_backups_run_at_once(cluster: Cluster, tmp_path: Path) -> 
     """Also to one file. Each keeps its snapshot while newer ones are taken, but not for ever."""
     system = await cluster.start(1, Members(Large))
     await commit(cluster, "old")
-    slow, _abandoned = [await ask_again(node_parts(system), "n1", NEW, 5) for _ in range(2)]
+    slow, _abandoned = [await ask_with_retry(node_parts(system), "n1", NEW, 5) for _ in range(2)]
     await commit(cluster, "new")
     copies = (states_in_backup(system, tmp_path / name) for name in ("hourly", "daily", "daily"))
     assert await asyncio.gather(*copies) == [(b"", ["old", "new"])] * 3
-    last = await ask_again(
+    last = await ask_with_retry(
         node_parts(system), "n1", NEW | {"backup": slow["backup"], "offset": 2 * PART_BYTES}, 5
     )
     assert (last["reason"], last["index"]) == ("", slow["index"])
@@ -87,7 +87,7 @@ async def test_a_leader_that_lacks_the_callback_gives_no_backup(cluster: Cluster
     await system.transfer_leadership("n1")
     await commit(cluster, "committed")
     await system.transfer_leadership("n3")
-    assert "set_apply_callback()" in (await ask_again(node_parts(system), "n3", NEW, 60))["reason"]
+    assert "set_apply_callback()" in (await ask_with_retry(node_parts(system), "n3", NEW, 60))["reason"]
     assert await states_in_backup(system, tmp_path / "backup") == (b"", ["committed"])
 
 

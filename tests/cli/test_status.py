@@ -78,7 +78,7 @@ async def test_nodes_that_only_the_command_cannot_reach_are_asked_through_anothe
     )
     await cluster.kill("n2")
     report = await fetch_report(system)
-    assert (report.exit_status, report.troubles) == (1, {"n2": State.AWAY})
+    assert (report.exit_status, report.problems) == (1, {"n2": State.UNREACHABLE})
 
 
 async def test_members_that_cannot_reach_each_other_are_cut_off(
@@ -88,11 +88,11 @@ async def test_members_that_cannot_reach_each_other_are_cut_off(
     cluster.partition(["n1", "n2"], ["n3"])
     await asyncio.sleep(2.5)  # the connections have not ended yet
     report = await fetch_report(system)
-    assert (report.exit_status, report.troubles) == (1, {"n3": State.CUT_OFF})
+    assert (report.exit_status, report.problems) == (1, {"n3": State.CUT_OFF})
     cluster.partition(["n1"], ["n2"])
     await asyncio.sleep(10)
     report = await fetch_report(system)
-    assert (report.exit_status, {*report.troubles.values()}) == (2, {State.CUT_OFF})
+    assert (report.exit_status, {*report.problems.values()}) == (2, {State.CUT_OFF})
     assert "it accepts no commands" in format_report(report, "")
     assert "recover" not in format_report(report, "")
 
@@ -102,9 +102,9 @@ async def test_a_disk_that_hangs_is_named(cluster: Cluster, system: DistributedA
     host_of(cluster, "n3").disk.stalled_until = cluster.computers.clock.now + 20
     await commit(cluster, "a")
     report = await fetch_report(system)
-    assert (report.exit_status, report.troubles, report.spare) == (1, {"n3": State.HANGS}, 0)
+    assert (report.exit_status, report.problems, report.spare) == (1, {"n3": State.HANGS}, 0)
     await asyncio.sleep(20)
-    assert (await fetch_report(system)).troubles == {"n3": State.SLOW}
+    assert (await fetch_report(system)).problems == {"n3": State.SLOW}
     await asyncio.sleep(20)
     assert (await fetch_report(system)).exit_status == 0
 
@@ -116,7 +116,7 @@ async def test_a_failed_snapshot_is_reported_until_the_next_one(
     with pytest.raises(ValueError, match="no snapshots"):
         await cluster.run_on("n1", lambda node: node.create_snapshot())
     report = await fetch_report(system)
-    assert (report.exit_status, report.troubles, report.spare) == (1, {"n1": State.UNSAVED}, 1)
+    assert (report.exit_status, report.problems, report.spare) == (1, {"n1": State.UNSAVED}, 1)
     assert "The last one raised ValueError('no snapshots')." in format_report(report, "")
     await commit(cluster, "a")
     await cluster.run_on("n1", lambda node: node.create_snapshot())
@@ -130,9 +130,9 @@ async def test_a_member_that_lacks_a_class_is_named(cluster: Cluster, system: Di
     for node in ("n1", "n2"):
         await cluster.run_on(node, add)
     report = await fetch_report(system)
-    assert (report.exit_status, report.troubles) == (1, {"n3": State.MISSING_CODE})
+    assert (report.exit_status, report.problems) == (1, {"n3": State.MISSING_CODE})
     assert "n3 lacks code. Other members have the replicated actors 'more'." in format_report(report, "")
-    assert report.lets_deploy_go_on("n1")
+    assert report.can_continue_deploy("n1")
     await cluster.run_on("n3", add)
     assert (await fetch_report(system)).exit_status == 0
 
@@ -153,7 +153,7 @@ async def test_a_callback_that_hangs_does_not_catch_up(
     with pytest.raises(CommitUncertainError, match="10 s"):
         await commit(cluster, "hang", timeout=10)
     report = await fetch_report(system)
-    assert (report.exit_status, {*report.troubles.values()}) == (2, {State.STUCK})
+    assert (report.exit_status, {*report.problems.values()}) == (2, {State.STUCK})
 
 
 @pytest.mark.parametrize(("duplicate_of", "seed"), [("n2", "n1"), ("n2", "n2"), ("n1", "n3")])
@@ -166,7 +166,11 @@ async def test_a_second_process_with_the_id_of_a_member_is_reported_while_it_run
         for _ in range(10):
             await asyncio.sleep(4)
             report = await fetch_report(system)
-            assert (report.exit_status, report.troubles, report.spare) == (1, {duplicate_of: State.TWICE}, 1)
+            assert (report.exit_status, report.problems, report.spare) == (
+                1,
+                {duplicate_of: State.DUPLICATE},
+                1,
+            )
         assert f"Stop the one at {ADDRESS}:5000." in format_report(report, "")
     await asyncio.sleep(FORGET_SECONDS + 2)
     assert (await fetch_report(system)).exit_status == 0

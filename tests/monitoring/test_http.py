@@ -26,7 +26,7 @@ from casty.cli.node import notify
 from casty.cluster.parts import Parts
 from casty.metrics import Collector
 from casty.monitoring import exposition, http
-from casty.monitoring.metrics import Sample, of_node
+from casty.monitoring.metrics import Sample, collect_node_metrics
 from casty.network.address import Address, parse_address
 from casty.types import NodeHealth
 from tests.cli.test_jobs import Ship, enqueue, setup
@@ -155,11 +155,11 @@ async def test_a_flood_leaves_the_event_loop_to_the_node(path: str, monkeypatch:
 
     def slowly(parts: Parts) -> Sample:
         began.append(loop.time())
-        return of_node(parts)
+        return collect_node_metrics(parts)
 
     async with node(size=1) as system:
         port = await system.serve_http(0)
-        monkeypatch.setattr(http, "of_node", slowly)
+        monkeypatch.setattr(http, "collect_node_metrics", slowly)
         monkeypatch.setattr(loop, "time", lambda: real() + 0.05 * len(began))
         for _ in range(2):
             answers = await asyncio.gather(*(get(port, path) for _ in range(30)))

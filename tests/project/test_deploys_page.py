@@ -97,7 +97,7 @@ class Simulated:
             report = await fetch_report(self.operator)
             return report.exit_status, format_report(report, "")
         report = await wait_for_restart(self.operator, restarted, "")
-        return int(not report.lets_deploy_go_on(restarted)), format_report(report, "")
+        return int(not report.can_continue_deploy(restarted)), format_report(report, "")
 
     async def migrate(self, name: str) -> None:
         await repairs._migrate(self.operator, Namespace(name=name, timeout=10, json=False))

@@ -12,7 +12,7 @@ from casty.cli.admin.repairs import ask, change_one, repair_for
 from casty.cli.console import complain
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorNotFoundError, ChangeRefusedError
-from casty.monitoring.report import aligned, counted, duration, job_findings, job_rows, outbox_summary, top_rows
+from casty.monitoring.report import aligned, counted, duration, job_rows, job_warnings, outbox_summary, top_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, time_text, value_text
 from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX
 from casty.replicated.server.admin_service import Message
@@ -208,7 +208,7 @@ def _class_lines(classes: Message, options: str) -> Iterator[str]:
 
 def _statistics_lines(classes: Message) -> Iterator[str]:
     yield from aligned(job_rows(classes))
-    findings = [text for name, stats in classes.items() for text in job_findings(name, stats)]
+    findings = [text for name, stats in classes.items() for text in job_warnings(name, stats)]
     if findings:
         yield from ("", *findings)
 

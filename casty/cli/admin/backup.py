@@ -22,7 +22,7 @@ from casty.errors import CastyError, UnusableStorageError
 from casty.log.apply.snapshot_format import Read, read_chunks, read_contents
 from casty.log.disk.restore import begin_new_cluster
 from casty.monitoring.report import GONE, Report, State
-from casty.monitoring.survey import ask_again
+from casty.monitoring.survey import ask_with_retry
 from casty.network.options import checked_node_id
 from casty.raft.configuration import decode_configuration
 from casty.raft.types import Entry, EntryKind, Index, Snapshot, Term, base_after
@@ -75,10 +75,12 @@ def _sources(report: Report) -> list[str]:
 
     Followers are safe sources too: a member applies all committed entries before it takes the snapshot.
     """
-    unusable = {*GONE, State.TWICE, State.CUT_OFF, State.IMPAIRED}
-    usable = [name for name, member in report.members.items() if unusable.isdisjoint(report.flaws(member))]
+    unusable = {*GONE, State.DUPLICATE, State.CUT_OFF, State.APPLY_BLOCKED}
+    usable = [
+        name for name, member in report.members.items() if unusable.isdisjoint(report.problems_of(member))
+    ]
     reached = [name for name in usable if name not in report.relays and report.leader is not None]
-    return sorted(reached, key=lambda name: (name in report.troubles, name != report.leader))
+    return sorted(reached, key=lambda name: (name in report.problems, name != report.leader))
 
 
 async def _copy(system: DistributedActorSystem, node_id: str, path: Path) -> Snapshot:
@@ -86,7 +88,7 @@ async def _copy(system: DistributedActorSystem, node_id: str, path: Path) -> Sna
 
     async def part_at(offset: int, number: int | None) -> dict[str, Any]:
         request = {"op": "snapshot", "backup": number, "offset": offset}
-        part = await ask_again(parts_of(system), node_id, request, ANSWER_SECONDS)
+        part = await ask_with_retry(parts_of(system), node_id, request, ANSWER_SECONDS)
         if part["reason"]:
             raise _NoBackupError(part["reason"])
         return part

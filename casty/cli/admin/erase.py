@@ -66,7 +66,7 @@ def _pending_reason(report: Report, member: Listed, index: int) -> str | None:
     state = report.state(member)
     if state is State.LOST:
         return "it runs with another directory; delete the old one, and replace the member"
-    if state in GONE or state is State.TWICE:
+    if state in GONE or state is State.DUPLICATE:
         return f"it {state}"
     if "erasure" not in status:
         return "its Casty version does not support erasure"

@@ -27,7 +27,7 @@ from casty.errors import (
     SerializationError,
 )
 from casty.log.calls.log_service import checked
-from casty.monitoring.report import aligned, counted, pause_findings
+from casty.monitoring.report import aligned, counted, pause_warnings
 from casty.monitoring.values import value_text
 from casty.replicated.leases.timing import RENEW
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
@@ -284,7 +284,7 @@ async def _pause(system: DistributedActorSystem, arguments: argparse.Namespace) 
     paused: dict[str, str] = answer["paused"]
     if op == "pause" and name not in paused:
         raise ActorNotFoundError(f"there is no replicated actor type named {name!r}")
-    lines = [line for text in pause_findings(paused, arguments.options) for line in text.split("\n")]
+    lines = [line for text in pause_warnings(paused, arguments.options) for line in text.split("\n")]
     is_still_paused = paused and (not name or "" in paused)
     if op == "resume" and not (answer["found"] or was_retried) and is_still_paused:
         raise ChangeRefusedError("\n".join(["nothing was changed, because a different pause applies.", *lines]))

@@ -59,7 +59,7 @@ async def show_status(system: DistributedActorSystem, arguments: argparse.Namesp
     if arguments.restarted is not None:
         report = await wait_for_restart(system, arguments.restarted, arguments.options)
         print(render_status(report, arguments))
-        return 0 if report.lets_deploy_go_on(arguments.restarted) else 1
+        return 0 if report.can_continue_deploy(arguments.restarted) else 1
     while True:
         report = await fetch_report(system)
         text = render_status(report, arguments)
@@ -82,7 +82,7 @@ async def wait_for_restart(system: DistributedActorSystem, node_id: str, options
             raise ChangeRefusedError(f"{node_id} is not a member; the members are {', '.join(report.members)}")
         if not report.stops_deploy(node_id):
             not_refused_at = clock()
-        if report.lets_deploy_go_on(node_id) or clock() >= not_refused_at + REFUSED_SECONDS:
+        if report.can_continue_deploy(node_id) or clock() >= not_refused_at + REFUSED_SECONDS:
             return report
         if clock() >= shown_at + PROGRESS_SECONDS:
             shown_at = clock()

@@ -207,7 +207,7 @@ async def test_a_refusing_cluster_does_everything_else(
     await system.transfer_leadership(follower)
     assert await alarm.ask(Rings()) == 0
     full = report(cluster)
-    assert (full.exit_status, full.troubles) == (2, dict.fromkeys(NAMES, State.FULL))
+    assert (full.exit_status, full.problems) == (2, dict.fromkeys(NAMES, State.FULL))
     assert "accepts no commands, because too little disk space" in "".join(conclusions(full, ""))
     assert "the disk of n1 is full" in caplog.text
     for name in NAMES:
@@ -301,13 +301,13 @@ async def test_a_slow_disk_and_a_nearly_full_one_are_reported(
     await asyncio.sleep(4)
     disk.sync_seconds = usual
     found = report(cluster)
-    assert (found.exit_status, found.troubles) == (1, {"n1": State.SLOW, "n2": State.LOW})
+    assert (found.exit_status, found.problems) == (1, {"n1": State.SLOW, "n2": State.LOW})
     assert "A recent write took" in "".join(conclusions(found, ""))
     assert "39%" in list(table(found, is_coloured=False))[2]
     assert "the disk of n1 is slow" in caplog.text
     assert "the disk of n2 is nearly full" in caplog.text
     await asyncio.sleep(20)
-    assert "n1" not in report(cluster).troubles
+    assert "n1" not in report(cluster).problems
 
 
 def test_a_store_works_without_statvfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

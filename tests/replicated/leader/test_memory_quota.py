@@ -76,11 +76,11 @@ async def test_the_lowest_limit_counts(cluster: Cluster, caplog: pytest.LogCaptu
     await cluster.restart(small)
     await system.ref("it/large", Scripted).ask(put(LIMIT * 9 // 10))
     await asyncio.sleep(2)
-    assert (await survey(node_parts(system))).troubles == {small: State.STORE_LOW}
+    assert (await survey(node_parts(system))).problems == {small: State.STORE_LOW}
     assert f"the store of {small} is nearly full" in caplog.text
     await fill(system)
     report = await survey(node_parts(system))
-    assert (report.troubles, report.exit_status) == ({small: State.STORE_FULL}, 2)
+    assert (report.problems, report.exit_status) == ({small: State.STORE_FULL}, 2)
     assert "--max-store-size" in "".join(conclusions(report, ""))
     await cluster.kill(small)
     await asyncio.sleep(10)

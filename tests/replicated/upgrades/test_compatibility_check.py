@@ -120,7 +120,7 @@ async def test_a_deploy_stops_at_the_first_member_that_cannot_read_the_store(clu
         assert "cannot read all of the store, and n2 can" in cluster.systems["n1"].health().reason
     assert is_checking(cluster.systems["n1"], 10 * LEADER_SECONDS)
     report = await wait_for_restart(deploy.system, "n1", "")
-    assert (report.exit_status, report.lets_deploy_go_on("n1")) == (1, False)
+    assert (report.exit_status, report.can_continue_deploy("n1")) == (1, False)
     for part in (
         "n1 cannot read the store",
         "5 of the actors of 'cart' (Renamed)",
@@ -129,7 +129,7 @@ async def test_a_deploy_stops_at_the_first_member_that_cannot_read_the_store(clu
     ):
         assert part in format_report(report, "")
     metrics.measure((parts := node_parts(cluster.systems["n1"])).node.registry, parts)
-    assert metrics.of_node(parts)["store_unreadable"] == 5
+    assert metrics.collect_node_metrics(parts)["store_unreadable"] == 5
     await deploy.system.transfer_leadership("n1")
     await asyncio.sleep(3)
     assert await cluster.leader() != "n1"
@@ -194,8 +194,8 @@ async def test_changed_class_waits_for_its_check(cluster: Cluster, monkeypatch: 
         await deploy.roll(Extended, node)
         assert not deploy.is_ready(node)
         report = await fetch_report(deploy.system)
-        assert report.troubles == {node: "is checking the store"}
-        assert not report.lets_deploy_go_on(node)
+        assert report.problems == {node: "is checking the store"}
+        assert not report.can_continue_deploy(node)
         assert "0% done, and has decoded 0 records. It is not ready" in format_report(report, "")
     assert await deploy.exit_status() == 0
     assert deploy.is_ready(node)
@@ -215,8 +215,8 @@ async def test_deploy_does_not_wait_for_the_complete_pass(
     assert deploy.is_ready(node)
     assert len(reads) == decoded
     report = await wait_for_restart(deploy.system, node, "")
-    assert report.lets_deploy_go_on(node)
-    assert report.troubles == {node: "is checking the store"}
+    assert report.can_continue_deploy(node)
+    assert report.problems == {node: "is checking the store"}
 
 
 async def test_filtered_pass_finds_a_rare_class_in_a_row(
@@ -263,7 +263,7 @@ async def test_background_pass_of_a_peer_does_not_fail_the_deploy(
         await deploy.roll(Extended, "n1")
         assert not deploy.is_ready("n1")
         assert not (await fetch_report(deploy.system)).stops_deploy("n1")
-    assert (await wait_for_restart(deploy.system, "n1", "")).lets_deploy_go_on("n1")
+    assert (await wait_for_restart(deploy.system, "n1", "")).can_continue_deploy("n1")
 
 
 @pytest.mark.parametrize(
@@ -300,7 +300,7 @@ async def test_later_writes_of_other_code_change_only_the_status(cluster: Cluste
     assert deploy.findings(node) == {"actors": 1}
     assert deploy.is_ready(node)
     report = await fetch_report(deploy.system)
-    assert (report.exit_status, *map(report.lets_deploy_go_on, NODES)) == (1, True, True, True)
+    assert (report.exit_status, *map(report.can_continue_deploy, NODES)) == (1, True, True, True)
 
 
 async def test_members_with_the_same_code_read_nothing_again(

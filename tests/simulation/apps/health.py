@@ -124,14 +124,14 @@ def require_status(world: World, down: list[Host]) -> None:
     names = sorted(map(world.name_of, down))
     expected = 2 if 2 * len(down) >= world.plan.size else int(bool(down))
     report = world.operate(fetch_report)
-    if report is not None and "has a slow disk" in report.troubles.values():  # it has stalled not long ago
+    if report is not None and "has a slow disk" in report.problems.values():  # it has stalled not long ago
         world.wait(SLOW_TICKS)
         report = world.operate(fetch_report)
     if report is None or report.exit_status != expected:
         found = report and (report.exit_status, report.summary())
         world.fail("the status is true", f"expected {expected} while {names} are down; got {found}")
     leader = world.leader and world.name_of(world.leader)
-    if expected < 2 and (sorted(report.troubles), report.leader) != (names, leader):
+    if expected < 2 and (sorted(report.problems), report.leader) != (names, leader):
         world.fail("the status is true", f"{leader} leads and {names} are down; got {report.summary()}")
 
 
