@@ -1,1 +1,1 @@
-"""What all layers share: checks of arguments, containers, texts for errors, and the operating system."""
+"""Utilities shared by all layers: argument validation, containers, logging and operating system access."""

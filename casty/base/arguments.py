@@ -1,5 +1,4 @@
-"""Checks of arguments: times, counts, flags, texts and callables. Errors name the argument and its value.
-Pure."""
+"""Argument validation, with errors that name the argument and its value. Pure."""
 
 from __future__ import annotations
 
@@ -7,14 +6,13 @@ from collections.abc import Iterable
 from typing import cast, overload
 
 SECONDS_MAX = 1e9
-"""About thirty years. A longer time is a mistake, or the caller means None: no limit."""
+"""Longest accepted duration, about thirty years. Callers who want no limit should pass None."""
 
 
 def checked_seconds(name: str, value: float, *, least: float = 0.0, most: float = SECONDS_MAX) -> float:
-    """The value as a float, if it is a number of seconds from `least` to `most`, both included.
+    """Validate a duration between `least` and `most` seconds inclusive, and return it as a float.
 
-    Raises TypeError for a value that is not an int or a float, and ValueError for NaN, infinity and a value out
-    of range. The caller's fault.
+    Raises TypeError if it is not an int or a float, and ValueError if it is out of range or NaN.
     """
     given = cast("object", value)  # untyped callers may pass anything
     if isinstance(given, bool) or not isinstance(given, (int, float)):
@@ -31,7 +29,7 @@ def checked_timeout(value: float, name: str = "timeout") -> float: ...
 @overload
 def checked_timeout(value: float | None, name: str = "timeout") -> float | None: ...
 def checked_timeout(value: float | None, name: str = "timeout") -> float | None:
-    """The timeout in seconds, 0 or more; None means no limit. Raises what `checked_seconds` raises."""
+    """Validate and return a timeout: a non-negative number of seconds, or None for no limit."""
     if value is None:
         return None
     try:
@@ -42,26 +40,26 @@ def checked_timeout(value: float | None, name: str = "timeout") -> float | None:
 
 
 def checked_count(name: str, value: int, *, least: int | None, most: int | None = None, unit: str = "") -> int:
-    """The value, if it is an int from `least` to `most`; None means no limit on that side.
+    """Validate and return an integer between `least` and `most` inclusive. A bound of None is ignored.
 
-    Raises TypeError for anything but an int (True and 2.0 are refused, too), and ValueError for a value out of
-    range.
+    Raises TypeError for any other type, including bool and float, and ValueError if it is out of range.
     """
     given = cast("object", value)
     if isinstance(given, bool) or not isinstance(given, int):
         msg = f"{name} must be a whole number, not {shown_value(given)}"
         raise TypeError(msg)
     if least is not None and (given < least or (most is not None and given > most)):
-        bounds = (
-            f"at least {shown_value(least)}" if most is None else f"{shown_value(least)} to {shown_value(most)}"
-        )
+        if most is None:
+            bounds = f"at least {shown_value(least)}"
+        else:
+            bounds = f"{shown_value(least)} to {shown_value(most)}"
         msg = f"{name} must be {bounds}{unit}, not {shown_value(given)}"
         raise ValueError(msg)
     return given
 
 
 def checked_flag(name: str, value: bool) -> bool:
-    """The value, if it is a bool. Raises TypeError for others, because the str "no" would count as true."""
+    """Return `value`, or raise TypeError if it is not a bool. A string such as "no" would be truthy."""
     given = cast("object", value)
     if not isinstance(given, bool):
         msg = f"{name} must be True or False, not {shown_value(given)}"
@@ -70,7 +68,7 @@ def checked_flag(name: str, value: bool) -> bool:
 
 
 def checked_text(name: str, value: str) -> str:
-    """The value, if it is a str. Raises TypeError for anything else."""
+    """Return `value`, or raise TypeError if it is not a string."""
     given = cast("object", value)
     if not isinstance(given, str):
         msg = f"{name} must be a str, not {shown_value(given)}"
@@ -79,9 +77,10 @@ def checked_text(name: str, value: str) -> str:
 
 
 def checked_texts(name: str, values: Iterable[str], what: str) -> tuple[str, ...]:
-    """The strs of a collection as a tuple; `what` names them in the error text.
+    """Return a collection of strings as a tuple, or raise TypeError.
 
-    Raises TypeError for anything else. A single str is refused, too, because it is a collection of letters.
+    `what` describes the items in the error message. A bare string is rejected, because it would be split
+    into characters.
     """
     given = cast("object", values)
     if isinstance(given, (str, bytes)) or not isinstance(given, Iterable):
@@ -91,14 +90,14 @@ def checked_texts(name: str, values: Iterable[str], what: str) -> tuple[str, ...
 
 
 def checked_callable(name: str, value: object) -> None:
-    """Raises TypeError unless the value can be called."""
+    """Raise TypeError if `value` is not callable."""
     if not callable(value):
         msg = f"{name} must be a function or another callable, not {shown_value(value)}"
         raise TypeError(msg)
 
 
 def shown_value(value: object) -> str:
-    """The value for an error text, shortened. Never raises, even if the value has no usable `repr`."""
+    """Return a short representation of `value` for an error message, even if its `repr` raises."""
     if not isinstance(value, int) or isinstance(value, bool):
         try:
             return f"{value!r:.80}"

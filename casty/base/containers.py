@@ -1,4 +1,4 @@
-"""Containers: `OrderedSet` with a fixed order, `PendingSet` for timers and asks, `TreeNode` for parents."""
+"""Small container types: `OrderedSet`, `PendingSet` and `TreeNode`."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Callable
 from typing import Any
 
 SWEEP_SIZE_MIN = 32
-"""A `PendingSet` with fewer items is not swept: that would cost more than it frees."""
+"""Minimum size at which a `PendingSet` removes its finished items."""
 
 
 class OrderedSet[T](dict[T, None]):
-    """A set that is iterated in the order of insertion, so that a run can be repeated exactly.
+    """A set that iterates in insertion order, which keeps simulations deterministic.
 
-    The order of a `set` depends on memory addresses and on the hash seed of the process.
+    The order of a built-in `set` depends on memory addresses and on the hash seed.
     """
 
     __slots__ = ()
@@ -25,9 +25,9 @@ class OrderedSet[T](dict[T, None]):
 
 
 class PendingSet[T]:
-    """Holds items that end by themselves, such as timers, and drops those that have ended.
+    """A collection of items that finish on their own, such as timers. Finished items are removed lazily.
 
-    It holds at most about twice as many items as are pending. `add` is O(1) on average.
+    It holds at most about twice the number of pending items, and `add` takes amortized constant time.
     """
 
     __slots__ = ("_has_ended", "_items", "_sweep_size")
@@ -44,8 +44,9 @@ class PendingSet[T]:
             self._sweep_size = max(SWEEP_SIZE_MIN, 2 * len(self._items))
 
     def empty(self) -> list[T]:
-        """Removes all items and returns those that are still pending."""
-        items, self._items = self._items, []
+        """Remove all items, and return the ones that are still pending."""
+        items = self._items
+        self._items = []
         return [item for item in items if not self._has_ended(item)]
 
     def __len__(self) -> int:
@@ -53,7 +54,7 @@ class PendingSet[T]:
 
 
 class TreeNode[C: TreeNode[Any]]:
-    """A node of a tree of Cs, with a parent (None for a root) and children in the order they were added."""
+    """A tree node with an optional parent and ordered children."""
 
     __slots__ = ("_children", "parent")
 
@@ -73,11 +74,11 @@ class TreeNode[C: TreeNode[Any]]:
 
     @property
     def children(self) -> tuple[C, ...]:
-        """The oldest first."""
+        """The direct children, oldest first."""
         return tuple(self._children or ())
 
     def subtree(self: C) -> list[C]:
-        """This node and all its descendants, parents before their children."""
+        """Return this node and all its descendants in breadth-first order."""
         members = [self]
         for member in members:
             members.extend(member.children)

@@ -1,4 +1,4 @@
-"""`Deadlines`: one timer for the time limits of many calls. A timer for each would cost more than the call."""
+"""Timeouts that share a single timer, because a timer per call would cost more than the call itself."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from casty.base.timer import Timer
 
 
 class DeadlineExceededError(Exception):
-    """A deadline has passed. Unlike TimeoutError, it is never the outcome of the call itself."""
+    """A deadline passed. Distinct from TimeoutError, which the awaited call may raise itself."""
 
 
 class Deadlines:
-    """The futures that calls wait for."""
+    """Enforces the deadlines of many futures with one event loop timer."""
 
     def __init__(self) -> None:
         self._open: PendingRequests[asyncio.Future[Any]] = PendingRequests()
@@ -32,7 +32,7 @@ class Deadlines:
             self._open.close(None, number)
 
     def cancel(self) -> None:
-        """Stops the timer."""
+        """Cancel the shared timer."""
         self._timer.cancel()
 
     def _expire(self) -> None:

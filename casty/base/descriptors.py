@@ -1,12 +1,12 @@
-"""Keeps file descriptors of a node (locks, ports, connections) out of child processes made by `fork`.
+"""Keeps a node's file descriptors (locks, listeners, connections) from leaking into forked children.
 
-A fork copies every descriptor. If a node is killed while such a child lives, its directory stays locked, its
-port stays in use, and its peers wait for a dead node. So the child replaces each claimed descriptor by
-`/dev/null`, before any other code runs. Closing it is not enough: objects that the fork copied would close the
-same number again later, when it may belong to another file. The parent is not affected: nothing is unlocked or
-shut down.
+A fork copies every descriptor. If the node were killed while a child was still alive, its data directory
+would stay locked, its port would stay bound, and its peers would not notice the crash. The child therefore
+redirects every claimed descriptor to `/dev/null` right after the fork. Closing them would be unsafe: Python
+objects copied by the fork would later close the same numbers again, by which time they may refer to other
+files. The parent is unaffected.
 
-Programs started with `exec` are safe anyway, because no descriptor here is inheritable.
+Programs started with `exec` need no protection, because none of these descriptors is inheritable.
 """
 
 from __future__ import annotations
@@ -15,26 +15,28 @@ import os
 from threading import RLock
 
 opening = RLock()
-"""Held while a descriptor is opened and claimed, so that no fork comes between. A fork waits for this lock, so
-never hold it during a call that blocks."""
+"""Lock that prevents a fork between opening a descriptor and claiming it.
+
+`fork` waits for this lock, so never hold it during a blocking call.
+"""
 
 _claimed: dict[int, tuple[int, int]] = {}
-"""The file (device, inode) of each descriptor, because a closed number may belong to another file by now."""
+"""Maps each claimed descriptor to its (device, inode), to detect numbers that were closed and reused."""
 
 
 def claim(descriptor: int) -> int:
-    """From now on, forked children do not keep this descriptor. Returns it."""
+    """Keep `descriptor` out of forked children from now on, and return it."""
     _claimed[descriptor] = _file(descriptor)
     return descriptor
 
 
 def release(descriptor: int) -> None:
-    """Ends a claim. Call it before you close the descriptor. Sockets do not need it: each is a new file."""
+    """Undo `claim` before closing a descriptor. Optional for sockets, since each has a fresh inode."""
     _claimed.pop(descriptor, None)
 
 
 def is_claimed(path: str | os.PathLike[str]) -> bool:
-    """Whether this process has claimed a descriptor of the file at this path."""
+    """Return whether this process has claimed a descriptor for the file at `path`."""
     found = os.stat(path)
     return (found.st_dev, found.st_ino) in _claimed.values()
 
@@ -52,7 +54,7 @@ def _is_still(descriptor: int, file: tuple[int, int]) -> bool:
 
 
 def _drop_claimed() -> None:
-    """Runs in the child, right after the fork."""
+    """Redirect the claimed descriptors to `/dev/null`. Runs in the child right after a fork."""
     mine = [descriptor for descriptor, file in _claimed.items() if _is_still(descriptor, file)]
     _claimed.clear()
     try:
@@ -64,7 +66,7 @@ def _drop_claimed() -> None:
 def _replace(mine: list[int]) -> None:
     if not mine:
         return
-    os.close(mine[0])  # frees a number for /dev/null: the child may have no other left
+    os.close(mine[0])  # make space for /dev/null, in case the child is at its descriptor limit
     try:
         nothing = os.open(os.devnull, os.O_RDONLY)
     except OSError:  # /dev/null does not exist here

@@ -1,4 +1,4 @@
-"""Makes any exception of user code safe to log, raise or send."""
+"""Helpers that make arbitrary exceptions from user code safe to log, re-raise or send."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ type ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 """The `exc_info` of a log call."""
 
 LINE_MAX = 200
-"""How many characters of an exception a log line shows; the traceback has the rest."""
+"""Maximum number of characters of an exception shown in a log line. The traceback has the rest."""
 
 EXIT_EXCEPTIONS = (KeyboardInterrupt, SystemExit)
-"""Exceptions that asyncio raises out of its event loop, so that the program ends."""
+"""Exceptions that propagate out of the asyncio event loop and exit the program."""
 
 
 def safe_exception(exc: BaseException) -> BaseException:
-    """`exc`, or a RuntimeError in its place if its class makes its traceback or cause unreadable."""
+    """Return `exc`, or a substitute RuntimeError if reading its traceback or cause raises."""
     try:
         _ = exc.__class__, exc.__traceback__, exc.__cause__, exc.__context__
     except BaseException as error:
@@ -30,23 +30,22 @@ def safe_exception(exc: BaseException) -> BaseException:
 
 
 def for_log(exc: BaseException | None) -> ExcInfo | None:
-    """The `exc_info` for a log line. If the exception cannot be printed, another takes its place."""
+    """Return `exc_info` for a log call, substituting a RuntimeError if `exc` cannot be formatted."""
     if exc is None:
         return None
     trace = exc.__traceback__
     try:
-        # Format and encode it as a log file does. An exception may hold half a surrogate pair, or raise in
-        # `bool`.
+        # Try what a file handler will do. The message may contain a lone surrogate, or `__bool__` may raise.
         "".join(TracebackException(type(exc), exc, trace, compact=True).format()).encode()
     except BaseException:
         exc = RuntimeError(line_of(exc))
-    return type(exc), exc, trace  # a tuple, because `logging` ignores an exception that is false
+    return type(exc), exc, trace  # a tuple, because `logging` ignores a falsy exception
 
 
 def is_cancelled(exc: BaseException) -> bool:
-    """Whether `exc` is the cancellation of the running task.
+    """Return whether `exc` is the cancellation of the current task.
 
-    If this task was not cancelled, the CancelledError comes from an inner task and is an ordinary failure.
+    A CancelledError that leaks from an inner task counts as an ordinary failure.
     """
     if not isinstance(exc, asyncio.CancelledError):
         return False
@@ -55,9 +54,9 @@ def is_cancelled(exc: BaseException) -> bool:
 
 
 def is_torn_down(exc: BaseException, task: asyncio.Task[Any] | None) -> bool:
-    """Whether the coroutine of `task` was closed from outside, so that it must not `await` any more.
+    """Return whether the coroutine of `task` is being closed from outside, and so must not await again.
 
-    A GeneratorExit that the actor's own code raised is an ordinary failure.
+    A GeneratorExit raised by the actor's own code counts as an ordinary failure.
     """
     if not isinstance(exc, GeneratorExit):
         return False
@@ -68,8 +67,7 @@ def is_torn_down(exc: BaseException, task: asyncio.Task[Any] | None) -> bool:
 
 
 def raise_from_loop(exc: BaseException) -> None:
-    """Raises an exception that ends the program from the event loop, in its next iteration, not in the
-    caller."""
+    """Raise a KeyboardInterrupt or SystemExit from the event loop's next iteration."""
     asyncio.get_running_loop().call_soon(_raise, exc)
 
 
@@ -78,14 +76,14 @@ def _raise(exc: BaseException) -> NoReturn:
 
 
 def for_asker(exc: BaseException, node_id: str | None, actor: str, message_type: str) -> ActorFailedError:
-    """The error that an asker gets: equal on every node. On this node, `__cause__` is the original."""
+    """Wrap an actor's exception for the caller of `ask`. Local callers get the original as `__cause__`."""
     error = ActorFailedError(type(exc).__name__, text_of(exc), node_id, actor, message_type)
     error.__cause__ = exc
     return error
 
 
 def for_actor(exc: BaseException) -> Exception:
-    """`exc` for a hook. Hooks expect an Exception, so any other BaseException is wrapped in a RuntimeError."""
+    """Return `exc` as the Exception that actor hooks expect, wrapping any other BaseException."""
     if isinstance(exc, Exception):
         return exc
     wrapped = RuntimeError(f"{type(exc).__name__} left the actor's code: {text_of(exc)}")
@@ -94,6 +92,6 @@ def for_actor(exc: BaseException) -> Exception:
 
 
 def line_of(thing: object) -> str:
-    """The `repr` of an object as one line of limited length, for log lines and error texts."""
+    """Return an object's `repr` as a single truncated line, for logs and error messages."""
     text = text_of(thing, repr).replace("\n", "\\n")
     return text if len(text) <= LINE_MAX else f"{text[:LINE_MAX]}…"

@@ -1,4 +1,4 @@
-"""Ends futures whose callers may have been cancelled or have timed out."""
+"""Helpers for completing futures that may already have been canceled or timed out."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from typing import Any, cast
 
 
 def resolve[T](future: asyncio.Future[T], result: T) -> None:
-    """Sets the result, unless the future is done."""
+    """Set the future's result unless it is already done."""
     if not future.done():
         future.set_result(result)
 
 
 def fail(future: asyncio.Future[Any], error: BaseException) -> None:
-    """Sets the error, unless the future is done. asyncio does not log it if no task awaits the future."""
+    """Set the future's exception unless it is already done."""
     if not future.done():
         future.set_exception(error)
-        future.exception()
+        future.exception()  # suppress asyncio's "exception was never retrieved" message
 
 
 def settle(key: object, outcome: object) -> None:
-    """Ends a call with a result or an exception. `key` is its future, or None if there is no caller."""
+    """Complete the future `key` with a result or an exception. Do nothing if it is None or done."""
     future = cast("asyncio.Future[object] | None", key)
     if future is None or future.done():
         return

@@ -1,4 +1,4 @@
-"""`Histogram` counts durations in buckets."""
+"""A latency histogram with fixed buckets."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from bisect import bisect_left
 from typing import Final
 
 BOUNDS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""The upper bounds of the buckets in seconds. One more bucket has no bound."""
+"""Upper bounds of the buckets, in seconds. A final, unbounded bucket holds the rest."""
 
 
 class Histogram:

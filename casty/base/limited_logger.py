@@ -1,4 +1,4 @@
-"""`LimitedLogger` writes log lines that a peer, a retry or a timer could repeat without end."""
+"""Rate-limited logging for messages that a peer, a retry or a timer could repeat indefinitely."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ class Options(Fields, total=False):
 
 
 class LimitedLogger:
-    """Writes a line once for each `key`, and again after some minutes. The repetitions have level DEBUG.
+    """A logger that emits each `key` once every few minutes and demotes repeats to DEBUG.
 
-    It writes the first `burst` lines of a key. With `on_change`, it also writes a line whose text differs from
-    the last one; do not use that if a peer chooses the text. Call it in the event loop.
+    `burst` raises the number of messages allowed per key. `on_change` also lets a message through when its
+    text differs from the previous one; do not use it if a peer controls the text. Must be called from the
+    event loop.
     """
 
     def __init__(self, logger: Logger, limiter: LogLimiter | None = None) -> None:
@@ -39,14 +40,16 @@ class LimitedLogger:
         self._write(level, text, key, options)
 
     def reset(self, *prefix: object) -> None:
-        """Forgets the keys that begin with `prefix`, because their problem has ended."""
+        """Reset the rate limit for keys that start with `prefix`, once their problem is resolved."""
         self._limiter.reset(*prefix)
 
     def _write(self, level: int, text: str, key: Key, options: Options) -> None:
         now = asyncio.get_running_loop().time()
-        burst, on_change = options.pop("burst", 1), options.pop("on_change", False)
+        burst = options.pop("burst", 1)
+        on_change = options.pop("on_change", False)
         suffix = self._limiter.allow(key, text if on_change else "", now, burst=burst)
         if self._limiter.node is not None:
             options["node"] = self._limiter.node()
-        level = logging.DEBUG if suffix is None else level
+        if suffix is None:
+            level = logging.DEBUG
         self._logger.log(level, "%s%s", text, suffix or "", stacklevel=3, extra=options)

@@ -1,7 +1,6 @@
-"""`LogLimiter` decides which log lines are written: each new state once, and again after some minutes while it
-lasts. Pure.
+"""The rate-limiting policy that keeps repeated messages from flooding the log. Pure.
 
-Without this, a peer, a retry or a timer could fill the log with the same line.
+A condition is logged when it first appears, and then every few minutes for as long as it persists.
 """
 
 from __future__ import annotations
@@ -11,17 +10,17 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 REPEAT_SECONDS = 300.0
-"""Seconds between two log lines with the same state."""
+"""Minimum number of seconds before the same message is logged again."""
 
 KEYS_MAX = 1024
-"""Limit of different subjects within that time, because a peer may invent some. One line reports the others."""
+"""Maximum number of keys tracked at once, since a hostile peer could generate any number of them."""
 
 type Key = tuple[object, ...]
 
 
 @dataclass(slots=True)
 class _LastMessage:
-    """The last line about a subject: its state and time, and how often it was written and left out since."""
+    """The last message logged for a key, with counts of emitted (`lines`) and suppressed (`more`) repeats."""
 
     state: str
     at: float
@@ -30,19 +29,19 @@ class _LastMessage:
 
 
 class LogLimiter:
-    """The subjects of a node's log lines, with the last line of each."""
+    """Decides which of a node's log messages to emit and which to suppress as repeats."""
 
     def __init__(self, node: Callable[[], str | None] | None = None) -> None:
         self.node = node
-        """Gives the id of that node."""
+        """Returns the id of the node that owns this limiter."""
         self._last: OrderedDict[Key, _LastMessage] = OrderedDict()
         self._overflow = _LastMessage("", float("-inf"))
 
     def allow(self, key: Key, state: str, now: float, *, burst: int = 1) -> str | None:
-        """The text to add to a log line, which may be empty; None if the line should not be written.
+        """Return a suffix for the log message, possibly empty, or None to suppress the message.
 
-        A line is written if the `state` of its subject has changed, or after REPEAT_SECONDS. Of lines with the
-        same state, the first `burst` are written.
+        A message is allowed when the `state` of its key changes, or after REPEAT_SECONDS. In between, only
+        the first `burst` messages are allowed.
         """
         last = self._last.get(key)
         if last is None or last.state != state:
@@ -60,13 +59,14 @@ class LogLimiter:
         return f" (and {more} more times in the last {seconds / 60:.0f} min)" if more else ""
 
     def reset(self, *beginning: object) -> None:
-        """Forgets all subjects that begin like this, because their state has ended. Their next line is new."""
+        """Forget all keys with the given prefix, so that their next message is logged."""
         for key in [key for key in self._last if key[: len(beginning)] == beginning]:
             del self._last[key]
 
     def _allow_new(self, key: Key, state: str, now: float) -> str | None:
         if key not in self._last and len(self._last) >= KEYS_MAX:
-            if (replaced := self._eviction_candidate(key, now)) is None:
+            replaced = self._eviction_candidate(key, now)
+            if replaced is None:
                 return self._suppress_overflow(now)
             del self._last[replaced]
         self._last[key] = _LastMessage(state, now)
@@ -74,7 +74,10 @@ class LogLimiter:
         return ""
 
     def _eviction_candidate(self, key: Key, now: float) -> Key | None:
-        """An old subject, or one of a kind that has most places. So a flood of one kind hides no other."""
+        """Choose a key to evict: an expired one, or one from the dominant category.
+
+        This keeps a flood in one category from silencing the others.
+        """
         oldest = next(iter(self._last))
         if now - self._last[oldest].at >= REPEAT_SECONDS:
             return oldest
@@ -85,10 +88,10 @@ class LogLimiter:
         return next(each for each in self._last if each[:1] == largest)
 
     def _suppress_overflow(self, now: float) -> str | None:
-        """Leaves the line out, because there were too many different ones lately. Now and then one line reports
-        this."""
+        """Suppress a message because too many keys are tracked, occasionally reporting the overflow."""
         if now - self._overflow.at < REPEAT_SECONDS:
             self._overflow.more += 1
             return None
-        more, self._overflow = self._overflow.more, _LastMessage("", now)
+        more = self._overflow.more
+        self._overflow = _LastMessage("", now)
         return f" (there are too many different lines like this; {more} were left out, and others will be)"

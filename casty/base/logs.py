@@ -1,11 +1,11 @@
-"""`logger_of` makes the loggers of Casty. Each of their records has the fields `node`, `actor` and `peer`.
+"""Casty's loggers, which add the fields `node`, `actor` and `peer` to every record.
 
-A field comes from `extra=`, else from an argument of the line that is a `Subject`. Otherwise `node` is the node
-whose task or thread is running, and the others are None. The work is done only for records that are written.
-If the application has given the record a field of the same name, its value stays.
+Fields come from `extra=`, or else from a message argument that is a `Subject`. By default, `node` is the
+node that owns the current task or thread, and the others are None. Fields are computed only for enabled
+records, and never overwrite attributes set by the application.
 
-What must never happen: a log call raises. It runs the application's record factory, filters, handlers and
-formatters, often in the middle of a step that must end.
+A log call must never raise. It runs the application's record factory, filters, handlers and formatters,
+often in the middle of an operation that has to complete.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from casty.base.exceptions import EXIT_EXCEPTIONS, line_of
 from casty.base.text import CONTROL, printable
 
 current_node: Final = ContextVar[Callable[[], str | None]]("casty.node", default=lambda: None)
-"""Gives the id of the node. It is a function, because a node reads its id from its directory at its start."""
+"""Getter for the current node's id, which is not known until the data directory has been opened."""
 
 _GIVEN: Final = "casty_fields"
-"""Carries `extra` to the filter, because `logging` refuses a name that the record already has."""
+"""Record attribute that carries `extra` to our filter. `logging` would reject keys the record already has."""
 
 
 class Fields(TypedDict, total=False):
-    """The node that writes a line, and the actor and the other node that it is about."""
+    """Structured log fields: the node that logs a message, and the actor and peer it concerns."""
 
     node: str | None
     actor: str | None
@@ -37,7 +37,7 @@ class Fields(TypedDict, total=False):
 
 
 class Subject:
-    """A log line with such an argument gets its fields."""
+    """An object that adds structured fields to a log record when passed as a message argument."""
 
     __slots__ = ()
 
@@ -61,7 +61,7 @@ class Logger(logging.LoggerAdapter[logging.Logger]):
 
 
 def report_loss(text: object, arguments: tuple[object, ...], error: BaseException) -> None:
-    """Writes a line to stderr instead, as `logging` does for the errors of its own handlers."""
+    """Report a failed log call on stderr, as `logging` does for errors in its own handlers."""
     if logging.raiseExceptions:
         with suppress(Exception):
             parts = ", ".join(map(line_of, (text, *arguments)))
@@ -69,7 +69,7 @@ def report_loss(text: object, arguments: tuple[object, ...], error: BaseExceptio
 
 
 def logger_of(name: str) -> Logger:
-    """The logger with that name. Each needs its own filter, because loggers do not inherit filters."""
+    """Return the named logger with Casty's filters attached. Loggers do not inherit filters."""
     logger = logging.getLogger(name)
     logger.addFilter(_add_fields)
     logger.addFilter(_escape)
@@ -77,11 +77,12 @@ def logger_of(name: str) -> Logger:
 
 
 def _escape(record: logging.LogRecord) -> bool:
-    """Keeps the text of a peer from forging a line: the message is one line, and such a traceback is
-    indented."""
+    """Prevent log injection by escaping control characters and indenting tracebacks that contain them."""
     with suppress(Exception):  # the handler reports a record that it cannot format
-        if not (message := record.getMessage()).isprintable():
-            record.msg, record.args = printable(message), ()
+        message = record.getMessage()
+        if not message.isprintable():
+            record.msg = printable(message)
+            record.args = ()
         parts = format_exception(record.exc_info[1]) if record.exc_info else []
         if any(CONTROL.search(part.strip("\n")) for part in parts if not part.startswith("  File ")):
             record.exc_text = "\n".join(f"  {printable(line)}" for line in "".join(parts).splitlines())

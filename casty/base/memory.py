@@ -1,4 +1,4 @@
-"""`memory_bytes`: how much memory this process may take before the operating system ends it."""
+"""Detects how much memory this process can use before the operating system kills it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path, PurePosixPath
 
 
 def memory_bytes(root: Path = Path("/")) -> int:
-    """The memory of the machine, or the lowest limit of this process's control groups if that is less."""
+    """Return the smaller of physical memory and this process's cgroup limit, in bytes."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]  # Linux and macOS have both
     for file in _limit_files(root):
         with suppress(OSError, ValueError):  # a group without a limit has no such file, or says "max"
@@ -18,7 +18,10 @@ def memory_bytes(root: Path = Path("/")) -> int:
 
 
 def _limit_files(root: Path) -> Iterator[Path]:
-    """The files of the groups and of all their parents. A container may see its own group as the top one."""
+    """Yield the memory limit files of this process's cgroups and their ancestors.
+
+    The root is included because a container may see its own cgroup there.
+    """
     try:
         lines = (root / "proc/self/cgroup").read_text(encoding="utf-8", errors="surrogateescape").splitlines()
     except OSError:

@@ -1,4 +1,4 @@
-"""The form of a node id (spec HELLO-5)."""
+"""Validation of node ids (spec HELLO-5)."""
 
 from __future__ import annotations
 
@@ -13,5 +13,5 @@ NODE_ID_FORM: Final = f"1 to {p.NODE_ID_BYTES_MAX} of the characters A-Z a-z 0-9
 
 
 def is_node_id(value: object) -> bool:
-    """Whether the value is a valid node id (HELLO-5)."""
+    """Return whether `value` is a valid node id (spec HELLO-5)."""
     return type(value) is str and _NODE_ID.fullmatch(value) is not None

@@ -7,21 +7,21 @@ from heapq import heapify, heappop, heappush
 from itertools import count
 
 SWEEP_SIZE_MIN = 64
-"""With fewer deadlines than this, those of answered requests are not removed."""
+"""Minimum heap size at which the deadlines of completed requests are purged."""
 
 
 class PendingRequests[W]:
-    """Open requests by number. Each waits for its answer on one connection, and ends with it (spec MSG-9).
+    """In-flight requests by number, each tied to the connection it was sent on (spec MSG-9).
 
-    A number is never used twice, so a late or second answer matches no request (spec MSG-5).
+    Numbers are never reused, so a late or duplicate response matches no request (spec MSG-5).
     """
 
     def __init__(self) -> None:
         self._numbers = count(1)
         self.waiting: dict[int, tuple[Hashable, W]] = {}
-        """The connection and the waiter of each open request."""
-        # A heap. An answered request leaves its deadline here, because removing it at once would cost more.
-        # `_sweep` removes these together, so the heap is at most about twice as long as necessary.
+        """Maps each request number to its connection and waiter."""
+        # A heap with lazy deletion. `_sweep` purges completed requests in bulk, which keeps the heap
+        # within about twice its necessary size.
         self._deadlines: list[tuple[float, int]] = []
         self._sweep_size = SWEEP_SIZE_MIN
 
@@ -29,7 +29,7 @@ class PendingRequests[W]:
         return len(self.waiting)
 
     def open(self, connection: Hashable, waiter: W, deadline: float | None = None) -> int:
-        """Adds a request that is sent on this connection, and returns its number."""
+        """Register a request sent on `connection`, and return its number."""
         number = next(self._numbers)
         self.waiting[number] = (connection, waiter)
         if deadline is not None:
@@ -39,7 +39,7 @@ class PendingRequests[W]:
         return number
 
     def close(self, connection: Hashable, number: int) -> W | None:
-        """Removes a request and returns its waiter; None if it is not open on this connection."""
+        """Remove a request and return its waiter, or None if it is not pending on `connection`."""
         found = self.waiting.get(number)
         if found is None or found[0] is not connection:
             return None
@@ -47,7 +47,7 @@ class PendingRequests[W]:
         return found[1]
 
     def overdue(self, now: float) -> list[W]:
-        """Removes the requests whose deadline has passed, and returns their waiters."""
+        """Remove the requests whose deadline has passed, and return their waiters."""
         waiters: list[W] = []
         while self._deadlines and self._deadlines[0][0] <= now:
             found = self.waiting.pop(heappop(self._deadlines)[1], None)
@@ -56,18 +56,18 @@ class PendingRequests[W]:
         return waiters
 
     def next_deadline(self) -> float | None:
-        """The earliest deadline of an open request; None if there is none."""
+        """Return the earliest deadline of any pending request, or None."""
         while self._deadlines and self._deadlines[0][1] not in self.waiting:
             heappop(self._deadlines)
         return self._deadlines[0][0] if self._deadlines else None
 
     def lost(self, connection: Hashable) -> list[W]:
-        """Removes the requests of a connection that has ended, and returns their waiters."""
+        """Remove the requests of a closed connection, and return their waiters."""
         numbers = [number for number, (where, _) in self.waiting.items() if where is connection]
         return [self.waiting.pop(number)[1] for number in numbers]
 
     def drain(self) -> list[W]:
-        """Removes all requests, and returns their waiters."""
+        """Remove all requests, and return their waiters."""
         waiters = [waiter for _, waiter in self.waiting.values()]
         self.waiting.clear()
         self._deadlines.clear()

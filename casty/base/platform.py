@@ -1,8 +1,8 @@
-"""The services of the operating system that a node uses: threads, sockets, the disk, random numbers, paths.
+"""A replaceable interface to the operating system: clocks, threads, sockets, disk and randomness.
 
-Code gets them from `current()`. A simulation runs many nodes in one process and gives each its own `Platform`:
-it sets `active` in the context in which it starts the node. Tasks, callbacks and threads started there inherit
-it.
+Library code reaches it through `current()`. A simulation runs many nodes in one process and gives each its
+own `Platform` by setting the context variable `active` before starting the node. The node's tasks,
+callbacks and threads inherit that context.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from casty.base.disk import Disk, Sizes
 from casty.base.memory import memory_bytes
 
 _UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""On Linux, CLOCK_MONOTONIC stands still while the computer is suspended. On macOS it does not."""
+"""A monotonic clock that keeps running during suspend. CLOCK_MONOTONIC does so on macOS, but not on Linux."""
 
 CHECKS = "casty_checks"
-"""The option `-X` of Python that sets `Platform.checks_states`."""
+"""Name of the `python -X` option that enables `Platform.checks_states`."""
 
 
 class FailureObserver(Protocol):
@@ -53,38 +53,37 @@ class Platform:
     """The real operating system."""
 
     disk: Disk | None = None
-    """None: the real file system."""
+    """Replacement file system, or None for the real one."""
     segment_sizes: Sizes | None = None
-    """None: the defaults of `casty.storage`."""
+    """Log segment sizes, or None for the defaults."""
     has_watchdog = True
-    """Whether a thread looks for code that blocks the event loop."""
+    """Whether a watchdog thread detects code that blocks the event loop."""
     checks_states = CHECKS in sys._xoptions  # pyright: ignore[reportPrivateUsage] (it is documented)
-    """Whether each message of a replicated actor pays for a search for shared objects (ACTOR-95)."""
+    """Whether to check a replicated actor's state for shared objects after every message (ACTOR-95)."""
     failure_observer: FailureObserver | None = None
-    """Set only by `casty.testing`."""
+    """Receives background actor failures. Set only by `casty.testing`."""
     random: Random = SystemRandom()
-    """For ids, which must be unique, and for random choices that no seed may repeat."""
+    """Randomness for unique ids and other choices that must not depend on `seed`."""
     seed: int | None = None
-    """Makes election timeouts and pauses between attempts repeatable (spec LAUNCH-1)."""
+    """Seed that makes election timeouts and retry delays reproducible (spec LAUNCH-1)."""
 
     def time(self) -> float:
-        """Seconds since 1970. Only for values that people or applications see: it may jump."""
+        """Return the Unix time in seconds. It can jump, so do not use it to measure intervals."""
         return time.time()
 
     def uptime(self) -> float:
-        """Seconds on a clock that never jumps, and that also counts while the computer is suspended."""
+        """Return the seconds on a monotonic clock that keeps running while the machine is suspended."""
         return time.clock_gettime(_UPTIME)
 
     def pid(self) -> int:
-        """The id of this process."""
         return os.getpid()
 
     def memory(self) -> int:
-        """The bytes of memory that this process may take."""
+        """Return this process's memory limit in bytes."""
         return memory_bytes()
 
     def thread(self, run: Callable[[], object], name: str) -> Thread:
-        """A daemon thread that has not been started. It has the caller's context variables."""
+        """Create, but do not start, a daemon thread that inherits the caller's context variables."""
         return Thread(target=copy_context().run, args=(run,), name=name, daemon=True)
 
     def queue[T](self) -> SimpleQueue[T]:
@@ -97,10 +96,11 @@ class Platform:
         return Condition()
 
     def socket(self, family: int) -> socket.socket:
-        """A new socket for TCP.
+        """Create a TCP socket.
 
-        The protocol number is needed: without it, asyncio does not switch off Nagle's algorithm on accepted
-        connections, and an answer waits until the one before it is acknowledged (spec PEER-10).
+        The explicit protocol number matters: without it, asyncio leaves Nagle's algorithm enabled on
+        accepted connections, which delays each response until the previous one is acknowledged (spec
+        PEER-10).
         """
         return socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
 
@@ -109,13 +109,13 @@ active: ContextVar[Platform] = ContextVar("casty_platform", default=Platform()) 
 
 
 def current() -> Platform:
-    """The platform that the caller runs on."""
+    """Return the platform, real or simulated, of the current context."""
     return active.get()
 
 
 @contextmanager
 def seeded(seed: int | None) -> Generator[None]:
-    """The nodes that are made in this block have this seed."""
+    """Use `seed` as the random seed of all nodes created inside this block."""
     platform = copy(current())
     platform.seed = seed
     token = active.set(platform)
@@ -126,10 +126,9 @@ def seeded(seed: int | None) -> Generator[None]:
 
 
 def absolute(path: str | os.PathLike[str], what: str = "") -> Path:
-    """The absolute path. It stays valid when the working directory changes. `~` means a home directory.
+    """Expand `~` in a path and make it absolute, so that it survives a change of working directory.
 
-    Raises TypeError for a value that is no path and ValueError for an impossible one; the text begins with
-    `what`.
+    Raises TypeError or ValueError for an invalid path. `what` names the argument in the error message.
     """
     label = f"{what} " if what else ""
     try:

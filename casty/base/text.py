@@ -1,4 +1,4 @@
-"""Formats values and exceptions for error texts: short, escaped, and without raising. Pure."""
+"""Formats untrusted values for error messages, truncating and escaping them. Pure."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from collections.abc import Callable
 from typing import Any, Final
 
 SHOWN_MAX: Final = 100
-"""How many characters or bytes of a str or bytes value are shown."""
+"""Maximum length of a str or bytes value quoted in an error message."""
 
 CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
-"""The control characters. No name has one (spec MSG-11)."""
+"""Matches control characters, which are not allowed in names (spec MSG-11)."""
 
 
 def clipped(text: str) -> str:
-    """The first characters of a text of any length."""
+    """Truncate a long string, marking the cut with an ellipsis."""
     return text if len(text) <= 2 * SHOWN_MAX else f"{text[: 2 * SHOWN_MAX]}…"
 
 
 def text_of(thing: object, form: Callable[[object], str] = str) -> str:
-    """The `str` (or `form`) of any object. If that raises, a text that says so."""
+    """Convert an object to a string with `form`, returning a placeholder if that raises."""
     try:
         # Converts subclasses of str, whose methods may do anything, to a plain str.
         return str.__str__(form(thing))
@@ -28,17 +28,17 @@ def text_of(thing: object, form: Callable[[object], str] = str) -> str:
 
 
 def packable(text: str) -> str:
-    """The text with halves of surrogate pairs escaped, so that it can be encoded as UTF-8."""
+    """Escape lone surrogates, so that the string can be encoded as UTF-8."""
     return text.encode(errors="backslashreplace").decode()
 
 
 def printable(text: str) -> str:
-    """The text on one line, with escapes for the characters that a terminal would not show."""
+    """Escape newlines and other unprintable characters."""
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
 def shown(value: object) -> str:
-    """The value as JSON names it; for a large value only its kind and size."""
+    """Describe a decoded wire value in language-neutral terms, giving only the size of containers."""
     content: Any = value
     match value:
         case None:
@@ -60,6 +60,6 @@ def shown(value: object) -> str:
 
 
 def in_units(size: int) -> str:
-    """A number of bytes for people, for example "1.5 GiB"."""
+    """Format a byte count in human-readable units, such as "1.5 GiB"."""
     power = min(max(size.bit_length() - 1, 10) // 10, 4)
     return f"{size / 1024**power:,.1f} {' KMGT'[power]}iB"

@@ -1,7 +1,7 @@
-"""`run_in_thread` runs a call that may block for long in a thread of its own.
+"""Runs blocking calls in daemon threads.
 
-The loop's executor is not suitable: a process waits for its threads at exit, and a disk or a DNS lookup may
-hang.
+The event loop's default executor is unsuitable because Python joins its threads at exit, so a hung disk or
+DNS lookup would keep the process alive.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from casty.base import platform
 
 
 def run_in_thread[**P, T](call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
-    """A future with the result or exception of the call. If it is cancelled, the thread continues, and its
-    result is dropped."""
+    """Run `call` in a new thread and return a future for its outcome.
+
+    Canceling the future discards the outcome but does not stop the thread.
+    """
     loop = asyncio.get_running_loop()
     outcome: asyncio.Future[T] = loop.create_future()
 

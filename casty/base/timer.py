@@ -1,4 +1,4 @@
-"""A timer that can be set again and again at little cost."""
+"""A timer that is cheap to reschedule."""
 
 from __future__ import annotations
 
@@ -8,19 +8,21 @@ from math import inf
 
 
 class Timer:
-    """Calls `ring` at the time that was set last. A later time costs nothing: the pending handle runs early and
-    waits again."""
+    """A one-shot timer that calls `ring` at the most recently set deadline.
+
+    Postponing the deadline is free: the existing event loop handle fires early and then reschedules itself.
+    """
 
     def __init__(self, ring: Callable[[], object]) -> None:
         self.when = inf
-        """The time that was set last, on the loop's clock; infinite if none is set."""
+        """The current deadline in event loop time, or infinity if the timer is not set."""
         self._ring = ring
         self._handle: asyncio.TimerHandle | None = None
         self._fires_at = inf
-        """The time of `_handle`. With uvloop, the handle itself does not know it if it is due at once."""
+        """When `_handle` fires. Tracked here because uvloop's handles lack `when()` if already due."""
 
     def set(self, loop: asyncio.AbstractEventLoop, when: float | None) -> None:
-        """Sets the time, on the loop's clock; None means never."""
+        """Set the deadline in event loop time, or clear it if `when` is None."""
         self.when = inf if when is None else when
         if when is None or (self._handle is not None and self._fires_at <= when):
             return
@@ -29,7 +31,6 @@ class Timer:
         self._start(loop, when)
 
     def cancel(self) -> None:
-        """Clears the time."""
         self.when = inf
         if self._handle is not None:
             self._handle.cancel()
