@@ -35,7 +35,7 @@ def checked_timeout(value: float | None, name: str = "timeout") -> float | None:
     try:
         return checked_seconds(name, value)
     except (TypeError, ValueError) as error:
-        msg = f"{error}; None waits without a limit"
+        msg = f"{error}; pass None to wait indefinitely"
         raise type(error)(msg) from None
 
 

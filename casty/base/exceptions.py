@@ -86,7 +86,7 @@ def for_actor(exc: BaseException) -> Exception:
     """Return `exc` as the Exception that actor hooks expect, wrapping any other BaseException."""
     if isinstance(exc, Exception):
         return exc
-    wrapped = RuntimeError(f"{type(exc).__name__} left the actor's code: {text_of(exc)}")
+    wrapped = RuntimeError(f"{type(exc).__name__} escaped from the actor's code: {text_of(exc)}")
     wrapped.__cause__ = exc
     return wrapped
 

@@ -94,4 +94,4 @@ class LogLimiter:
             return None
         more = self._overflow.more
         self._overflow = _LastMessage("", now)
-        return f" (there are too many different lines like this; {more} were left out, and others will be)"
+        return f" (too many distinct messages like this; {more} were suppressed, and more may be)"

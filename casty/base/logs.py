@@ -65,7 +65,7 @@ def report_loss(text: object, arguments: tuple[object, ...], error: BaseExceptio
     if logging.raiseExceptions:
         with suppress(Exception):
             parts = ", ".join(map(line_of, (text, *arguments)))
-            sys.stderr.write(f"casty: logging has raised {line_of(error)} for this line: {parts}\n")
+            sys.stderr.write(f"casty: logging raised {line_of(error)} for this line: {parts}\n")
 
 
 def logger_of(name: str) -> Logger:

@@ -137,7 +137,7 @@ def absolute(path: str | os.PathLike[str], what: str = "") -> Path:
         msg = f"{label}must be a path, not {shown_value(path)}"
         raise TypeError(msg) from None
     if isinstance(text, bytes):
-        msg = f"{label}must be a path in str, not {path!r}"
+        msg = f"{label}must be a str or Path, not {path!r}"
         raise TypeError(msg)
     if not text or "\0" in text:
         msg = f"{label}must be a path, not {text!r}"

@@ -24,7 +24,7 @@ def text_of(thing: object, form: Callable[[object], str] = str) -> str:
         # Converts subclasses of str, whose methods may do anything, to a plain str.
         return str.__str__(form(thing))
     except BaseException as error:
-        return f"{type(thing).__name__}, whose text cannot be made ({type(error).__name__})"
+        return f"{type(thing).__name__}, which cannot be converted to a string ({type(error).__name__})"
 
 
 def packable(text: str) -> str:

@@ -13,16 +13,16 @@ from casty.raft.types import Millis
 
 
 def millis(loop: asyncio.AbstractEventLoop) -> Millis:
-    """The time of the event loop in the core's milliseconds."""
+    """Return the event loop's time in milliseconds, the unit that the Raft core uses."""
     return Millis(int(loop.time() * 1000))
 
 
 class RaftLoop:
-    """Steps the core through all events that were posted until then, usually once in a loop iteration.
+    """Feeds queued events to the Raft core, usually once per event loop iteration.
 
-    So all events that arrived together need one write, one fsync and one request for each peer. `perform`
-    carries out the core's effects. If the core or `perform` raises, `failed` gets the exception, and the loop
-    ends.
+    Batching lets events that arrive together share one write, one fsync and one request per peer. `perform`
+    carries out the core's effects. If it or the core raises, the loop stops and passes the exception to
+    `failed`.
     """
 
     _loop: asyncio.AbstractEventLoop
@@ -30,29 +30,30 @@ class RaftLoop:
 
     def __init__(self, perform: Callable[[Ready], None], failed: Callable[[Exception], None]) -> None:
         self.raft: Raft | None = None
-        """None if this node takes no part in Raft, before the start, and after Raft has ended."""
+        """The Raft core, or None on a non-member node, before startup and after Raft has stopped."""
         self._perform = perform
         self._failed = failed
         self._inbox: deque[Event] = deque()
         self._timer = Timer(self._ring)
         self._is_due = False
-        """The core is being stepped, or will be in the next loop iteration."""
+        """Whether a step is running or already scheduled."""
 
     def open(self, raft: Raft) -> None:
-        """Takes the core. Call `run` for its first step."""
-        self.raft, self._loop = raft, asyncio.get_running_loop()
+        """Attach the Raft core. Call `run` to take the first step."""
+        self.raft = raft
+        self._loop = asyncio.get_running_loop()
 
     def post(self, event: Event) -> None:
-        """Adds an event for the next step. Does nothing without a core."""
+        """Queue an event for the next step, or drop it if Raft is not running."""
         if self.raft is not None:
             self._inbox.append(event)
             if not self._is_due:
                 self._run_soon()
 
     def post_now(self, event: Event) -> None:
-        """Like `post`, but steps the core in this call, unless it will be stepped soon in any case.
+        """Queue an event and step the core immediately, unless a step is already scheduled.
 
-        For an event that came alone, this saves a loop iteration.
+        This saves an event loop iteration when there is nothing to batch the event with.
         """
         if self.raft is not None:
             self._inbox.append(event)
@@ -60,8 +61,9 @@ class RaftLoop:
                 self.run()
 
     def run_after(self, work: Callable[[], None]) -> None:
-        """Calls `work`. The events that it posts are stepped when it has ended, as by `post_now`."""
-        was_due, self._is_due = self._is_due, True
+        """Call `work`, then process all the events it posted in a single step."""
+        was_due = self._is_due
+        self._is_due = True
         try:
             work()
         finally:
@@ -70,7 +72,7 @@ class RaftLoop:
                 self.run()
 
     def run(self) -> None:
-        """Steps the core now, and sets the timer to its next deadline."""
+        """Step the core now, and set the timer for its next deadline."""
         self._is_due = True  # events that `perform` posts, such as a finished write, belong to this step
         try:
             has_more = self._step()
@@ -86,8 +88,9 @@ class RaftLoop:
             self._timer.set(self._loop, None if deadline is None else deadline / 1000)
 
     def _step(self) -> bool:
-        """Returns whether the core must be stepped again for the next requests to nodes that are far behind."""
-        inbox, now = self._inbox, millis(self._loop)
+        """Process the queued events, and return whether lagging followers need another step."""
+        inbox = self._inbox
+        now = millis(self._loop)
         has_more = False
         while (raft := self.raft) is not None:
             while inbox:
@@ -105,7 +108,7 @@ class RaftLoop:
         self._loop.call_soon(self.run)
 
     def end(self) -> None:
-        """Ends the loop: the core is not stepped again."""
+        """Stop stepping the core and discard the queued events."""
         self.raft = None
         self._inbox.clear()
         self._timer.cancel()

@@ -1,4 +1,4 @@
-"""The log lines for what the Raft core reports: level and text for each notice of `casty.raft.notices`."""
+"""Turns the notices reported by the Raft core into log messages."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from casty.raft.notices import (
 from casty.raft.types import ServerId
 
 _REASONS: Final = {
-    StepDownReason.NO_MAJORITY: "no majority answers",
-    StepDownReason.DISK_STALLED: "this node's disk does not answer",
+    StepDownReason.NO_MAJORITY: "a majority of voters is not responding",
+    StepDownReason.DISK_STALLED: "this node's disk is not responding",
     StepDownReason.DISK_OVERTAKEN: "this node's disk is slower than those of a majority",
-    StepDownReason.REMOVED: "it has no vote any more",
+    StepDownReason.REMOVED: "this node is no longer a voter",
 }
 
 
@@ -40,13 +40,12 @@ class LogLine(NamedTuple):
     level: int
     text: str
     about: str
-    """Lines with the same `about` are repetitions. It leaves out what a peer can vary, so that no peer can fill
-    the log."""
+    """Rate-limiting key. It omits details that a peer could vary to flood the log."""
 
 
 def log_line(notice: Notice) -> LogLine:
-    """The line for the log of the node that reports this."""
-    level, text = logging.INFO, ""
+    """Return the log level and message for a notice from the Raft core."""
+    level = logging.INFO
     match notice:
         case Campaigning(term, quorum):
             text = f"campaigning in term {term}: {quorum} votes are needed"
@@ -59,11 +58,12 @@ def log_line(notice: Notice) -> LogLine:
         case InstallingSnapshot(index, size):
             text = f"installing the snapshot up to entry {index}: {size:,} bytes"
         case TransferringLeadership(to):
-            text = f"handing the leadership over to {to}"
+            text = f"transferring leadership to {to}"
         case SteppedDown(term, reason):
-            level, text = logging.WARNING, f"stepping down in term {term}: {_REASONS[reason]}"
+            level = logging.WARNING
+            text = f"stepping down in term {term}: {_REASONS[reason]}"
         case RequestRefused(sender, Refusal(code, rule, why)):
-            text = f"refused a request of {sender}: {why} [{code}, {rule}]"
+            text = f"rejected a request from {sender}: {why} [{code}, {rule}]"
             return LogLine(logging.WARNING, text, f"{code} {rule} {sender}")
         case _:
             return _membership_line(notice)
@@ -82,15 +82,16 @@ def _membership_line(
     level = logging.WARNING
     match notice:
         case MembersChanged(me, before, now):
-            level, text = logging.INFO, f"the voters of the cluster are now {_names(now.voters)}"
+            level = logging.INFO
+            text = f"the voters of the cluster are now {_names(now.voters)}"
             if now.learners:
                 text += f", its learners {_names(now.learners)}"
             if me in before.servers and me not in now.servers:
-                text += ". This node was removed: it goes on without a log"
+                text += ". This node was removed: it no longer receives the log"
         case ChangeBegun(add, remove):
-            what = [f"add {_names(add)}"] if add else []
-            what += [f"remove {_names(remove)}"] if remove else []
-            level, text = logging.INFO, f"changing the members: {', '.join(what) or 'learners only'}"
+            changes = [f"{verb} {_names(ids)}" for verb, ids in (("add", add), ("remove", remove)) if ids]
+            level = logging.INFO
+            text = f"changing the membership: {', '.join(changes) or 'learners only'}"
         case ChangeUndone(newcomers):
             text = f"{_names(newcomers)} did not become voters: they did not catch up, or the leader changed"
         case UnexpectedSize(expected, members):
@@ -105,13 +106,13 @@ def _membership_line(
         case CannotForm(expected, discovered):
             level = logging.ERROR
             text = (
-                f"cannot form a cluster of {expected} while {len(discovered)} servers are here "
+                f"cannot form a cluster of {expected} while {len(discovered)} servers are connected "
                 f"({_names(discovered)}): stop those that do not belong"
             )
         case MemberReplaced(member, found):
             level = logging.ERROR
             text = (
-                f"member {member} came back as {_names(found)}, with another store. If some member already "
+                f"member {member} came back as {_names(found)}, with different storage. If some member already "
                 "belongs to a formed cluster, wipe nothing. Otherwise the cluster cannot form: nothing was "
                 "committed, so wipe all data directories"
             )

@@ -1,4 +1,4 @@
-"""`Proposals`: the commands that this node appends as the leader, and the callers that wait for them."""
+"""Appends commands to the Raft log on the leader, and tracks them until they are applied."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ from casty.raft.types import EntryKind
 from casty.values.value_codec import ValueCodec
 
 type Done = Callable[[CastyError | None], None]
-"""Gets None when the command is applied, or else why it is not."""
+"""Completion callback of a proposal. It receives None once the command is applied, or an error."""
 
 
 class Proposals:
-    """Appends commands, and ends their calls with their outcomes."""
+    """Proposes commands to Raft and reports each outcome to its caller."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class Proposals:
         disks: DiskQuota,
         commands: ValueCodec,
     ) -> None:
-        """`commands` encodes users' values, with types that every member can read."""
+        """`commands` is the codec for user commands."""
         self._node = node
         self._loop = loop
         self._applier = applier
@@ -58,7 +58,7 @@ class Proposals:
         self._commands = commands
         self.bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD
         self.durations: Histogram | None = None
-        """From appending an entry to its result; None until `measure`."""
+        """Latency from proposing a command to applying it, or None until `measure` is called."""
         self._open: OrderedSet[Proposal] = OrderedSet()
         self._appending: set[object] = set()
         """The futures that the callers of `append` wait for."""
@@ -68,26 +68,26 @@ class Proposals:
 
     @property
     def leads(self) -> bool:
-        """Whether this node leads."""
+        """Whether this node is the leader."""
         raft = self._loop.raft
         return raft is not None and raft.role is Role.LEADER
 
     def require_leading(self) -> None:
-        """Raises NotExecutedError if this node does not lead."""
+        """Raise NotExecutedError if this node is not the leader."""
         if not self.leads:
             raise self._not_leading()
 
     def _not_leading(self) -> NotExecutedError:
-        return NotExecutedError(f"node {self._node.known_as} does not lead")
+        return NotExecutedError(f"node {self._node.known_as} is not the leader")
 
     def measure(self) -> None:
-        """Begins to fill `durations`, which costs time."""
+        """Start recording latencies in `durations`. This is off by default because of its overhead."""
         self.durations = self.durations or Histogram()
 
     def propose(self, data: bytes, done: Done, decoded: object = None) -> None:
-        """Appends a command without a check. `done` is never called in this call.
+        """Propose an encoded command without validating it. `done` is never called synchronously.
 
-        After NotExecutedError, or its subclass OverloadedError, the command has no effect.
+        If `done` receives NotExecutedError, including OverloadedError, the command had no effect.
         """
         if self.durations is not None:
             done = partial(self._measure, self.durations, self._node.loop.time(), done)
@@ -107,25 +107,26 @@ class Proposals:
         done(error)
 
     def _allow_compaction(self) -> None:
-        """Appends an entry without effect when this leader begins to refuse commands.
+        """Append a no-op entry when the leader starts rejecting commands for lack of disk space.
 
-        Only a new snapshot frees the entries that were kept behind the last one, and it needs a new entry.
+        Only a new snapshot frees the entries retained behind the last one, and taking it requires a new
+        entry.
         """
         is_full = self.leads and bool(self._disks.refusing)
         if is_full and not self._was_full:
             self._loop.post(Proposed(Proposal(lambda error: None), b"", EntryKind.NOOP))
         self._was_full = is_full
 
-    # ---------------------------------------------------------------------------------------- users' values
+    # ---------------------------------------------------------------------------------------- user commands
 
     async def append(self, command: object, seconds: float | None) -> bool:
-        """See `LogReplicationMixin.append_command`."""
+        """Append a user command and wait until it is applied. Implements `append_command`."""
         await self._node.require_running("append_command()")
         if not self.leads or self._health.blocked_reason:
-            await asyncio.sleep(0)  # a loop of retries must let others run
+            await asyncio.sleep(0)  # keep a caller's retry loop from starving other tasks
             return False
         if self._applier.is_active and self._applier.callbacks.apply is None:
-            raise RuntimeError("append_command() needs set_apply_callback(); replicated actors take messages")
+            raise RuntimeError("append_command() needs set_apply_callback(); for actors, use ask() or tell()")
         await self._applier.calls.wait_for_parent_callback("append_command()")
         data = self._commands.encode(command)
         check_size(len(data), self._node.wire.frame_bytes_max)
@@ -140,7 +141,7 @@ class Proposals:
             await asyncio.sleep(0)
             return False
         except DeadlineExceededError:
-            text = f"the command was not committed and applied within {seconds:g} s; it may still be"
+            text = f"the command was not committed and applied within {seconds:g} s; it may still be applied"
             raise CommitUncertainError(text) from None
         return True
 
@@ -155,7 +156,8 @@ class Proposals:
             self._appending.remove(outcome)
 
     def _check_overload(self, seconds: float | None) -> None:
-        raft, applier = self._loop.raft, self._applier
+        raft = self._loop.raft
+        applier = self._applier
         last = raft.log.last_index if raft is not None else 0
         try:
             applier.check_overload(max(last - applier.last_applied, len(self._open)), seconds)
@@ -164,7 +166,7 @@ class Proposals:
             raise
 
     def _break_deadlocks(self) -> None:
-        """Ends calls that wait for the apply callback while the callback waits for their caller (ACTOR-36)."""
+        """Fail calls that wait for the apply callback while it is waiting for their caller (ACTOR-36)."""
         for call in self._applier.calls.stuck_calls():
             text = (
                 "deadlock: the apply callback asks the actor that makes this call, which waits for the callback"
@@ -175,10 +177,10 @@ class Proposals:
             else:
                 call.set_exception(ReentrancyError(text))
 
-    # -------------------------------------------------------------------------------------- how the calls end
+    # --------------------------------------------------------------------------------------------- failures
 
     def end_unsuccessful(self, ready: Ready) -> None:
-        """Ends the calls whose commands were not appended, and those whose outcome this node cannot know."""
+        """Fail the proposals that Raft rejected, and those whose outcome is now unknown."""
         for proposal in _proposals(ready.refused):
             proposal.end(self._not_leading())
         for proposal in _proposals(ready.overloaded):
@@ -191,7 +193,7 @@ class Proposals:
             proposal.end(CommitUncertainError(text))
 
     def end(self, error: CastyError) -> None:
-        """Ends all calls with this error."""
+        """Fail all in-flight proposals with `error`."""
         for proposal in list(self._open):
             proposal.end(error)
 

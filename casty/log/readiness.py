@@ -1,4 +1,4 @@
-"""The open calls of `wait_ready`, and the error texts that say what is missing."""
+"""Implements `wait_ready`, including the diagnosis that explains why it timed out."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from casty.raft.types import Configuration, Index, Members, ServerId
 
 
 class ReadyWaiter:
-    """One call of `wait_ready`. It waits until the core has passed a barrier, then until everything up to there
-    is applied.
+    """The state of one `wait_ready` call: it learns a current commit index, then waits for it to be
+    applied.
 
-    On a follower the barrier needs a request that the leader sent after the call. A ping identifies such
-    requests: everything that arrives after the pong on the same connection was sent after the ping.
+    A follower can trust only a commit index that the leader sent after the call began. It pings the leader
+    to establish this: whatever follows the pong on the same connection was sent after the ping.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -37,24 +37,24 @@ class ReadyWaiter:
         self.passed: asyncio.Future[Index] = loop.create_future()
         """The index up to which everything must be applied, once the core knows it."""
         self.pings: dict[Connection, int] = {}
-        """The numbers of the pings, by connection."""
+        """The number of the ping sent on each connection."""
         self.answered: OrderedSet[Connection] = OrderedSet()
         """The connections on which the pong has arrived."""
 
     def reset(self) -> None:
-        """Waits for another barrier, because the leader was lost."""
+        """Start over with a new barrier after losing the leader."""
         self.passed = self._loop.create_future()
 
     @property
     def index(self) -> Index | None:
-        """The index in `passed`; None while there is none."""
+        """The log index to wait for, or None if it is not known yet."""
         if not self.passed.done() or self.passed.cancelled() or self.passed.exception() is not None:
             return None
         return self.passed.result()
 
 
 class Readiness(MeshObserver):
-    """Owns the open calls of `wait_ready`."""
+    """Tracks the in-flight `wait_ready` calls."""
 
     def __init__(self, node: Node, mesh: Mesh, loop: RaftLoop, applier: Applier) -> None:
         self.waiters: OrderedSet[ReadyWaiter] = OrderedSet()
@@ -65,7 +65,7 @@ class Readiness(MeshObserver):
         mesh.subscribe(self)
 
     async def wait(self, seconds: float | None) -> None:
-        """See `wait_ready`."""
+        """Wait until this node knows a leader and has caught up with it. Implements `wait_ready`."""
         await self._node.require_running("wait_ready()")
         await self._applier.calls.check_reentrancy("wait_ready()")
         waiter = ReadyWaiter(self._node.loop)
@@ -84,14 +84,16 @@ class Readiness(MeshObserver):
             self._loop.post(BarrierLifted(waiter))
 
     async def _become_ready(self, waiter: ReadyWaiter) -> bool:
-        """Waits for the barrier and for the state machine. Returns False if the leader was lost meanwhile."""
+        """Wait for the state machine to catch up. Return False if the leader was lost in the meantime."""
         await self._node.require_running("wait_ready()")
-        raft, applier = self._loop.raft, self._applier
+        raft = self._loop.raft
+        applier = self._applier
         if raft is None:
-            msg = "wait_ready() needs a node that takes part in Raft (member=True)"
+            msg = "wait_ready() requires a cluster member (member=True)"
             raise RuntimeError(msg)
-        if (error := self.fatal_error()) is not None:
-            await asyncio.sleep(0)  # a loop of retries must let others run
+        error = self.fatal_error()
+        if error is not None:
+            await asyncio.sleep(0)  # keep a caller's retry loop from starving other tasks
             raise error
         if raft.would_pass:
             resolve(waiter.passed, raft.commit_index)
@@ -118,65 +120,68 @@ class Readiness(MeshObserver):
             )
 
     def on_raft_message(self, connection: Connection, message: object) -> None:
-        """Pings the sender of a leader's request for the calls that have not done so yet."""
+        """If the message came from a leader, ping it for each waiter that has not done so yet."""
         if self.waiters and isinstance(message, (AppendEntriesRequest, InstallSnapshotRequest)):
             for waiter in self.waiters:
                 self._ping_for(waiter, connection)
 
     def _on_pong(self, waiter: ReadyWaiter, connection: Connection) -> None:
-        """Notes that all that arrives on this connection from now on was sent after the call."""
+        """Record that further messages on this connection were sent after `wait_ready` was called."""
         waiter.answered.add(connection)
         if not waiter.passed.done():
             self._loop.post(BarrierSet(waiter, connection))
 
     def pass_barriers(self, passed: Iterable[Passed]) -> None:
-        """Notes the barriers that the core has passed."""
+        """Give each waiter whose barrier has passed the log index to wait for."""
         for waiter, index in passed:
             resolve(cast("ReadyWaiter", waiter).passed, index)
 
     def fail(self, error: CastyError) -> None:
-        """Ends the calls that have not passed their barrier with this error."""
+        """Fail the calls that are still waiting for their barrier."""
         for waiter in self.waiters:
             fail(waiter.passed, error)
 
     def refused(self) -> None:
-        if (error := self.fatal_error()) is not None:
+        error = self.fatal_error()
+        if error is not None:
             self.fail(error)
 
     def fatal_error(self) -> HandshakeError | None:
-        """Why this node will not find a leader until an operator changes its options or those of others; else
-        None."""
+        """Return the configuration error, if any, that keeps this node from ever finding a leader."""
         raft = self._loop.raft
         if raft is None or raft.leader is not None:
             return None
         is_alone = raft.configuration is not None and raft.configuration.servers == frozenset({raft.me})
-        return None if is_alone else self._mesh.refusals.fatal_error()
+        if is_alone:
+            return None
+        return self._mesh.refusals.fatal_error()
 
     def _why_not_ready(self, waiter: ReadyWaiter, seconds: float) -> str:
-        """What is missing, for the text of a TimeoutError."""
+        """Build the message for the TimeoutError of `wait_ready`."""
         raft = self._loop.raft
         if raft is None:
-            return f"this node has not started within {seconds:g} s"
+            return f"this node did not start within {seconds:g} s"
         if raft.configuration is None or raft.leader is None:
             what, why = self.diagnose(raft)
             return f"{what} within {seconds:g} s: {why}"
-        return f"this node is not ready within {seconds:g} s: {self._missing(raft, raft.leader, waiter.index)}"
+        return f"this node was not ready within {seconds:g} s: {self._missing(raft, raft.leader, waiter.index)}"
 
     def _missing(self, raft: Raft, leader: ServerId, index: Index | None) -> str:
         if leader == raft.me and index is None:
-            return f"it leads, but has no answers from a majority; {self.diagnose(raft)[1]}"
-        known, applier = f"leader {leader.node_id} is known", self._applier
+            return f"it is the leader, but has not heard from a majority; {self.diagnose(raft)[1]}"
+        known = f"leader {leader.node_id} is known"
+        applier = self._applier
         if index is not None:
             needs = f"; {applier.missing}" if applier.missing is not None else ""
             return f"{known}; {applier.last_applied:,} of {index:,} entries are applied here{needs}"
         if raft.awaits_its_place:
-            return f"{known}; the cluster has not replaced the store that this node has lost"
+            return f"{known}; the cluster has not replaced this node's lost storage"
         if raft.commit_index < raft.leader_commit:
             return f"{known}; {raft.commit_index:,} of {raft.leader_commit:,} entries are committed here"
         return f"{known}, but has not reported its commit index since the call"
 
     def diagnose(self, raft: Raft) -> tuple[str, str]:
-        """What has not happened, and why, as far as this node can tell."""
+        """Return a (problem, explanation) pair that describes why this node has no leader."""
         mesh = self._mesh
         what, why = diagnosis(
             raft.me,
@@ -198,11 +203,11 @@ def diagnosis(
     bound_to: Members | None,
     configuration: Configuration | None,
 ) -> tuple[str, str]:
-    """What has not happened, and why, as far as this node knows.
+    """Return a (problem, explanation) pair that describes why a node has no leader.
 
-    `here` has the servers that are connected as members, and this one. `formed` has those that report that
-    their cluster has formed. `bound_to` is the member list that this server has accepted, `configuration` that
-    of the cluster it knows.
+    `here` holds the connected members, including this node, and `formed` the ones that report an
+    established cluster. `bound_to` is the initial member list this node has accepted, and `configuration`
+    the current membership, if known.
     """
     if configuration is not None:
         return "this node knows no leader", _describe_quorum(me, here, configuration)
@@ -210,7 +215,7 @@ def diagnosis(
         there = [member for member in bound_to if member in here]
         return (
             "the cluster has not formed",
-            f"{_connected(there, f'its {len(bound_to)} members')}; it forms when all are: {_names(bound_to)}",
+            f"{_connected(there, f'its {len(bound_to)} members')}; all are required: {_names(bound_to)}",
         )
     if formed:
         return (
@@ -219,12 +224,12 @@ def diagnosis(
             f"its data, and waits to be added: casty members add {me.node_id}",
         )
     if expected_size == JOIN_ONLY:
-        return "this node has not become a member", "it only joins a cluster, and is connected with none"
+        return "this node has not become a member", "it is join-only, and has not reached a cluster"
     if len(here) > expected_size:
         return (
             "the cluster has not formed",
             f"{len(here)} members are connected ({_names(here)}), and it forms with exactly {expected_size}: "
-            "stop those that do not belong, or give all the right expected_cluster_size",
+            "stop those that do not belong, or correct expected_cluster_size on every node",
         )
     return "the cluster has not formed", _connected(here, f"{expected_size} members")
 
@@ -233,7 +238,12 @@ def _describe_quorum(me: ServerId, here: Collection[ServerId], configuration: Co
     quorum = quorum_of(configuration)
     there = [voter for voter in quorum.voters if voter in here]
     needed = "" if quorum.reached(set(there)) else f", and {quorum} are needed to elect a leader"
-    what = "a member" if me in quorum.voters else "a learner" if me in configuration.servers else "no member"
+    if me in quorum.voters:
+        what = "a member"
+    elif me in configuration.servers:
+        what = "a learner"
+    else:
+        what = "not a member"
     place = f"it is {what} of the cluster of {_names(quorum.voters)}"
     if me not in configuration.servers and any(voter.node_id == me.node_id for voter in quorum.voters):
         place += f", because it has lost the data of {me.node_id}"
@@ -245,7 +255,7 @@ def _names(servers: Iterable[ServerId]) -> str:
 
 
 def _connected(servers: Collection[ServerId], whole: str) -> str:
-    """For example `2 of 3 members are connected (n1, n2)`."""
+    """Summarize connectivity, as in `2 of 3 members are connected (n1, n2)`."""
     if not servers:
         return f"none of {whole} is connected"
     return f"{len(servers)} of {whole} {'is' if len(servers) == 1 else 'are'} connected ({_names(servers)})"

@@ -55,7 +55,7 @@ def test_a_peer_that_invents_subjects_fills_neither_the_log_nor_the_memory() -> 
     log_limiter = LogLimiter()
     said = [log_limiter.allow(("said", number), "", 1.0) for number in range(KEYS_MAX + 100)]
     assert said[:KEYS_MAX] == [""] * KEYS_MAX
-    assert "too many different lines" in str(said[KEYS_MAX])
+    assert "too many distinct messages" in str(said[KEYS_MAX])
     assert said[KEYS_MAX + 1 :] == [None] * 99
     assert log_limiter.allow(("lost", "n2"), "", 1.0) == "", "it hides no line of another kind"
     assert log_limiter.allow(("said", "later"), "", REPEAT_SECONDS + 2) == ""
@@ -193,4 +193,4 @@ async def test_a_node_outside_the_cluster_is_logged_once_by_each_node(
             again.store_id = peer.store_id
             again.say(p.APPEND_ENTRIES_REQ, "peer", {**request, "entries": []})
             assert (await again.error())[0] == "NOT_A_MEMBER"  # on another connection
-    assert 1 <= len(lines(caplog, "refused a request of", "NOT_A_MEMBER")) <= 2
+    assert 1 <= len(lines(caplog, "rejected a request from", "NOT_A_MEMBER")) <= 2

@@ -69,12 +69,12 @@ BAD: dict[str, tuple[list[str], str]] = {
     "snapshots": (["--snapshot-every", "-1"], "--snapshot-every must be a whole number from 0"),
     "entry to skip": (
         ["--skip-entries", "5:x"],
-        "--skip-entries: an entry to skip is named INDEX:TERM:CHECKSUM",
+        "--skip-entries: an entry to skip must be INDEX:TERM:CHECKSUM",
     ),
-    "one of two": (["CF_SKIP_ENTRY=5:1:9a0b1c2d,6"], "CF_SKIP_ENTRY: an entry to skip is named INDEX:TERM"),
+    "one of two": (["CF_SKIP_ENTRY=5:1:9a0b1c2d,6"], "CF_SKIP_ENTRY: an entry to skip must be INDEX:TERM"),
     "two of one index": (
         ["--skip-entries", "5:1:9a0b1c2d", "--skip-entries", "5:2:9a0b1c2d"],
-        "skip_entries names two entries of one index: 5:1:9a0b1c2d and 5:2:9a0b1c2d",
+        "skip_entries lists two entries with the same index: 5:1:9a0b1c2d and 5:2:9a0b1c2d",
     ),
     "event loop": (
         ["CASTY_EVENT_LOOP=trio"],

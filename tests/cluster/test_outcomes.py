@@ -353,11 +353,11 @@ async def test_a_second_callback_is_refused_and_the_first_stays(when: str) -> No
         for _ in range(2):
             system.set_apply_callback(two.apply)
             system.set_snapshot_callbacks(two.create, two.restore)
-        with pytest.raises(RuntimeError, match=r"set_apply_callback\(\) was called before, with .*Two.apply"):
+        with pytest.raises(RuntimeError, match=r"set_apply_callback\(\) was already called with .*Two.apply"):
             system.set_apply_callback(two.other)
-        with pytest.raises(RuntimeError, match=r"set_apply_callback\(\) was called before"):
+        with pytest.raises(RuntimeError, match=r"set_apply_callback\(\) was already called"):
             system.set_apply_callback(Two().apply)
-        with pytest.raises(RuntimeError, match=r"set_snapshot_callbacks\(\) was called before"):
+        with pytest.raises(RuntimeError, match=r"set_snapshot_callbacks\(\) was already called"):
             system.set_snapshot_callbacks(two.create, two.other)
         system.set_apply_callback(two.apply)
         system.set_snapshot_callbacks(two.create, two.restore)
@@ -389,6 +389,6 @@ async def test_a_node_without_raft_may_set_callbacks() -> None:
         outside.set_snapshot_callbacks(bytes, print)
         assert await outside.append_command("x") is False
         for call in (RAFT["wait_ready"], RAFT["create_snapshot"]):
-            with pytest.raises(RuntimeError, match="takes part in Raft"):
+            with pytest.raises(RuntimeError, match="requires a cluster member"):
                 await call(outside)
         await until(lambda: outside.peers)

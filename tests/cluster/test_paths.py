@@ -125,7 +125,7 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch: pytest.Monke
     [
         ("", ValueError, "persistence_dir must be a path, not ''"),
         ("a\0b", ValueError, r"persistence_dir must be a path, not 'a\\x00b'"),
-        (b"store", TypeError, "persistence_dir must be a path in str, not b'store'"),
+        (b"store", TypeError, "persistence_dir must be a str or Path, not b'store'"),
     ],
 )
 def test_an_invalid_path_is_refused_at_once(given: Any, error: type[Exception], words: str) -> None:

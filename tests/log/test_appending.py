@@ -64,7 +64,7 @@ async def test_false_means_certainly_not_appended() -> None:
         leader = await leader_of(nodes)
         for each in [*others(nodes, leader), outside]:
             assert await each.append_command("x") is False
-        with pytest.raises(RuntimeError, match="part in Raft"):
+        with pytest.raises(RuntimeError, match="requires a cluster member"):
             await outside.wait_ready()
         assert await leader.append_command("y")
         await until(lambda: all(machine.commands == ["y"] for machine in machines))
@@ -94,7 +94,7 @@ async def test_a_leader_without_a_majority_raises_commit_uncertain() -> None:
     async with cluster(election_timeout=1.0) as nodes:
         leader = await leader_of(nodes)
         await asyncio.gather(*(each.shutdown() for each in others(nodes, leader)))
-        with pytest.raises(CommitUncertainError, match=r"within 0\.01 s; it may still be"):
+        with pytest.raises(CommitUncertainError, match=r"within 0\.01 s; it may still be applied"):
             await leader.append_command("x", timeout=0.01)
         with pytest.raises(CommitUncertainError, match="leadership was lost"):
             await within(leader.append_command("x", timeout=None))

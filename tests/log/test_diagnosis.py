@@ -44,10 +44,10 @@ def test_a_cluster_that_is_forming() -> None:
     assert said(N1) == "the cluster has not formed: 1 of 3 members is connected (n1)"
     assert said(N1, N2, N3, N4) == (
         "the cluster has not formed: 4 members are connected (n1, n2, n3, n4), and it forms with exactly 3: "
-        "stop those that do not belong, or give all the right expected_cluster_size"
+        "stop those that do not belong, or correct expected_cluster_size on every node"
     )
     assert said(N1, N4, bound_to=THREE) == (
-        "the cluster has not formed: 1 of its 3 members is connected (n1); it forms when all are: n1, n2, n3"
+        "the cluster has not formed: 1 of its 3 members is connected (n1); all are required: n1, n2, n3"
     )
 
 
@@ -72,7 +72,7 @@ def test_a_member_of_a_cluster_that_has_formed() -> None:
 def test_a_learner_and_a_removed_server() -> None:
     """They have a log, but do not vote."""
     other = N4
-    for configuration, what in ((CLUSTER._replace(learners=(other,)), "a learner"), (CLUSTER, "no member")):
+    for configuration, what in ((CLUSTER._replace(learners=(other,)), "a learner"), (CLUSTER, "not a member")):
         words = said(other, N1, me=other, bound_to=THREE, configuration=configuration)
         assert words == (
             f"this node knows no leader: it is {what} of the cluster of n1, n2, n3; 1 of them is connected "
@@ -84,7 +84,7 @@ def test_a_voter_that_has_lost_its_disk() -> None:
     """FORM-1: the text names its node id among the voters, so it says why this node is not one of them."""
     other = server(3, store=9)
     words = said(other, N1, me=other, bound_to=THREE, configuration=CLUSTER)
-    assert "it is no member of the cluster of n1, n2, n3, because it has lost the data of n3; " in words
+    assert "it is not a member of the cluster of n1, n2, n3, because it has lost the data of n3; " in words
 
 
 # What the core says.

@@ -32,10 +32,13 @@ LINES: list[tuple[Notice, str]] = [
     (Campaigning(Term(3), quorum_of(configuration(3))), "INFO campaigning in term 3: 2 of 3 votes are needed"),
     (Leading(Term(3)), "INFO leading in term 3"),
     (Following(N2, Term(3)), "INFO following n2/02020202 in term 3"),
-    (SteppedDown(Term(3), StepDownReason.NO_MAJORITY), "WARNING stepping down in term 3: no majority answers"),
+    (
+        SteppedDown(Term(3), StepDownReason.NO_MAJORITY),
+        "WARNING stepping down in term 3: a majority of voters is not responding",
+    ),
     (
         SteppedDown(Term(3), StepDownReason.DISK_STALLED),
-        "WARNING stepping down in term 3: this node's disk does not answer",
+        "WARNING stepping down in term 3: this node's disk is not responding",
     ),
     (
         SteppedDown(Term(3), StepDownReason.DISK_OVERTAKEN),
@@ -43,18 +46,18 @@ LINES: list[tuple[Notice, str]] = [
     ),
     (
         RequestRefused(N2, Refusal("BAD_PAYLOAD", "APPEND-9", "index 0 with term 1")),
-        "WARNING refused a request of n2/02020202: index 0 with term 1 [BAD_PAYLOAD, APPEND-9]",
+        "WARNING rejected a request from n2/02020202: index 0 with term 1 [BAD_PAYLOAD, APPEND-9]",
     ),
     (SendingSnapshot(N2, Index(9)), "INFO sending the snapshot up to entry 9 to n2/02020202"),
     (InstallingSnapshot(Index(9), 12_345), "INFO installing the snapshot up to entry 9: 12,345 bytes"),
-    (TransferringLeadership(N2), "INFO handing the leadership over to n2/02020202"),
+    (TransferringLeadership(N2), "INFO transferring leadership to n2/02020202"),
     (
         SteppedDown(Term(3), StepDownReason.REMOVED),
-        "WARNING stepping down in term 3: it has no vote any more",
+        "WARNING stepping down in term 3: this node is no longer a voter",
     ),
     (
         ChangeBegun((N4,), (N2,)),
-        "INFO changing the members: add n4/04040404, remove n2/02020202",
+        "INFO changing the membership: add n4/04040404, remove n2/02020202",
     ),
     (
         ChangeUndone((N4,)),
@@ -66,8 +69,8 @@ LINES: list[tuple[Notice, str]] = [
     ),
     (
         MembersChanged(THREE[2], configuration(3), configuration(2)),
-        "INFO the voters of the cluster are now n1/01010101, n2/02020202. This node was removed: it goes on "
-        "without a log",
+        "INFO the voters of the cluster are now n1/01010101, n2/02020202. This node was removed: it no longer "
+        "receives the log",
     ),
     (
         WaitingToBeAdded(N4, THREE),

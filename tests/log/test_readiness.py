@@ -118,7 +118,7 @@ async def test_a_slow_callback_is_waited_for_and_the_timeout_counts(tmp_path: Pa
             with pytest.raises(TimeoutError) as raised:
                 await again.wait_ready(1.0)
             assert str(raised.value).startswith(
-                f"this node is not ready within 1 s: leader {leader.node_id} is"
+                f"this node was not ready within 1 s: leader {leader.node_id} is"
             )
             assert str(raised.value).endswith(
                 f" is known; 17 of {leader.commit_index} entries are applied here"
@@ -208,7 +208,7 @@ async def test_a_missing_restore_callback_is_named(tmp_path: Path) -> None:
         with pytest.raises(TimeoutError) as raised:
             await again.wait_ready(0.01)
         text = "leader n1 is known; 0 of 3 entries are applied here; a snapshot needs set_snapshot_callbacks()"
-        assert str(raised.value) == f"this node is not ready within 0.01 s: {text}"
+        assert str(raised.value) == f"this node was not ready within 0.01 s: {text}"
         restored: list[bytes] = []
         again.set_snapshot_callbacks(bytes, restored.append)
         await again.wait_ready(BOUND)

@@ -48,7 +48,7 @@ async def test_a_node_of_0_2_that_is_no_member_gets_an_error_for_its_commands() 
         before = new.commit_index
         answer = (await old.ask("$log", {"op": "execute", "machine": "$sessions"}))["value"]
         assert answer["code"] == "invalid"
-        assert "a caller with Casty 0.2 needs the version of the members" in answer["text"]
+        assert "if the caller runs Casty 0.2, upgrade it to the cluster's version" in answer["text"]
         assert new.commit_index == before
 
 

@@ -52,7 +52,7 @@ class Writer:
 
     async def insist(self, **request: Any) -> Any:
         while not (answer := await self.ask(**request))["ok"]:
-            assert "too little disk space" in answer["text"]
+            assert "disk space is too low" in answer["text"]
             await asyncio.sleep(PAUSE_SECONDS)
         return answer["value"]
 

@@ -159,8 +159,8 @@ async def test_a_member_with_an_older_copy_is_refused_and_nothing_is_lost(leads:
         back = three.nodes[victim]
         await until(lambda: back.log.count("ERROR") >= tellers, f"{tellers} of {others} to tell it")
         assert back.process.returncode is None  # a peer's word takes no node down
-        assert "is an older copy" in back.log
-        assert "put the right directory back, or remove this one" in back.log
+        assert "is stale" in back.log
+        assert "restore its latest directory, or delete this one" in back.log
         assert sum("STALE_DATA" in three.nodes[other].log for other in others) >= tellers
         await three.put(number, 5)  # the other two go on
         assert (await three.status(victim))["last_log_index"] <= had

@@ -331,7 +331,10 @@ async def test_the_line_is_one_line_whatever_was_raised(caplog: pytest.LogCaptur
     assert "\n" not in wordy
     assert len(wordy) < 400
     assert "two\\nlines" in wordy
-    assert "UnspeakableError, whose text cannot be made (AttributeError) in receive of Unspeak" in unspeakable
+    assert (
+        "UnspeakableError, which cannot be converted to a string (AttributeError) in receive of Unspeak"
+        in unspeakable
+    )
 
 
 async def test_a_fault_is_logged_although_the_end_takes_long(

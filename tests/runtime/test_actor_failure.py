@@ -41,10 +41,12 @@ async def test_an_exception_without_a_text_is_an_ordinary_failure(notes: list[st
 
     async with ActorSystem() as system:
         ref = await system.spawn(Living, notes=notes)
-        with pytest.raises(ActorFailedError, match="UnspeakableError, whose text cannot be made"):
+        with pytest.raises(ActorFailedError, match="UnspeakableError, which cannot be converted to a string"):
             await ref.ask(UnspeakableError(), timeout=None)
         assert await ref.ask("a") == "a"
-        with pytest.raises(ActorStartError, match="raised UnspeakableError, whose text cannot be made"):
+        with pytest.raises(
+            ActorStartError, match="raised UnspeakableError, which cannot be converted to a string"
+        ):
             await system.spawn(Unwilling, name="b", notes=notes)
     assert notes == ["starts", "on_error", "handles a", "stops"]
 
@@ -81,7 +83,7 @@ async def test_a_cancelled_inner_task_is_a_failure_of_the_actor(notes: list[str]
             await question
         assert isinstance(caught.value.__cause__, asyncio.CancelledError)
         assert await ref.ask("a") == "a"
-    assert notes[2].startswith('on_error RuntimeError("CancelledError left the actor')
+    assert notes[2].startswith('on_error RuntimeError("CancelledError escaped from the actor')
 
 
 @pytest.mark.parametrize("fatal", [KeyboardInterrupt, SystemExit])

@@ -50,7 +50,7 @@ def test_an_invalid_time_is_refused_with_its_value(wrong: Any) -> None:
     with pytest.raises(kind_of(wrong), match=r"^delay must be .*, not ") as raised:
         checked_seconds("delay", wrong)
     assert len(str(raised.value)) < 200
-    with pytest.raises(kind_of(wrong), match="None waits without a limit"):
+    with pytest.raises(kind_of(wrong), match="pass None to wait indefinitely"):
         checked_timeout(wrong)
 
 

@@ -121,7 +121,7 @@ def logged(caplog: pytest.LogCaptureFixture, by: str = "casty", level: int = log
     """What was logged. Without what only a busy machine causes: asyncio's debug mode, a late loop or disk."""
     found = [record for record in caplog.records if record.name.partition(".")[0] == by]
     found = [record for record in found if record.name != "casty.cluster.loop_watchdog"]
-    found = [record for record in found if "is slow: a write has taken" not in record.getMessage()]
+    found = [record for record in found if "is slow: a write took" not in record.getMessage()]
     return [record.getMessage() for record in found if record.levelno >= level]
 
 

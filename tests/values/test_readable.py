@@ -95,7 +95,7 @@ class Unspeakable:
 
     def __post_init__(self) -> None:
         if self.a:
-            raise ValueError(10**5000)  # whose text cannot be made
+            raise ValueError(10**5000)  # which cannot be converted to a string
 
 
 @dataclass
@@ -186,7 +186,7 @@ UNREADABLE: dict[str, tuple[Any, str]] = {
         "Positive could not be created: ValueError: -1 is not positive",
     ),
     "a constructor that exits": (changed(Exiting(0), a=3), "could not be created: SystemExit: 3"),
-    "an error without a text": (changed(Unspeakable(0), a=3), "whose text cannot be made"),
+    "an error without a text": (changed(Unspeakable(0), a=3), "which cannot be converted to a string"),
     "a field that grows": (Growing(1), "it would arrive as another value"),
     "what is not kept": (Rated(1.0, 0.25), "it would arrive as another value"),
     "a metaclass": (changed(Tagged(1), a=1), "it would arrive as another value"),

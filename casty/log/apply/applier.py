@@ -1,7 +1,7 @@
-"""`Applier` applies what is committed: batches to the store, and users' values to the apply callback.
+"""Applies committed entries: batches go to the store, and user commands to the apply callback.
 
-The store comes first, and never waits for the callback. So there are two applied indexes. `CallbackApplier`
-gets each entry and each snapshot when the store has passed it.
+The store processes each entry or snapshot first and then passes it on to `CallbackApplier`. It never waits
+for the callback, so each has its own applied index.
 """
 
 from __future__ import annotations
@@ -30,27 +30,28 @@ logger = logger_of(__name__)
 
 
 class BatchStore(Protocol):
-    """The state that batches change. It runs no code of the user."""
+    """The state machine that batches are applied to. It never runs user code."""
 
     def apply(self, data: bytes, decoded: Any = None) -> bool:
-        """Returns whether the batch has taken effect. Raises ValueError if it cannot be read."""
+        """Apply a batch and return whether it took effect. Raises ValueError if it is malformed."""
         ...
 
     def snapshot(self) -> Iterator[bytes] | None:
-        """The state of this moment, for any thread; None if no batch was ever applied."""
+        """Return a point-in-time snapshot that any thread may read, or None if no batch was ever applied."""
 
     def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
-        """Reads a state, in any thread. Returns the function that makes it the present one. Raises
-        ValueError."""
+        """Parse a snapshot and return a function that installs it.
+
+        May run in any thread. Raises ValueError if the data is malformed.
+        """
         ...
 
 
 class Applier:
     """Applies committed entries and installed snapshots, in order.
 
-    `save` stores a snapshot of the state after an index, and compacts the log. `fatal` ends Raft on this node:
-    it is called if a state cannot be restored or a command cannot be read, because the state would then be
-    wrong.
+    `save` persists a snapshot taken at a given index and compacts the log. `fatal` stops Raft on this node.
+    It is called when a snapshot or command is unreadable, because continuing would corrupt the state.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class Applier:
         self.callbacks = Callbacks()
         self.calls = ReentrancyGuard()
         self.is_active = False
-        """Whether the user has given this node a state. If not, it only keeps the commands for a callback."""
+        """Whether the application uses a state machine here. Until it does, user commands are only retained."""
         self.snapshotter = Snapshotter(self.calls, schedule, save, self._snapshot_refusal, self._wake)
         self._store = store
         self._sources = sources
@@ -77,29 +78,29 @@ class Applier:
         )
         self._has_ended = False
 
-    # ----------------------------------------------------------------------------------- what others call
+    # -------------------------------------------------------------------------------------------- interface
 
     @property
     def last_applied(self) -> Index:
-        """The last entry that both the store and the callback have passed."""
+        """The index of the last entry processed by both the store and the apply callback."""
         return self._callback.applied.value
 
     @property
     def missing(self) -> str | None:
-        """The callback that the next entry or snapshot needs, in a sentence; None if none is missing."""
+        """A message naming the unregistered callback that blocks the next entry or snapshot, or None."""
         return self._callback.missing
 
     @property
     def unrestored(self) -> list[Snapshot]:
-        """The snapshots whose data is still needed here."""
+        """The snapshots that are waiting to be restored, whose files must be kept."""
         return [*self._callback.backlog.snapshots, *self._backlog.snapshots]
 
     def activate(self) -> None:
-        """Notes that the user keeps state in the store. From now on a missing callback is a fault."""
+        """Record that the application keeps state here, which makes a missing callback an error."""
         self.is_active = True
 
     def set_apply_callback(self, callback: ApplyCallback) -> None:
-        """See `Callbacks.set_apply`."""
+        """Register the apply callback and resume applying commands."""
         self.callbacks.set_apply(callback)
         self.activate()
         self._wake()
@@ -107,13 +108,12 @@ class Applier:
     def set_snapshot_callbacks(
         self, create: CreateSnapshot, restore: RestoreSnapshot, *, chunks: bool = False
     ) -> None:
-        """See `Callbacks.set_snapshots`."""
+        """Register the snapshot callbacks and resume any restore that was waiting for them."""
         self.callbacks.set_snapshots(create, restore, takes_chunks=chunks)
         self._wake()
 
     def submit(self, item: Item) -> None:
-        """Takes what Raft hands over. The store applies a few entries in this call, if none wait before
-        them."""
+        """Queue committed entries or a snapshot. Small groups are applied at once if the queue is empty."""
         if self._has_ended:
             return
         if isinstance(item, Committed) and not self._backlog.items and is_small(item):
@@ -122,16 +122,18 @@ class Applier:
             self._backlog.add(item)
 
     def check_overload(self, ahead: int, seconds: float | None) -> None:
-        """See `CallbackApplier.check_overload`."""
+        """Raise OverloadedError if a command queued behind `ahead` others would wait too long."""
         if self.is_active:
             self._callback.check_overload(ahead, seconds)
 
     def applied(self, index: Index) -> asyncio.Future[None]:
-        """Like `AppliedIndex.reached`, for both states. A node that is not active waits only for its store."""
-        return (self._callback.applied if self.is_active else self.in_store).reached(index)
+        """Return a future that completes when the store and any apply callback have processed `index`."""
+        if self.is_active:
+            return self._callback.applied.reached(index)
+        return self.in_store.reached(index)
 
     def end(self, error: CastyError) -> None:
-        """Ends this applier after the current command. All waiting calls get this error."""
+        """Stop after the current command, and fail all waiting calls with `error`."""
         self._has_ended = True
         self._backlog.clear()
         self._callback.end()
@@ -140,11 +142,11 @@ class Applier:
         self.snapshotter.end(error)
 
     async def run_callbacks(self) -> None:
-        """See `CallbackApplier.run`."""
+        """Run the user's apply and snapshot callbacks until stopped or canceled."""
         await self._callback.run()
 
     async def run_store(self) -> None:
-        """Applies what `submit` has left, until ended or cancelled."""
+        """Apply queued entries and snapshots to the store until stopped or canceled."""
         while not self._has_ended:
             try:
                 item = await self._backlog.first()
@@ -186,7 +188,8 @@ class Applier:
                     proposal.end(None)
             if self._has_ended:
                 return
-        self.in_store.advance(last := last_index_of(item))
+        last = last_index_of(item)
+        self.in_store.advance(last)
         if has_values:
             self._callback.backlog.add(item)
         else:
@@ -199,25 +202,25 @@ class Applier:
             self._fail(unreadable(index, entry, str(problem)), problem)
             return
         if proposal is not None:
-            proposal.end(None if has_effect else NotExecutedError("the batch before it has had no effect"))
+            proposal.end(None if has_effect else NotExecutedError("the preceding batch was not applied"))
 
     def _skip(self, index: Index, entry: Entry, proposal: Proposal | None) -> None:
-        """Leaves out the entry that `skip_entries` names (spec COMMIT-5)."""
+        """Skip an entry that is listed in the `skip_entries` option (spec COMMIT-5)."""
         try:
             self._sources.skips.check(index, entry)
         except ValueError as error:
             self._fail(str(error), None)
             return
-        logger.warning("entry %s is skipped, as skip_entries says", name_of(index, entry))
+        logger.warning("entry %s is skipped because of skip_entries", name_of(index, entry))
         if proposal is not None:
-            proposal.end(ApplyError(f"entry {index} is committed, but was skipped, as skip_entries says"))
+            proposal.end(ApplyError(f"entry {index} is committed, but was skipped because of skip_entries"))
 
     async def _restore(self, snapshot: Snapshot) -> None:
         index = snapshot.last_included_index
         try:
             install = await run_in_thread(self._load, snapshot)
         except Exception as error:
-            self._fail(f"the snapshot that ends at {index} cannot be restored: {text_of(error, repr)}", error)
+            self._fail(f"the snapshot at index {index} cannot be restored: {text_of(error, repr)}", error)
             return
         if self._has_ended:
             return
@@ -225,7 +228,7 @@ class Applier:
         self.in_store.advance(index)
         self._callback.backlog.add(Restored(snapshot))
         for name in self._sources.skips.up_to(index):
-            text = "entry %s is not skipped here: the state is that of a snapshot that ends at %d"
+            text = "entry %s cannot be skipped here: it is already included in the snapshot at index %d"
             logger.warning(text, name, index)
 
     def _load(self, snapshot: Snapshot) -> Callable[[], None]:
@@ -236,13 +239,13 @@ class Applier:
         return StoreCopy(self.in_store.value, self._store.snapshot())
 
     def _snapshot_refusal(self) -> str | None:
-        """Why no snapshot can be taken now; None if one can."""
+        """Return the reason a snapshot cannot be taken now, or None if it can."""
         if self.callbacks.apply is not None and not self.callbacks.has_snapshots:
             return "the apply callback needs set_snapshot_callbacks(create, restore)"
         return self.missing
 
     def _fail(self, why: str, cause: BaseException | None) -> None:
-        """Ends Raft on this node, because later commands must not be applied to a wrong state."""
+        """Stop Raft on this node, so that no further commands are applied to an inconsistent state."""
         if not self._has_ended:
             failure = StorageError(why)
             failure.__cause__ = cause

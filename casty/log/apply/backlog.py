@@ -1,6 +1,6 @@
-"""`Backlog` holds what is committed and not applied yet, and `AppliedIndex` says how far a state has come.
+"""Tracks a state machine's progress: the entries it has yet to apply, and its applied index.
 
-The store and the apply callback each have both, so a slow callback does not delay the store.
+The store and the apply callback are tracked separately, so a slow callback does not delay the store.
 """
 
 from __future__ import annotations
@@ -16,38 +16,39 @@ from casty.raft.events import Committed, Restored, Stored
 from casty.raft.types import Entry, Index, Snapshot
 
 MEMORY_BYTES_MAX = 64 << 20
-"""As much as the core keeps of its log. Further entries leave the memory, and are read again later."""
+"""Memory limit of a backlog, matching the core's log cache. Further entries are reread from disk."""
 
 PART_ENTRIES: Final = 512
 PART_BYTES: Final = 1 << 20
-"""The store applies so much in a few milliseconds. Then other tasks run."""
+"""Limits on the entries applied before yielding to other tasks: a few milliseconds of work."""
 
 type Item = Committed | Stored | Restored
-"""A `Committed` without entries stands for all entries before its index, none of which has an effect."""
+"""A unit of work in a backlog. An empty `Committed` advances past the no-op entries before its index."""
 
 type ReadEntries = Callable[[Index, int], Awaitable[tuple[Entry, ...]]]
-"""Like `Storage.read_entries`."""
+"""Reads log entries from storage, given the first index and a byte limit."""
 
 
 class Proposal:
-    """A command that this node appends. `done` gets None when the command is applied, or else an error."""
+    """A command proposed by this node. `done` receives None once it is applied, or an error."""
 
     __slots__ = ("_done", "decoded")
 
     def __init__(self, done: Callable[[CastyError | None], None], decoded: Any = None) -> None:
         self.decoded = decoded
-        """The batch as the store needs it. So the leader does not decode it, or hold its bytes twice."""
+        """The already decoded batch, which saves the leader from decoding and storing it a second time."""
         self._done: Callable[[CastyError | None], None] | None = done
 
     def end(self, error: CastyError | None) -> None:
-        """Reports the outcome. Only the first one counts."""
-        done, self._done = self._done, None
+        """Report the outcome to the proposer. Later calls are ignored."""
+        done = self._done
+        self._done = None
         if done is not None:
             done(error)
 
 
 def proposal_at(item: Committed, index: int) -> Proposal | None:
-    """The proposal of that entry; None if another node has appended it."""
+    """Return the proposal for the entry at `index`, or None if another node proposed it."""
     return cast("Proposal | None", item.proposals.get(Index(index)))
 
 
@@ -56,12 +57,12 @@ def last_index_of(item: Committed) -> Index:
 
 
 def is_small(item: Committed) -> bool:
-    """Whether the item is one part."""
+    """Return whether the entries can be applied without yielding to the event loop."""
     return len(item.entries) <= PART_ENTRIES and _size_of(item) <= PART_BYTES
 
 
 class Backlog:
-    """The items in the order of the log. The first one stays until it is applied."""
+    """A queue of committed entries and snapshots in log order. Each item stays queued until it is applied."""
 
     def __init__(self, read: ReadEntries) -> None:
         self.items: deque[Item] = deque()
@@ -69,17 +70,22 @@ class Backlog:
         """The size of the entries that are in memory."""
         self._read = read
         self.awaits_snapshot = False
-        """An installed snapshot has replaced entries that were not applied. Later ones must not be."""
+        """Whether unapplied entries were compacted away, so that nothing may be applied before the snapshot."""
         self._wakeup: asyncio.Future[None] | None = None
 
     @property
     def snapshots(self) -> list[Snapshot]:
-        """Those whose data is still needed."""
+        """The queued snapshots, whose files must be kept."""
         return [item.snapshot for item in self.items if isinstance(item, Restored)]
 
     def add(self, item: Item) -> None:
-        if isinstance(item, Committed) and self.bytes > MEMORY_BYTES_MAX and not item.proposals:
-            item = Stored(item.first_index, last_index_of(item)) if item.entries else item
+        if (
+            isinstance(item, Committed)
+            and item.entries
+            and self.bytes > MEMORY_BYTES_MAX
+            and not item.proposals
+        ):
+            item = Stored(item.first_index, last_index_of(item))
         if len(self.items) > 1 and (joined := _joined(self.items[-1], item)):  # the first may be in use
             self.items[-1] = joined
         elif isinstance(item, Committed):
@@ -90,7 +96,7 @@ class Backlog:
         self.wake()
 
     async def first(self) -> Committed | Restored | None:
-        """The first item, with its entries in memory; None if there is none. Raises StorageError."""
+        """Return the first item, or None. Loads its entries if necessary, which may raise StorageError."""
         while self.items:
             item = self.items[0]
             if isinstance(item, Restored):
@@ -105,7 +111,7 @@ class Backlog:
         return None
 
     def remove_first(self) -> None:
-        """Does nothing after `clear`."""
+        """Remove the first item, unless the backlog was cleared in the meantime."""
         if self.items and isinstance(item := self.items.popleft(), Committed):
             self.bytes -= _size_of(item)
 
@@ -114,7 +120,7 @@ class Backlog:
         self.wake()
 
     async def wait(self) -> None:
-        """Waits for the next call of `wake`, `add` or `clear`."""
+        """Wait for the next call to `wake`, `add` or `clear`."""
         self._wakeup = asyncio.get_running_loop().create_future()
         await self._wakeup
 
@@ -123,7 +129,7 @@ class Backlog:
             resolve(self._wakeup, None)
 
     async def _load(self, item: Stored) -> None:
-        """Replaces the beginning of the first item by its entries."""
+        """Load the first entries of the on-disk range at the head of the queue."""
         first, last = item
         entries = (await self._read(first, PART_BYTES))[: last - first + 1]
         if not self.items:
@@ -139,10 +145,12 @@ class Backlog:
         self.items.extendleft(reversed(list(_parts(loaded))))
 
     def _drop_first(self) -> None:
-        if isinstance(item := self.items[0], Committed):
+        item = self.items[0]
+        if isinstance(item, Committed):
             for index in range(item.first_index, last_index_of(item) + 1):
-                if (proposal := proposal_at(item, index)) is not None:
-                    proposal.end(CommitUncertainError("only a snapshot contains the outcome of the command"))
+                proposal = proposal_at(item, index)
+                if proposal is not None:
+                    proposal.end(CommitUncertainError("outcome unknown: a snapshot replaced the log entry"))
         self.remove_first()
 
 
@@ -151,7 +159,10 @@ def _size_of(item: Committed) -> int:
 
 
 def _joined(before: Item, after: Item) -> Item | None:
-    """One item for both, if neither has entries in memory. So a backlog on the disk takes no memory."""
+    """Merge two adjacent items that hold no entries in memory, or return None.
+
+    This keeps the memory use of an on-disk backlog constant.
+    """
     match before, after:
         case Stored(first, _), Stored(_, last):
             return Stored(first, last)
@@ -164,18 +175,19 @@ def _joined(before: Item, after: Item) -> Item | None:
 
 
 def _parts(item: Committed) -> Iterator[Committed]:
-    """The same entries in small items, at least one."""
+    """Split committed entries into one or more groups bounded by PART_ENTRIES and PART_BYTES."""
     start = size = 0
     for place, entry in enumerate(item.entries):
         if place - start == PART_ENTRIES or size >= PART_BYTES:
             yield Committed(Index(item.first_index + start), item.entries[start:place], item.proposals)
-            start, size = place, 0
+            start = place
+            size = 0
         size += len(entry.data)
     yield Committed(Index(item.first_index + start), item.entries[start:], item.proposals)
 
 
 class AppliedIndex:
-    """The last entry that one state has passed, and the callers that wait for a later one."""
+    """The last log index that a state machine has applied. Callers can wait for it to advance."""
 
     def __init__(self) -> None:
         self.value = Index(0)
@@ -191,9 +203,9 @@ class AppliedIndex:
             self._waiting = [(wanted, done) for wanted, done in self._waiting if not done.done()]
 
     def reached(self, index: Index) -> asyncio.Future[None]:
-        """A future that is done when the state has passed that entry, or fails with the error of `end`.
+        """Return a future that completes once `index` is applied, or fails if the applier stops first.
 
-        Each call has its own future, so the caller may cancel it.
+        The future is not shared, so the caller may cancel it.
         """
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         if self._ended is not None:
@@ -206,6 +218,7 @@ class AppliedIndex:
 
     def end(self, error: CastyError) -> None:
         self._ended = self._ended or error
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for _, done in waiting:
             fail(done, self._ended)

@@ -1,9 +1,9 @@
-"""`CallbackApplier` gives the committed values to the apply callback, and takes and restores its snapshots.
+"""Passes committed user commands to the apply callback, and runs the snapshot callbacks.
 
-The user's functions run in one task of their own, so a slow one delays neither Raft nor the store.
+The callbacks run in a dedicated task, so a slow one delays neither Raft nor the store.
 
-How a snapshot gets both states of one moment. The store is never behind the callback. So the store is copied
-first, and the callback's state is taken when the callback has reached that index.
+A snapshot must capture the store and the callback's state at the same log index. The store is never behind
+the callback, so it is copied first, and the callback's state is captured when it reaches that index.
 """
 
 from __future__ import annotations
@@ -32,40 +32,42 @@ from casty.raft.types import Entry, EntryKind, Index, Snapshot
 logger = logger_of(__name__)
 
 WAIT_SHARE: Final = 0.75
-"""The share of its timeout that a command may be expected to take. Under overload each accepted command takes
-so long, so without a reserve most would end as uncertain."""
+"""A command is rejected if its expected latency exceeds this fraction of its timeout.
+
+Without some slack, most commands accepted under overload would time out with an unknown outcome.
+"""
 
 FORGET_SECONDS: Final = 5.0
-"""After so long without a command the estimate is forgotten, because the next commands may be different."""
+"""Idle time after which the apply time estimate is reset, since the workload may have changed."""
 
 WINDOW: Final = 16
-"""About so many measurements make the average."""
+"""Approximate number of samples in the moving average of the apply time."""
 
 OUTLIER_FACTOR: Final = 8
-"""A measurement counts at most as so many times the average, unless the one before it was as high."""
+"""A sample is capped at this multiple of the average, unless the previous sample was just as high."""
 
 FAST_SECONDS: Final = 0.0001
-"""A lower estimate refuses almost nothing, so it is not worth correcting."""
+"""Apply times below this threshold rarely cause a rejection, so they are not tracked closely."""
 
 
 class ApplyTime:
-    """The recent average time of a command."""
+    """An exponential moving average of the time it takes to apply one command."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
         self.is_slow = False
-        """Whether single commands should be measured, too, so that an old high value does not stay."""
+        """Whether to time isolated commands as well, so that a stale high estimate can decay."""
         self._last = 0.0
 
     def age(self, idle_seconds: float) -> None:
-        """Forgets the estimate if the callback has been idle for long."""
+        """Reset the estimate if the callback has been idle for longer than FORGET_SECONDS."""
         if idle_seconds > FORGET_SECONDS:
             self.seconds = 0.0
             self._last = 0.0
             self.is_slow = False
 
     def record(self, seconds: float) -> None:
-        """Adds a measurement. A single high value counts little, because it may be a snapshot or a pause."""
+        """Add a sample. Isolated spikes are damped, since a snapshot or a stall may have caused them."""
         limit = max(self._last, self.seconds * OUTLIER_FACTOR)
         self.seconds += (min(seconds, limit) - self.seconds) / WINDOW
         self._last = seconds
@@ -73,36 +75,35 @@ class ApplyTime:
 
 
 AHEAD_MAX = 65_536
-"""So many commands may wait to be applied. Further ones are refused, because they would only fill the
-memory."""
+"""Maximum number of commands waiting to be applied. Further commands are rejected to bound memory use."""
 
 YIELD_EVERY = 512
 YIELD_SECONDS = 0.005
-"""Limits of commands, and of time, after which other tasks run. Callbacks that never await must not block the
-loop."""
+"""Yield to the event loop after this many commands or seconds, in case the callback never awaits."""
 
 
 class StoreCopy(NamedTuple):
-    """The state of the store after one entry; None if it has got no batch."""
+    """A copy of the store as of `last_index`. `state` is None if no batch was ever applied."""
 
     last_index: Index
     state: Iterator[bytes] | None
 
 
 class Sources(NamedTuple):
-    """Where the entries and snapshots come from."""
+    """The functions that an applier uses to read entries and snapshots, and the entries it must skip."""
 
     read_entries: ReadEntries
     read_chunk: Callable[[Snapshot, int, int], bytes]
     decode: Callable[[bytes], object]
-    """Reads a user's value."""
+    """Decodes a user command."""
     skips: Skips
 
 
 class CallbackApplier:
-    """Keeps the commands for a callback that is not set yet (spec COMMIT-3).
+    """Runs the apply callback on committed commands, retaining them until it is set (spec COMMIT-3).
 
-    `copy_store` returns the store as it is now. `fail` ends Raft on this node, with a text and its cause.
+    `copy_store` returns a copy of the current store. `fail` stops Raft on this node, given a message and a
+    cause.
     """
 
     def __init__(
@@ -123,9 +124,9 @@ class CallbackApplier:
         self._copy_store = copy_store
         self._fail = fail
         self._store_copy: StoreCopy | None = None
-        """For the next snapshot. It waits until the callback has reached its index."""
+        """The store's part of the next snapshot, held until the callback reaches the same index."""
         self._has_state = False
-        """The callback has got a command or a snapshot."""
+        """Whether the callbacks have received any command or snapshot."""
         self._needs_apply = self._needs_restore = False
         self._has_ended = False
         self._in_a_row = 0
@@ -135,7 +136,7 @@ class CallbackApplier:
 
     @property
     def missing(self) -> str | None:
-        """What the next item needs that this node does not have; None if nothing is missing."""
+        """A message naming the unregistered callback that blocks the next entry or snapshot, or None."""
         if self._needs_apply and self._callbacks.apply is None:
             return "the next entry needs set_apply_callback()"
         if self._needs_restore and not self._callbacks.has_snapshots:
@@ -143,7 +144,7 @@ class CallbackApplier:
         return None
 
     def pass_to(self, index: Index) -> None:
-        """Takes entries up to this one, none of which is for the callback."""
+        """Advance to `index` over entries that contain no user commands."""
         if self.backlog.items or self.backlog.awaits_snapshot:
             self.backlog.add(Committed(Index(index + 1), (), {}))
         else:
@@ -151,7 +152,7 @@ class CallbackApplier:
             self._snapshotter.follow(index)
 
     def check_overload(self, ahead: int, seconds: float | None) -> None:
-        """Raises OverloadedError if one more command, behind `ahead` others, would wait too long."""
+        """Raise OverloadedError if a command queued behind `ahead` others would wait too long."""
         if self._apply_time.is_slow and not self.backlog.items:
             self._apply_time.age(asyncio.get_running_loop().time() - self._yield_at)
         wait = ahead * self._apply_time.seconds
@@ -159,16 +160,16 @@ class CallbackApplier:
             text = f"{ahead:,} commands, {self.backlog.bytes:,} bytes of them committed,"
             raise OverloadedError(f"{text} are not applied yet; nothing was appended")
         if wait and seconds is not None and wait + self._apply_time.seconds > seconds * WAIT_SHARE:
-            text = f"{ahead:,} commands wait for the apply callback, about {wait:.1f} s by the last ones"
+            text = f"{ahead:,} commands are waiting for the apply callback, an estimated {wait:.1f} s"
             raise OverloadedError(f"{text}; the timeout is {max(seconds, 0):.3g} s; nothing was appended")
 
     def end(self) -> None:
-        """Ends `run` after the current command."""
+        """Make `run` return after the current command."""
         self._has_ended = True
         self.backlog.clear()
 
     async def run(self) -> None:
-        """Applies commands and takes snapshots until ended or cancelled."""
+        """Apply commands and take snapshots until stopped or canceled."""
         self._calls.begin()
         try:
             while not self._has_ended:
@@ -203,7 +204,7 @@ class CallbackApplier:
         self._start_time_slice()
 
     async def _wait_for_callback(self) -> None:
-        """Waits until nothing is `missing`, or until the end."""
+        """Wait until the missing callback is registered or the applier stops."""
         while (missing := self.missing) is not None and not self._has_ended:
             self._store_copy = None
             self._snapshotter.refuse(missing)
@@ -229,15 +230,16 @@ class CallbackApplier:
             self.applied.advance(last_index_of(item))
 
     async def _apply_value(self, index: Index, entry: Entry, proposal: Proposal | None) -> None:
-        if self._callbacks.apply is None:  # an entry that cannot be read does no harm yet
+        if self._callbacks.apply is None:  # wait before decoding: its types may not be registered yet
             self._needs_apply = True
             await self._wait_for_callback()
-        if (apply := self._callbacks.apply) is None or self._has_ended:
+        apply = self._callbacks.apply
+        if apply is None or self._has_ended:
             return
         place, data = value_of(index, entry)
         try:
             command = self._sources.decode(data)
-        except BaseException as problem:  # the class of a command may run its own code
+        except BaseException as problem:  # decoding may run user code
             self._fail(unreadable(index, entry, text_of(problem)), problem)
             return
         self._has_state = True
@@ -257,13 +259,13 @@ class CallbackApplier:
     def _report_error(
         self, index: Index, entry: Entry, error: BaseException
     ) -> ApplyError | CommitUncertainError:
-        """Logs that the callback has raised, and returns the error for the caller."""
+        """Log an exception from the apply callback, and return the error to give the proposer."""
         text = "the apply callback raised %s on entry %d, which is committed"
         logger.error(text, line_of(error), index, exc_info=for_log(error))
         what = text_of(error, repr)
-        # After these two, the callback may have made half of its change, on this node only.
+        # In the first two cases this node may have diverged from the others, so it must stop.
         if isinstance(error, EXIT_EXCEPTIONS):
-            self._fail(f"the program ended while the apply callback handled entry {index}", error)
+            self._fail(f"the program exited while the apply callback was handling entry {index}", error)
         elif is_environment_error(error):
             self._fail(failed_here(index, entry, f"the apply callback raised {what}"), error)
         else:
@@ -296,12 +298,12 @@ class CallbackApplier:
             await self._take_snapshot(self._store_copy)
 
     async def _take_snapshot(self, store: StoreCopy) -> None:
-        """The callback has got all commands up to the index of this copy, and no later one."""
+        """Take a snapshot. The callback must have applied exactly the commands up to `store.last_index`."""
         self._store_copy = None
         await self._snapshotter.take(store.last_index, partial(self._data_with, store.state))
 
     async def _data_with(self, store: Iterator[bytes] | None) -> SnapshotData:
-        # A state without a command would keep a version without the callback from reading the snapshot.
+        # Omit unused callback state, so that a later version without the callback can restore the snapshot.
         is_needed = self._has_state or (store is None and self._callbacks.apply is not None)
         return SnapshotData(store, await self._callbacks.create() if is_needed else None)
 
@@ -316,7 +318,7 @@ class CallbackApplier:
                 self._needs_restore = True
                 if self.missing is not None and self._callbacks.apply is not None:
                     logger.error(
-                        "a snapshot came, but there is no callback to restore it: see set_snapshot_callbacks"
+                        "received a snapshot but have no callback to restore it: call set_snapshot_callbacks()"
                     )
                 await self._wait_for_callback()
                 if self._has_ended:
@@ -327,7 +329,7 @@ class CallbackApplier:
             error = safe_exception(raised)
             if self._calls.ends_task(error):
                 raise
-            self._fail(f"the snapshot that ends at {index} cannot be restored: {text_of(error, repr)}", error)
+            self._fail(f"the snapshot at index {index} cannot be restored: {text_of(error, repr)}", error)
             return
         self._snapshotter.on_restored(snapshot)
         self.applied.advance(index)

@@ -1,4 +1,4 @@
-"""`Callbacks`: the functions by which a user applies commands, saves the state, and restores it."""
+"""Validates and holds the user's apply and snapshot callbacks."""
 
 from __future__ import annotations
 
@@ -14,19 +14,25 @@ from casty.base.threads import run_in_thread
 from casty.log.apply.snapshot_format import Chunks, Extent, Read, State, as_bytes, as_failure, read_chunks
 
 type ApplyCallback = Callable[[Any], object] | Callable[[Any, LogPosition], object]
-"""Gets each committed command, in log order, and its position if it has a second parameter. May be async."""
+"""A sync or async function called with each committed command in log order.
+
+If it has a second required parameter, it also receives the command's `LogPosition`.
+"""
 
 type CreateSnapshot = Callable[[], State | Awaitable[State]]
 type RestoreSnapshot = Callable[[Any], object]
-"""Gets the state as bytes, or as an iterator of chunks."""
+"""A function that restores the application's state from bytes or an iterator of chunks."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogPosition:
-    """The place of a command in the log. All members see the same."""
+    """The position of a command in the replicated log, which is the same on every member.
+
+    An apply callback receives it if it declares a second required parameter.
+    """
 
     index: int
-    """Unique, and rises with each command, so it serves as a fencing token."""
+    """The log index. It increases with every command, so it can serve as a fencing token."""
     term: int
     """The term of the leader that appended the command."""
 
@@ -39,7 +45,7 @@ class _SnapshotCallbacks:
 
 
 class Callbacks:
-    """Each is set once, because two would each get a part of the commands."""
+    """The registered callbacks. Each can be set only once, since a replacement would miss earlier commands."""
 
     def __init__(self) -> None:
         self.apply: Callable[[Any, LogPosition], object] | None = None
@@ -47,7 +53,7 @@ class Callbacks:
         self._snapshots: _SnapshotCallbacks | None = None
 
     def set_apply(self, callback: ApplyCallback) -> None:
-        """Raises RuntimeError for a second function, and TypeError for one that cannot be called."""
+        """Set the apply callback. Raises TypeError if it is unusable, or RuntimeError if another is set."""
         _check_callables("set_apply_callback", callback)
         if self._given is None:
             self.apply = _with_position(callback)
@@ -56,9 +62,10 @@ class Callbacks:
             raise _second_call("set_apply_callback", (self._given,), (callback,))
 
     def set_snapshots(self, create: CreateSnapshot, restore: RestoreSnapshot, *, takes_chunks: bool) -> None:
-        """Raises like `set_apply`."""
+        """Set the snapshot callbacks. Raises TypeError if unusable, or RuntimeError if others are set."""
         _check_callables("set_snapshot_callbacks", create, restore)
-        old, new = self._snapshots, _SnapshotCallbacks(create, restore, takes_chunks)
+        old = self._snapshots
+        new = _SnapshotCallbacks(create, restore, takes_chunks)
         if old is not None and new != old:
             raise _second_call("set_snapshot_callbacks", (old.create, old.restore), (create, restore))
         _check_call(create)
@@ -69,18 +76,18 @@ class Callbacks:
 
     @property
     def has_snapshots(self) -> bool:
-        """Whether `set_snapshots` was called."""
+        """Whether the snapshot callbacks are registered."""
         return self._snapshots is not None
 
     async def create(self) -> State:
-        """The present state, to be written in another thread. Raises what the user's function raises."""
-        assert self._snapshots is not None, "`has_snapshots` was asked first"
+        """Call the user's `create` callback, and return state that another thread can write out."""
+        assert self._snapshots is not None, "callers check `has_snapshots` first"
         made = self._snapshots.create()
         return _capture(await made if inspect.isawaitable(made) else made)
 
     async def restore(self, read: Read, state: Extent) -> None:
-        """Replaces the state by that of a snapshot. Raises what the user's function raises."""
-        assert self._snapshots is not None, "`has_snapshots` was asked first"
+        """Pass the state in a snapshot to the user's `restore` callback."""
+        assert self._snapshots is not None, "callers check `has_snapshots` first"
         restore = self._snapshots.restore
         if self._snapshots.takes_chunks:
             await run_in_thread(_restore_chunks, restore, read_chunks(read, *state))
@@ -91,17 +98,20 @@ class Callbacks:
 
 
 def _second_call(setter: str, old: tuple[object, ...], new: tuple[object, ...]) -> RuntimeError:
-    return RuntimeError(f"{setter}() was called before, with {_listed(old)}; it cannot become {_listed(new)}")
+    return RuntimeError(f"{setter}() was already called with {_listed(old)}; cannot switch to {_listed(new)}")
 
 
 _ENVIRONMENT_ERRORS: Final = (OSError, MemoryError, RecursionError, ImportError, SystemError)
 _DATABASE_ERRORS: Final = frozenset({"OperationalError", "InterfaceError", "InternalError"})
-"""The names that PEP 249 gives to the errors of a database that its user has not caused."""
+"""Names of the PEP 249 exceptions that indicate a database failure rather than a bad query."""
 
 
 def is_environment_error(error: BaseException, depth: int = 8) -> bool:
-    """Whether the error, its cause, or an error in its group comes from the computer and not from the
-    command. Other members may then have applied the command (spec COMMIT-9)."""
+    """Return whether an error was caused by this machine rather than by the command (spec COMMIT-9).
+
+    If so, other members may have applied the command successfully. Chained exceptions and exception groups
+    are searched up to `depth` levels deep.
+    """
     if not depth:
         return False
     names = [cls.__name__ for cls in type(error).__mro__]
@@ -112,26 +122,29 @@ def is_environment_error(error: BaseException, depth: int = 8) -> bool:
     ):
         return True
     cause = error.__cause__ if error.__suppress_context__ else error.__context__
-    group = (
-        cast("BaseExceptionGroup[BaseException]", error).exceptions
-        if isinstance(error, BaseExceptionGroup)
-        else ()
-    )
+    group: tuple[BaseException, ...] = ()
+    if isinstance(error, BaseExceptionGroup):
+        group = cast("BaseExceptionGroup[BaseException]", error).exceptions
     return any(
         is_environment_error(safe_exception(each), depth - 1) for each in (cause, *group) if each is not None
     )
 
 
 def _capture(state: object) -> State:
-    """The state between two commands: takes the first chunk of an iterator, so that it opens its view."""
+    """Capture the result of the `create` callback before the next command is applied.
+
+    An iterator is advanced by one chunk, so that a generator opens its view of the state now.
+    """
     if isinstance(state, Iterator):
         chunks = cast("Iterator[bytes]", state)
         return chain((next(chunks, b""),), chunks)
-    return cast("Callable[[], Chunks]", state) if callable(state) else as_bytes(state)
+    if callable(state):
+        return cast("Callable[[], Chunks]", state)
+    return as_bytes(state)
 
 
 def _restore_chunks(restore: Callable[[Iterator[bytes]], object], chunks: Iterator[bytes]) -> None:
-    """Calls the function of the user. Its exceptions must not end the thread or the program."""
+    """Call the user's `restore` callback, converting exceptions such as SystemExit to ordinary errors."""
     try:
         restore(chunks)
     except BaseException as error:
@@ -142,7 +155,7 @@ def _restore_chunks(restore: Callable[[Iterator[bytes]], object], chunks: Iterat
 
 
 def _with_position(callback: Callable[..., object]) -> Callable[[Any, LogPosition], object]:
-    """The callback, called with the position only if it has a second parameter without a default."""
+    """Adapt an apply callback to take (command, position), dropping the position if it is not required."""
     try:
         parameters = list(inspect.signature(callback).parameters.values())
     except (TypeError, ValueError):  # some functions written in C have no signature
@@ -156,9 +169,9 @@ def _with_position(callback: Callable[..., object]) -> Callable[[Any, LogPositio
 
 
 def _check_call(function: Callable[..., object], *arguments: str) -> None:
-    """Raises TypeError if the function cannot be called with these arguments.
+    """Raise TypeError if the function's signature does not accept these arguments.
 
-    Otherwise every command would fail, and a wrong `restore` would only be found when a node needs it.
+    Without this early check, a bad `restore` callback would go unnoticed until a node needed it.
     """
     try:
         signature = inspect.signature(function)
@@ -176,7 +189,7 @@ _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSIT
 
 def _check_callables(setter: str, *callbacks: object) -> None:
     for callback in callbacks:
-        checked_callable(f"what {setter}() is given", callback)
+        checked_callable(f"each argument of {setter}()", callback)
 
 
 def _listed(callbacks: tuple[object, ...]) -> str:

@@ -1,4 +1,4 @@
-"""The calls that depend on a running apply or snapshot callback, and the deadlocks among them."""
+"""Detects deadlocks between an apply or snapshot callback and the calls that wait for it."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from casty.errors import ReentrancyError
 from casty.runtime.deadlocks import awaited_by, circle_to_caller
 
 CALLBACK_SECONDS = 1.0
-"""How long a task that a callback has started waits for that callback to return before it appends."""
+"""How long an append from a task spawned by a callback waits for that callback to return."""
 
 
 class _Callback:
-    """One run of a callback. The tasks that it starts find it in their context."""
+    """One invocation of a callback. Tasks that it spawns inherit it through a context variable."""
 
     def __init__(self, calls: ReentrancyGuard) -> None:
         self.calls = calls
@@ -28,35 +28,35 @@ _callback: ContextVar[_Callback | None] = ContextVar("casty_callback", default=N
 
 
 class ReentrancyGuard:
-    """Knows which task runs the callbacks, and which calls wait for their results."""
+    """Tracks the task that runs the callbacks and the calls that wait for it, to detect deadlocks."""
 
     def __init__(self) -> None:
         self._task: asyncio.Task[Any] | None = None
         """The task that runs the callbacks."""
         self._is_idle = False
-        """The task waits for entries, so no callback is running."""
+        """Whether the callback task is waiting for entries rather than running a callback."""
         self._open: dict[asyncio.Future[Any], asyncio.Task[Any] | None] = {}
         """The results that depend on the running callback, each with the task that waits for it."""
         self._stuck: set[asyncio.Future[Any]] = set()
-        """Those of them whose task the callback seemed to wait for at the last check."""
+        """The calls that appeared to be deadlocked at the previous check."""
 
     def begin(self) -> None:
-        """Notes that the current task runs the callbacks."""
+        """Register the current task as the one that runs the callbacks."""
         self._task = asyncio.current_task()
 
     @contextmanager
     def idle(self) -> Generator[None]:
-        """The task of the callbacks waits in this block, and no callback runs."""
+        """Mark a block in which the callback task waits without running any callback."""
         self._is_idle = True
         yield
         self._is_idle = False
 
     def ends_task(self, error: BaseException) -> bool:
-        """Whether this exception ends the task itself, and is not an error of the user's callback."""
+        """Return whether `error` means that the task is being stopped, rather than that a callback failed."""
         return is_cancelled(error) or is_torn_down(error, self._task)
 
     async def run_callback(self, awaitable: Awaitable[object]) -> object:
-        """Runs a coroutine callback. Its context marks the tasks that it starts."""
+        """Await an async callback in a context that identifies the tasks it spawns."""
         callback = _Callback(self)
         token = _callback.set(callback)
         try:
@@ -66,26 +66,26 @@ class ReentrancyGuard:
             _callback.reset(token)
 
     async def check_reentrancy(self, call: str) -> None:
-        """Raises ReentrancyError in a callback, because the call would wait for that callback to return.
+        """Raise ReentrancyError if `call` would deadlock by waiting for the running callback.
 
-        It does the same in an actor that the callback has asked, directly or through others.
+        This applies inside the callback, and in any actor that it is waiting for, directly or indirectly.
         """
         if self._task is None or self._is_idle:
             return
         self.check_not_in_callback(call)
         if await circle_to_caller(self._task):
-            msg = f"an actor that a state machine callback waits for calls {call}, which waits for the callback"
+            msg = f"deadlock: an actor awaited by a callback calls {call}, which waits for the callback"
             raise ReentrancyError(msg)
 
     def check_not_in_callback(self, call: str) -> None:
-        """Raises ReentrancyError if a callback makes the call itself."""
+        """Raise ReentrancyError if `call` is made directly from a callback."""
         if self._task is not None and self._task is asyncio.current_task():
             msg = f"an apply or snapshot callback awaits {call}, which waits for the callback"
             raise ReentrancyError(msg)
 
     @contextmanager
     def waiting_for(self, result: asyncio.Future[Any]) -> Generator[None]:
-        """In this block the current task waits for a result that depends on the running callback."""
+        """Mark a block in which the current task waits for a future that depends on the callback."""
         self._open[result] = asyncio.current_task()
         try:
             yield
@@ -93,28 +93,29 @@ class ReentrancyGuard:
             del self._open[result]
 
     async def outcome[T](self, result: asyncio.Future[T]) -> T:
-        """Waits for such a result."""
+        """Await a future that depends on the callback, with deadlock detection."""
         with self.waiting_for(result):
             return await result
 
     def stuck_calls(self) -> list[asyncio.Future[Any]]:
-        """The calls in a deadlock: the callback waits for their caller, and they wait for the callback.
+        """Return the calls that wait for the callback while it is waiting for their caller.
 
-        This happens if the callback began after the call, and then asked the actor that makes it. The callback
-        may end by itself, for example by a timeout. So only calls that were already stuck at the last check are
-        returned.
+        This happens when a callback starts after the call and then asks the calling actor. The cycle may
+        resolve itself, for example through a timeout, so a call is returned only if it was also stuck at
+        the previous check.
         """
         if self._task is None or not self._open:
             return []
         waited_for = awaited_by(self._task)
-        before, self._stuck = self._stuck, {call for call, task in self._open.items() if task in waited_for}
+        before = self._stuck
+        self._stuck = {call for call, task in self._open.items() if task in waited_for}
         return [call for call in self._open if call in self._stuck & before and not call.done()]
 
     async def wait_for_parent_callback(self, call: str) -> None:
-        """Waits until the callback that started the current task has returned, because it may wait for this
-        task.
+        """If a callback spawned the current task, wait for that callback to return.
 
-        Raises ReentrancyError if it does not return in time.
+        Raises ReentrancyError after CALLBACK_SECONDS, since the callback is then probably awaiting this
+        task.
         """
         await self.check_reentrancy(call)
         within = _callback.get()
@@ -125,7 +126,7 @@ class ReentrancyGuard:
                 await within.over.wait()
         except TimeoutError:
             msg = (
-                f"a task that an apply or snapshot callback has started calls {call}, which waits for the "
-                f"callback; that has not returned within {CALLBACK_SECONDS:g} s"
+                f"a task started by an apply or snapshot callback calls {call}, which waits for the "
+                f"callback; the callback has not returned within {CALLBACK_SECONDS:g} s"
             )
             raise ReentrancyError(msg) from None

@@ -1,7 +1,7 @@
-"""The log entries that an operator has decided to skip, because no member can read them. Pure.
+"""Implements `skip_entries`, which lets an operator skip log entries that no member can apply. Pure.
 
-All members get the same list. Each decides by the entry alone, not by whether it could read it, so all have the
-same state afterwards.
+Every member must be given the same list. A listed entry is skipped even on a member that could apply it, so
+the replicas stay identical.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ _NAME = re.compile(r"([1-9][0-9]{0,18}):([1-9][0-9]{0,18}):([0-9a-f]{8})", re.AS
 
 
 def name_of(index: Index, entry: Entry) -> str:
-    """The unique name of an entry: index, term and CRC-32 of its data."""
+    """Return the identifier of an entry for `skip_entries`, in the form INDEX:TERM:CHECKSUM."""
     return f"{index}:{entry.term}:{crc32(entry.data):08x}"
 
 
 def unreadable(index: Index, entry: Entry, why: str) -> str:
-    """The error text for an entry that this node cannot decode, with advice."""
+    """Return the error message for an entry that this node cannot decode."""
     name = name_of(index, entry)
     return (
         f"entry {index} cannot be decoded on this node: {why}. If others can read it, this member "
@@ -32,7 +32,7 @@ def unreadable(index: Index, entry: Entry, why: str) -> str:
 
 
 def failed_here(index: Index, entry: Entry, why: str) -> str:
-    """The error text for an entry whose `apply` has met an error of this computer, with advice."""
+    """Return the error message for an entry that failed to apply because of a local fault."""
     name = name_of(index, entry)
     return (
         f"entry {index} cannot be applied on this node: {why}. Correct that and start the node again. If the "
@@ -42,30 +42,31 @@ def failed_here(index: Index, entry: Entry, why: str) -> str:
 
 
 def checked_name(text: str) -> str:
-    """The same text. Raises ValueError if it is no valid name of an entry."""
+    """Return `text`, or raise ValueError if it does not have the form INDEX:TERM:CHECKSUM."""
     if _NAME.fullmatch(text) is None:
-        msg = f"an entry to skip is named INDEX:TERM:CHECKSUM, such as 4711:3:9a0b1c2d, not {text!r:.80}"
+        msg = f"an entry to skip must be INDEX:TERM:CHECKSUM, such as 4711:3:9a0b1c2d, not {text!r:.80}"
         raise ValueError(msg)
     return text
 
 
 class Skips:
-    """The entries to skip. Raises ValueError for an invalid name, and for two names with the same index."""
+    """The parsed `skip_entries` option. Raises ValueError for malformed or conflicting identifiers."""
 
     def __init__(self, names: Iterable[str] = ()) -> None:
         self._names: dict[Index, str] = {}
         for name in map(checked_name, checked_texts("skip_entries", names, "names")):
             index = Index(int(name.partition(":")[0]))
-            if (other := self._names.setdefault(index, name)) != name:
-                msg = f"skip_entries names two entries of one index: {other} and {name}"
+            other = self._names.setdefault(index, name)
+            if other != name:
+                msg = f"skip_entries lists two entries with the same index: {other} and {name}"
                 raise ValueError(msg)
 
     def names(self, index: Index) -> bool:
-        """Whether an entry of this index is to be skipped."""
+        """Return whether the entry at `index` is listed to be skipped."""
         return index in self._names
 
     def check(self, index: Index, entry: Entry) -> None:
-        """Raises ValueError if the name for this index is that of another entry."""
+        """Raise ValueError if the entry does not match the identifier listed for its index."""
         name = self._names[index]
         here = name_of(index, entry)
         if entry.kind is not EntryKind.COMMAND or name != here:
@@ -74,5 +75,5 @@ class Skips:
             raise ValueError(msg)
 
     def up_to(self, index: Index) -> list[str]:
-        """The names with this index or a lower one."""
+        """Return the listed identifiers up to and including `index`."""
         return [name for at, name in self._names.items() if at <= index]

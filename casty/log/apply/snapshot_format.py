@@ -1,9 +1,9 @@
-"""The data of a snapshot: the state of the store, and that of the apply callback (spec REQUEST-5).
+"""The snapshot format, which combines the store with the apply callback's state (spec REQUEST-5).
 
-    the callback's state                                              if the store has got no batch
-    0xc1 │ size of the store's state, u64 │ 0 or 1 │ the store's state │ the callback's state, after a 1
+    callback state                                                  if no batch was ever applied
+    0xc1 │ store size, u64 │ flag │ store state │ callback state    the last part only if the flag is 1
 
-It is written and read in chunks, in other threads than that of the event loop.
+Snapshots are read and written in chunks, off the event loop's thread.
 """
 
 from __future__ import annotations
@@ -17,30 +17,32 @@ from casty.log.entries import MARK
 
 type Chunks = bytes | bytearray | Iterator[bytes]
 type State = Chunks | Callable[[], Chunks]
-"""The state as bytes, or as an iterator of chunks that another thread reads, or a function that returns one of
-them there."""
+"""Application state for a snapshot: bytes, an iterator of chunks, or a function that returns either.
+
+Iterators and functions are evaluated in a worker thread.
+"""
 
 type Read = Callable[[int, int], bytes]
-"""Reads data from an offset on, of a size. Blocks."""
+"""A blocking function that reads snapshot data, given an offset and a size."""
 
 CHUNK_BYTES: Final = 1 << 20
-"""How much of a large state is in memory at once. Smaller chunks would cost more writes to the disk."""
+"""Size of the chunks in which snapshots are streamed. Smaller chunks would mean more disk writes."""
 
 _HEADER_BYTES: Final = 10
 
 
 class SnapshotData:
-    """Both states after one entry; None for one that is left out. Another thread iterates over it, once."""
+    """A single-use stream of a snapshot's bytes, consumed in a worker thread. Either state may be None."""
 
     def __init__(self, store: Iterator[bytes] | None, callback: State | None) -> None:
         self.size = 0
-        """Of the chunks so far, in bytes."""
+        """Number of bytes yielded so far."""
         self._store = store
         self._callback = callback
         self._store_size = 0
 
     def __iter__(self) -> Iterator[bytes]:
-        """Raises what the snapshot callback raises, as an exception that a future may hold."""
+        """Yield the chunks, converting exceptions from the snapshot callback with `as_failure`."""
         try:
             for chunk in self._chunks(_chunks_of(self._callback)):
                 self.size += len(chunk)
@@ -54,11 +56,14 @@ class SnapshotData:
         raise failure
 
     def first(self) -> bytes | None:
-        """What replaces the first chunk, after the last one; None if it is right."""
+        """Return the final header to write over the first chunk, or None if that is already correct.
+
+        The header contains the size of the store, which is known only after iteration.
+        """
         return self._header() if self._store_size else None
 
     def whole(self) -> bytes:
-        """All data at once."""
+        """Return the entire snapshot as one bytes object."""
         head, *rest = self
         return b"".join([self.first() or head, *rest])
 
@@ -66,9 +71,10 @@ class SnapshotData:
         head = next(callback)
         if self._store is not None or self._callback is None or head[:1] == MARK:
             yield self._header()
-        for chunk in _merged(self._store) if self._store is not None else ():
-            self._store_size += len(chunk)
-            yield chunk
+        if self._store is not None:
+            for chunk in _merged(self._store):
+                self._store_size += len(chunk)
+                yield chunk
         yield head
         yield from callback
 
@@ -77,15 +83,17 @@ class SnapshotData:
 
 
 def _chunks_of(state: State | None) -> Iterator[bytes]:
-    """At least one chunk. The first is empty only if the state is."""
+    """Convert a state to one or more chunks. The first is empty only if the whole state is."""
     if state is None:
         return iter([b""])
     made = state() if callable(state) else state
-    return _merged(made) if isinstance(made, Iterator) else iter([as_bytes(made)])
+    if isinstance(made, Iterator):
+        return _merged(made)
+    return iter([as_bytes(made)])
 
 
 def _merged(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """The same data, without small chunks: each is a write to the disk."""
+    """Coalesce small chunks to reduce the number of disk writes."""
     buffer = bytearray()
     for chunk in chunks:
         buffer += as_bytes(chunk)
@@ -96,7 +104,7 @@ def _merged(chunks: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def as_bytes(data: object) -> bytes:
-    """The bytes that a snapshot callback has returned. Raises TypeError for anything else."""
+    """Convert a snapshot callback's bytes or bytearray to bytes. Raises TypeError for other types."""
     if isinstance(data, bytes):
         return data
     if isinstance(data, bytearray):
@@ -107,34 +115,39 @@ def as_bytes(data: object) -> bytes:
 
 
 def as_failure(error: BaseException) -> BaseException:
-    """The error as an exception that a future may hold. A CancelledError of a callback must not cancel the
-    caller, a SystemExit must not end the program a second time, and a future cannot hold a StopIteration."""
+    """Convert an exception from a snapshot callback to one that is safe to set on a future.
+
+    CancelledError would cancel the caller, SystemExit would exit the program a second time, and futures
+    reject StopIteration, so these are wrapped in RuntimeError.
+    """
     if isinstance(error, Exception) and not isinstance(error, StopIteration):
         return error
-    is_leak = isinstance(error, asyncio.CancelledError)
-    what = "was cancelled from within" if is_leak else f"raised {text_of(error, repr)}"
+    if isinstance(error, asyncio.CancelledError):
+        what = "was cancelled from within"
+    else:
+        what = f"raised {text_of(error, repr)}"
     failure = RuntimeError(f"the snapshot callback {what}")
     failure.__cause__ = error
     return failure
 
 
 class Extent(NamedTuple):
-    """A part of the data, in bytes."""
+    """A byte range within a snapshot."""
 
     offset: int
     size: int
 
 
 class Contents(NamedTuple):
-    """Where the states are in the data of a snapshot."""
+    """The locations of the store's state and the callback's state within a snapshot."""
 
     store: Extent
     callback: Extent | None
-    """None if the apply callback had got no command."""
+    """None if the snapshot contains no callback state."""
 
 
 def read_contents(read: Read, total: int) -> Contents:
-    """Reads the header of `total` bytes of data. Raises ValueError if it is invalid."""
+    """Parse the header of a snapshot of `total` bytes. Raises ValueError if it is invalid."""
     header = read(0, _HEADER_BYTES)
     if header[:1] != MARK:
         return Contents(Extent(0, 0), Extent(0, total))
@@ -149,7 +162,7 @@ def read_contents(read: Read, total: int) -> Contents:
 
 
 def read_chunks(read: Read, offset: int, size: int) -> Iterator[bytes]:
-    """A part of the data in chunks."""
+    """Yield a byte range of a snapshot in chunks."""
     end = offset + size
     while offset < end:
         chunk = read(offset, min(CHUNK_BYTES, end - offset))

@@ -1,4 +1,4 @@
-"""`Snapshotter` takes snapshots and saves them. `SnapshotSchedule` says when."""
+"""Decides when to take snapshots, and coordinates taking and saving them."""
 
 from __future__ import annotations
 
@@ -20,22 +20,23 @@ from casty.raft.types import Index, Snapshot
 logger = logger_of(__name__)
 
 SNAPSHOT_ENTRIES: Final = 100_000
-"""By default, a snapshot is due after so many entries."""
+"""Default number of log entries between snapshots."""
 
 SNAPSHOT_BYTES: Final = 64 << 20
-"""A snapshot is also due after so many bytes of commands, or as many as the last snapshot had."""
+"""Volume of commands that also triggers a snapshot. The last snapshot's size is used if it is larger."""
 
 
 class SnapshotSchedule:
-    """Counts what was applied since the last snapshot.
+    """Decides when a snapshot is due, based on how much was applied since the last one.
 
-    `every` is the most entries between two snapshots; None means that none is ever due. With `random`, each is
-    taken up to a quarter earlier, so that members do not take theirs together and fill equal disks at once.
+    `every` is the maximum number of entries between snapshots, or None to disable them. `random` shortens
+    each interval by up to a quarter, so that members do not all take a snapshot and fill their disks at
+    once.
     """
 
     def __init__(self, every: int | None, random: Random | None) -> None:
         self.last_index = Index(0)
-        """Where the latest snapshot ends."""
+        """The last log index included in the latest snapshot."""
         self.last_bytes = 0
         """The size of the latest snapshot."""
         self._every = every
@@ -43,44 +44,47 @@ class SnapshotSchedule:
         self._tried_index = Index(0)
         """The index of the last attempt at a snapshot, successful or not."""
         self.bytes = 0
-        """The size of the commands applied since that attempt."""
+        """Bytes of commands applied since the last snapshot attempt."""
         self._most = self._draw()
 
     def count(self, size: int) -> None:
-        """Counts an applied entry of `size` bytes."""
+        """Count an applied entry of `size` bytes."""
         self.bytes += size
 
     def record(self, index: Index, size: int) -> None:
-        """Notes a snapshot that was saved or restored."""
+        """Record that a snapshot was saved or restored."""
         self.last_index = max(self.last_index, index)
         self.last_bytes = size
 
     def forget(self) -> None:
-        """Forgets the latest snapshot, because it is damaged."""
+        """Forget the latest snapshot, so that a corrupt one can be retaken at the same index."""
         self.last_index = Index(0)
 
     def is_due(self, last_applied: Index) -> bool:
-        """Whether enough was applied."""
+        """Return whether enough entries or bytes have been applied to warrant a snapshot."""
         count = last_applied - max(self.last_index, self._tried_index)
         if self._every is None or count <= 0:
             return False
         return count >= self._most or self.bytes >= max(SNAPSHOT_BYTES, self.last_bytes)
 
     def begin(self, index: Index) -> None:
-        """Notes an attempt at a snapshot that ends at `index`."""
+        """Record a snapshot attempt at `index`, and start the next interval."""
         self._tried_index = index
-        self._most, self.bytes = self._draw(), 0
+        self._most = self._draw()
+        self.bytes = 0
 
     def _draw(self) -> int:
         every = self._every or 0
-        return every - self._random.randint(0, every // 4) if self._random is not None else every
+        if self._random is None:
+            return every
+        return every - self._random.randint(0, every // 4)
 
 
 class Snapshotter:
-    """Collects the requests for a snapshot. The task of the callbacks calls `take` between two commands.
+    """Coalesces snapshot requests, which the callback task serves by calling `take` between commands.
 
-    `save` stores a snapshot of the state after an index, and compacts the log. `refusal` says why none can be
-    taken, or is empty. `wake` wakes that task.
+    `save` persists a snapshot and compacts the log. `refusal` returns the reason a snapshot is currently
+    impossible, if any. `wake` wakes the callback task.
     """
 
     def __init__(
@@ -120,12 +124,11 @@ class Snapshotter:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether `take` is due. A snapshot that is requested while another is being saved waits for that
-        one."""
+        """Whether a snapshot has been requested and no earlier one is still being saved."""
         return self._wanted is not None and not self.is_saving
 
     def follow(self, last_applied: Index) -> None:
-        """Requests a snapshot if one is due."""
+        """Request a snapshot if one is due."""
         if self._schedule.is_due(last_applied):
             self.request_if_possible()
 
@@ -133,32 +136,32 @@ class Snapshotter:
         self._schedule.record(snapshot.last_included_index, snapshot.size)
 
     def refuse(self, reason: str) -> None:
-        """Fails the open request, because the state of the callback cannot be taken."""
+        """Fail the pending snapshot request with the given reason."""
         if self.is_wanted:
             settle(self._wanted, _refused(reason))
             self._wanted = None
 
     def create(self) -> asyncio.Future[bool]:
-        """Requests a snapshot of the state between two commands. Calls that overlap share one.
+        """Request a snapshot. Concurrent requests share one future, so callers must shield it.
 
-        The future is True when the snapshot is saved, and False if nothing was applied since the last one. It
-        raises the exception of the callback, TypeError if the callback returns no bytes, and the error of
-        `end`. The future is shared, so the caller must shield it from its own cancellation.
+        The future resolves to True once the snapshot is saved, or to False if nothing was applied since the
+        last one. It fails if the callback raises or returns the wrong type, or if the node stops.
         """
         if self._ended is not None:
             raise self._ended
-        if refusal := self._refusal():
+        refusal = self._refusal()
+        if refusal:
             raise _refused(refusal)
         self._calls.check_not_in_callback("create_snapshot()")
         return self._request()
 
     def replace(self) -> asyncio.Future[bool]:
-        """Like `create`, but also if nothing was applied since the last one, whose data is damaged."""
+        """Request a replacement for a corrupt snapshot, even if nothing has been applied since."""
         self._schedule.forget()
         return self.create()
 
     def request_if_possible(self) -> None:
-        """Requests a snapshot that has no caller. Its failure is logged."""
+        """Request a background snapshot, logging any failure."""
         is_idle = self._ended is None and self._wanted is None and not self.is_saving
         if is_idle and not self._refusal():
             self._request().add_done_callback(self._log_failure)
@@ -172,8 +175,11 @@ class Snapshotter:
 
     def _record_outcome(self, snapshot: asyncio.Future[bool]) -> None:
         error = snapshot.exception() if not snapshot.cancelled() else None
-        self.failure = text_of(error, repr) if error is not None and self._ended is None else ""
-        self.failures += bool(self.failure)
+        self.failure = ""
+        if error is not None and self._ended is None:
+            self.failure = text_of(error, repr)
+        if self.failure:
+            self.failures += 1
 
     def _log_failure(self, snapshot: asyncio.Future[bool]) -> None:
         error = snapshot.exception() if not snapshot.cancelled() else None
@@ -183,11 +189,12 @@ class Snapshotter:
             self._log.error(f"the snapshot failed: {text_of(error, repr)}", key=("snapshot",), on_change=True)
 
     async def take(self, index: Index, create: Callable[[], Awaitable[SnapshotData]]) -> None:
-        """Gets the state after entry `index`. The next commands are applied while it is saved, and while its
-        bytes are made if the callback returned a function or an iterator."""
-        if (wanted := self._wanted) is None:  # after `end`
+        """Capture the state at `index`, and save it in the background while later commands are applied."""
+        wanted = self._wanted
+        if wanted is None:  # the node has stopped
             return
-        if refusal := self._refusal():  # a callback may have been set since the request
+        refusal = self._refusal()  # a callback may have been set since the request
+        if refusal:
             self.refuse(refusal)
             return
         self._schedule.begin(index)
@@ -216,7 +223,7 @@ class Snapshotter:
 
     def _saved(self, wanted: asyncio.Future[bool], saving: asyncio.Task[bool]) -> None:
         if saving.cancelled():
-            fail(wanted, self._ended or SystemStoppedError("the node ended while the snapshot was saved"))
+            fail(wanted, self._ended or SystemStoppedError("the node stopped while saving the snapshot"))
         elif (error := saving.exception()) is not None:
             fail(wanted, error)
         else:
@@ -224,17 +231,17 @@ class Snapshotter:
         self._wake()  # another snapshot may be due
 
     def cancel(self) -> None:
-        """Stops saving."""
+        """Cancel the save in progress, if any."""
         if self._saving is not None:
             self._saving.cancel()
 
     def end(self, error: CastyError) -> None:
-        """Fails all requests with this error."""
+        """Fail pending and future snapshot requests with `error`."""
         self._ended = self._ended or error
         settle(self._wanted, error)
         self._wanted = None
-        self.cancel()  # a callback may keep its task from ending
+        self.cancel()  # the callback task would do this, but it may be stuck in user code
 
 
 def _refused(reason: str) -> RuntimeError:
-    return RuntimeError(f"this node saves no snapshot: {reason}")
+    return RuntimeError(f"cannot take a snapshot on this node: {reason}")

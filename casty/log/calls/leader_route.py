@@ -1,4 +1,4 @@
-"""`LeaderRoute`: asks an actor of the leader, and tries again when the leader changes."""
+"""Sends requests to actors on the leader, retrying across leader changes."""
 
 from __future__ import annotations
 
@@ -15,53 +15,54 @@ from casty.network.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
 
 PAUSE_SECONDS = 0.05
-"""A call waits so long before its next attempt, unless another leader becomes known. That is short beside an
-election."""
+"""Delay between retries, short compared with an election. Discovering a new leader ends it early."""
 
 _TEMPORARY: Final = (NotExecutedError, CommitUncertainError, ActorUnavailableError)
-_NO_ANSWER: Final = "there is no answer yet"
+_NO_ANSWER: Final = "the request is still pending"
 
 
 class LeaderRoute(ABC):
-    """The leader of the cluster, as the callers of one node or light client reach it."""
+    """Routes the calls of one node or client to the cluster's current leader."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._observers: list[Callable[[NodeId], object]] = []
         self._endpoint = endpoint
         self._asked: dict[asyncio.Timeout, NodeId] = {}
-        """The asks that have no answer yet."""
+        """Maps the timeout of each in-flight ask to the node it was sent to."""
         self._paused: list[asyncio.Future[None]] = []
         self._timer = Timer(self._resume)
         self._ended: CastyError | None = None
 
     def on_leader(self, observer: Callable[[NodeId], object]) -> None:
-        """Calls the function with each new leader."""
+        """Register a function to be called with the id of each new leader."""
         self._observers.append(observer)
 
     @property
     @abstractmethod
     def bound_cluster_id(self) -> ClusterId | None:
-        """The cluster whose leader it is."""
+        """The id of the cluster that calls are sent to, or None if it is not known yet."""
 
     @abstractmethod
     def connection(self) -> Connection:
-        """The connection to the leader, which is another node. Raises NotExecutedError if there is none."""
+        """Return the connection to a remote leader, or raise NotExecutedError if there is none."""
 
     def require(self) -> NodeId:
-        """The leader's id. Raises NotExecutedError if there is none that can be asked."""
+        """Return the leader's id, or raise NotExecutedError if no leader is reachable."""
         return self.connection().node_id
 
     @abstractmethod
     def _ask(self, leader: NodeId, actor: str, message: object) -> Awaitable[object]:
-        """Asks without a time limit."""
+        """Ask an actor on `leader`, without a timeout."""
 
     async def ask(self, actor: str, message: object, deadline: float | None = None) -> object:
-        """Asks an actor of the present leader once.
+        """Ask an actor on the current leader, without retrying.
 
-        Raises the errors of `require` and of `ActorRef.ask`, TimeoutError at the deadline (by the clock of the
-        event loop), and CommitUncertainError if another node takes over before the answer.
+        Besides the errors of `ActorRef.ask`, this raises NotExecutedError if no leader is reachable,
+        TimeoutError at `deadline` (event loop time), and CommitUncertainError if the leader changes before
+        replying.
         """
-        leader, scope = self.require(), asyncio.timeout_at(deadline)
+        leader = self.require()
+        scope = asyncio.timeout_at(deadline)
         try:
             async with scope:
                 self._asked[scope] = leader
@@ -69,15 +70,15 @@ class LeaderRoute(ABC):
         except TimeoutError:
             if scope.when() == deadline:
                 raise
-            raise CommitUncertainError(f"node {leader} no longer leads") from None
+            raise CommitUncertainError(f"node {leader} is no longer the leader") from None
         finally:
             self._asked.pop(scope, None)
 
     async def retry[T](self, attempt: Callable[[], Awaitable[T]], seconds: float | None) -> T:
-        """Repeats an attempt while it fails because of the leader. It must be safe to repeat.
+        """Retry an idempotent operation for as long as the leader is unavailable.
 
-        Raises NotExecutedError after `seconds` (None means no limit), the error of `end`, and other errors of
-        the attempt.
+        Raises NotExecutedError after `seconds`, unless that is None. Errors that are not transient
+        propagate.
         """
         reason = _NO_ANSWER
         try:
@@ -92,28 +93,30 @@ class LeaderRoute(ABC):
             raise _overdue(seconds or 0, reason) from None
 
     async def pause(self) -> None:
-        """Waits until the leader changes, or for a moment. Raises the error of `end`."""
+        """Wait for the retry delay or a leader change, whichever comes first. Raises after `end`."""
         if self._ended is None:
             if not self._paused:
                 self._timer.set(self._endpoint.loop, self._endpoint.loop.time() + PAUSE_SECONDS)
-            self._paused.append(paused := self._endpoint.loop.create_future())
+            paused: asyncio.Future[None] = self._endpoint.loop.create_future()
+            self._paused.append(paused)
             await paused
         if self._ended is not None:
             raise self._ended
 
     def end(self, error: CastyError) -> None:
-        """Ends the calls that wait for their next attempt."""
+        """Fail the calls that are waiting to retry."""
         self._ended = self._ended or error
         self._resume()
 
     def _resume(self) -> None:
         self._timer.cancel()
-        paused, self._paused = self._paused, []
+        paused = self._paused
+        self._paused = []
         for future in paused:
             resolve(future, None)
 
     def follow(self, leader: NodeId | None) -> None:
-        """Gives up the asks of a former leader, because it may never answer."""
+        """Switch to a new leader, abandoning asks to the previous one, which may never reply."""
         if leader is None:
             return
         for observer in self._observers:
@@ -125,4 +128,4 @@ class LeaderRoute(ABC):
 
 
 def _overdue(seconds: float, reason: str) -> NotExecutedError:
-    return NotExecutedError(f"no leader has answered within {seconds:g} s: {reason}")
+    return NotExecutedError(f"no leader responded within {seconds:g} s: {reason}")

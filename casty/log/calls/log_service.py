@@ -1,6 +1,6 @@
 """The protocol of `$log`, the actor through which the leader gives other nodes a read index (spec READ-1).
 
-Also the codes by which members answer a request that has failed.
+This module also defines the error codes with which members answer failed requests.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ ACTOR: Final = "$log"
 
 
 class UnsupportedError(NotExecutedError):
-    """Some member cannot apply batches. Another attempt would be refused, too."""
+    """A member cannot apply batches to the store. Retrying will not help."""
 
 
 ERRORS: Final[dict[str, type[CastyError]]] = {
@@ -35,27 +35,27 @@ ERRORS: Final[dict[str, type[CastyError]]] = {
     "uncertain": CommitUncertainError,
     "invalid": SerializationError,
 }
-"""By code, subclasses first. Only after "uncertain" the request may still take effect."""
+"""Maps error codes to exceptions, subclasses first. Only an "uncertain" request may still take effect."""
 
 
 def code_of(error: CastyError) -> str:
-    """The code for an error."""
+    """Return the wire error code for an exception."""
     if isinstance(error, MessageTooLargeError):
         return "invalid"
     return next((code for code, kind in ERRORS.items() if isinstance(error, kind)), "uncertain")
 
 
 def refusal_of(error: CastyError) -> dict[str, Any]:
-    """The answer for an error."""
+    """Build the error response for an exception."""
     return {"code": code_of(error), "text": str(error)}
 
 
 def checked(answer: object) -> dict[str, Any]:
-    """The answer of one of Casty's own actors. Raises the error for its code, or ProtocolError."""
+    """Return a system actor's response, or raise the error it reports (ProtocolError if malformed)."""
     if is_map(answer) and "code" not in answer:
         return answer
     match answer:
         case {"code": str(code), "text": str(text)} if code in ERRORS:
             raise ERRORS[code](text)
         case _:
-            raise ProtocolError("BAD_MESSAGE", "READ-1", f"a member has answered {shown(answer)}")
+            raise ProtocolError("BAD_MESSAGE", "READ-1", f"invalid response from a member: {shown(answer)}")

@@ -14,7 +14,7 @@ from casty.remote.messaging import RemoteMessaging
 
 
 class NodeRoute(LeaderRoute):
-    """The leader as a node reaches it. It may be this node."""
+    """Routes a node's calls to the leader, which may be the node itself."""
 
     def __init__(self, node: Node, remote: RemoteMessaging, cluster: ClusterIdentity) -> None:
         super().__init__(node)
@@ -28,15 +28,17 @@ class NodeRoute(LeaderRoute):
 
     def require(self) -> NodeId:
         me = self._endpoint.identity.node_id
-        return me if self._cluster.leader_id == me else super().require()
+        if self._cluster.leader_id == me:
+            return me
+        return super().require()
 
     def connection(self) -> Connection:
         leader = self._cluster.leader_id
-        connection = None if leader is None else self._remote.connection_to(leader)
+        if leader is None:
+            raise NotExecutedError("no leader is known")
+        connection = self._remote.connection_to(leader)
         if connection is None:
-            raise NotExecutedError(
-                "no leader is known" if leader is None else f"the leader, {leader}, is not connected"
-            )
+            raise NotExecutedError(f"the leader, {leader}, is not connected")
         return connection
 
     def _ask(self, leader: NodeId, actor: str, message: object) -> Awaitable[object]:

@@ -1,6 +1,6 @@
-"""`ReadBarriers`: lets callers wait until this member has applied all that was committed (thesis §6.4).
+"""Linearizable reads: wait until this member has applied everything committed so far (Raft thesis §6.4).
 
-All calls that come while the leader is asked share the next question. Each needs only a future.
+Reads that arrive while a read index request is in flight are batched into the next request.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ type Waiters = OrderedSet[asyncio.Future[None]]
 
 
 class ReadBarriers:
-    """The reads of one member."""
+    """Batches a member's linearizable reads into rounds of read index requests."""
 
     def __init__(self, node: Node, host: RaftHost, route: LeaderRoute) -> None:
         self._node = node
@@ -34,20 +34,20 @@ class ReadBarriers:
         self._route = route
         self._for_store: Waiters = OrderedSet()
         self._for_both: Waiters = OrderedSet()
-        """The reads that share the next question to the leader, by the states that they wait for."""
+        """Reads queued for the next round, waiting for the store alone or for the apply callback too."""
         self._is_reading = False
         self.rounds = 0
-        """How many have begun. Reads that come at the same count may share one barrier."""
+        """Number of rounds started. Reads that arrive at the same count can share a barrier."""
 
     async def wait(self, seconds: float) -> None:
-        """See `LogReplicationMixin.read_barrier`."""
+        """Wait until the store and the apply callback are up to date. Implements `read_barrier`."""
         await self._host.require_member("read_barrier()")
         passed: asyncio.Future[None] = self._node.loop.create_future()
         with self._host.applier.calls.waiting_for(passed):
             await self._wait(self._for_both, passed, seconds)
 
     async def wait_for_store(self, seconds: float) -> None:
-        """Like `wait`, but the apply callback may be behind. Raises NotExecutedError after `seconds`."""
+        """Wait until the store is up to date, or raise NotExecutedError after `seconds`."""
         await self._node.require_running("a read")
         if self._host.raft is None:
             raise NotExecutedError(f"node {self._node.known_as} has no log")
@@ -62,18 +62,20 @@ class ReadBarriers:
         try:
             await node.deadlines.wait(passed, node.loop.time() + seconds)
         except DeadlineExceededError:
-            raise NotExecutedError(f"no leader has answered a read within {seconds:g} s") from None
+            raise NotExecutedError(f"no leader confirmed the read within {seconds:g} s") from None
         finally:
             waiters.discard(passed)
 
     async def _read_for_all(self) -> None:
-        """Asks the leader for all reads that have come, again and again while there are more."""
+        """Request one read index per batch of queued reads, until none are left."""
         applier = self._host.applier
         try:
             while self._for_store or self._for_both:
                 self.rounds += 1
-                for_store, self._for_store = self._for_store, OrderedSet()
-                for_both, self._for_both = self._for_both, OrderedSet()
+                for_store = self._for_store
+                for_both = self._for_both
+                self._for_store = OrderedSet()
+                self._for_both = OrderedSet()
                 try:
                     index = await self._route.retry(self._read_index, None)
                 except CastyError as error:
@@ -88,12 +90,13 @@ class ReadBarriers:
             self._is_reading = False
 
     async def _read_index(self) -> Index:
-        """The leader's commit index, confirmed by a majority after this call."""
+        """Fetch the leader's commit index, confirmed by a majority after this call began."""
         if self._route.require() == self._node.identity.node_id:
             return await self._host.read_index()
         answer = checked(await self._route.ask(ACTOR, {"op": "read"}))
-        if not isinstance(index := answer.get("index"), int):
-            raise ProtocolError("BAD_MESSAGE", "READ-1", f"{ACTOR} has answered {shown(answer)}")
+        index = answer.get("index")
+        if not isinstance(index, int):
+            raise ProtocolError("BAD_MESSAGE", "READ-1", f"invalid response from {ACTOR}: {shown(answer)}")
         return Index(index)
 
 
@@ -125,8 +128,8 @@ class LogService(Service):
                 case {"op": "read"}:
                     return {"index": await self._host.read_index()}
                 case _:
-                    what = f"{ACTOR} takes only the op read, not {shown(message.get('op'))}"
-                    advice = "a caller with Casty 0.2 needs the version of the members"
+                    what = f"{ACTOR} supports only the op 'read', not {shown(message.get('op'))}"
+                    advice = "if the caller runs Casty 0.2, upgrade it to the cluster's version"
                     raise SerializationError(f"{what}; {advice}")
         except CastyError as error:
             return refusal_of(error)

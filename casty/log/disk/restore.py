@@ -1,7 +1,7 @@
-"""Makes a directory of a new cluster from what is left of an old one, or from a backup (spec RESTORE-1).
+"""Creates the data directory of a new cluster from a backup or a surviving member (spec RESTORE-1).
 
-The new log continues above every index that the old cluster can have reached. So fencing tokens rise, and no
-stamp repeats.
+The new log starts above any index that the old cluster could have reached, so fencing tokens keep
+increasing and revisions are never reused.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from casty.raft.types import (
 from casty.storage.files import FileStorage
 
 ANCESTORS_BYTES_MAX = 32 * 16
-"""A cluster remembers 32 ancestors, which fit a hello."""
+"""Space for the ids of the last 32 clusters that this one was restored from. They must fit in a handshake."""
 
 INDEXES_PER_SECOND = 1_000_000
-"""No cluster appends entries faster. So the clock, in microseconds since 1970, is above every index."""
+"""Upper bound on any cluster's append rate. The Unix time in microseconds thus exceeds every log index."""
 
 
 def begin_new_cluster(
@@ -43,11 +43,11 @@ def begin_new_cluster(
     chunks: Iterable[bytes],
     log: Iterable[Sequence[Entry]],
 ) -> ClusterId:
-    """Writes a directory whose node is the only voter of a new cluster, with this state and log.
+    """Write the data directory of a new single-voter cluster, and return its cluster id.
 
-    `chunks` are the data of the snapshot. `log` yields the entries after it, or all without one, in parts that
-    fit into memory. They are committed as soon as the node starts, because it is the only voter. The directory
-    must be empty or missing. Returns the id of the new cluster. Raises UnusableStorageError and StorageError.
+    `place` must be empty or absent. `chunks` is the snapshot's data. `log` yields the entries after the
+    snapshot, or the whole log if there is none, in groups that fit in memory. They commit as soon as the
+    node starts. Raises UnusableStorageError or StorageError if the directory cannot be written.
     """
     if snapshot is None:
         log = iter(log)
@@ -55,7 +55,8 @@ def begin_new_cluster(
         log = chain([head], log)
         chunks = SnapshotData(None, None)  # the state before the first command
         snapshot = Snapshot(Index(0), head[0].term, (), decode_configuration(head[0].data))
-    old, old_index = snapshot.configuration, snapshot.last_included_index
+    old = snapshot.configuration
+    old_index = snapshot.last_included_index
     index = Index(max(int(platform.current().time() * INDEXES_PER_SECOND), old_index + 1))
     cluster_id = ClusterId(platform.current().random.randbytes(16))
     store = FileStorage.open(place, node_id)

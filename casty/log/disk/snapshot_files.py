@@ -1,8 +1,4 @@
-"""The data of snapshots: `SnapshotFiles` saves and reads it in threads, `SnapshotLoader` reads it for
-followers.
-
-No method holds the whole data in memory.
-"""
+"""Streams snapshots to and from storage in worker threads, never holding a whole one in memory."""
 
 from __future__ import annotations
 
@@ -29,29 +25,31 @@ logger = logger_of(__name__)
 
 
 class SnapshotFiles:
-    """Saves and reads the snapshots of a storage."""
+    """Saves and reads a node's snapshot files."""
 
     def __init__(self, node: Node, loop: RaftLoop, log_storage: LogStorage) -> None:
         self._node = node
         self._loop = loop
         self._log_storage = log_storage
         self.backups: dict[int, Snapshot] = {}
-        """The snapshots that `casty backup` copies, by the number of the backup. The storage keeps them."""
+        """Snapshots that must be kept because `casty backup` is copying them, by backup number."""
         self.writes: deque[tuple[int, Snapshot]] = deque()
-        """The writes of the log that name a snapshot and are not durable yet, by token."""
+        """In-flight log writes that reference a snapshot, as (write token, snapshot) pairs."""
         self._waiting: tuple[Snapshot, asyncio.Future[None]] | None = None
-        """The snapshot that was saved last, while no durable write names it or a later one."""
+        """The most recently saved snapshot, until the log durably references it or a newer one."""
 
     def read(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
-        """A part of the data. Blocks. Raises OSError."""
+        """Read a byte range of a snapshot. This blocks, and may raise OSError."""
         return self._log_storage.require_open().read_chunk(snapshot, offset, size)
 
     async def save(self, index: Index, data: SnapshotData, is_space_low: Callable[[], bool]) -> bool:
-        """Saves the state after an entry. The core then drops the log entries that it replaces.
+        """Save a snapshot taken at `index`, and let the core compact the log.
 
-        Returns when the snapshot would survive a crash: a start ignores data that the log does not name.
+        Waits until the log durably references the snapshot, because recovery ignores unreferenced files.
+        Returns False if the snapshot is no longer needed.
         """
-        raft, storage = self._loop.raft, self._log_storage.storage
+        raft = self._loop.raft
+        storage = self._log_storage.storage
         if raft is None or storage is None or raft.origin is None:
             return False
         term = raft.log.term_at(index)
@@ -67,11 +65,11 @@ class SnapshotFiles:
         return True
 
     def write_begins(self, token: int, snapshot: Snapshot) -> None:
-        """Notes a write of the log that names this snapshot."""
+        """Record the start of a log write that references `snapshot`."""
         self.writes.append((token, snapshot))
 
     def write_ended(self, token: int) -> None:
-        """All writes up to `token` are durable."""
+        """Record that all writes up to `token` are durable."""
         while self.writes and self.writes[0][0] <= token:
             _, named = self.writes.popleft()
             if self._waiting is None:
@@ -82,7 +80,7 @@ class SnapshotFiles:
                 resolve(done, None)
 
     def _within_limit(self, data: SnapshotData) -> Iterator[bytes]:
-        """Raises ValueError if the snapshot is too large: the log stays, because no member could get it."""
+        """Yield the snapshot's chunks, raising ValueError if it becomes too large to send to followers."""
         most = self._node.options.raft.snapshot_bytes_max
         for chunk in data:
             if data.size > most:
@@ -92,7 +90,7 @@ class SnapshotFiles:
 
 
 class SnapshotLoader:
-    """Reads the parts of a snapshot that the core sends to followers, and replaces a damaged snapshot."""
+    """Reads snapshot chunks for sending to followers, and replaces corrupt snapshots."""
 
     def __init__(self, node: Node, loop: RaftLoop, files: SnapshotFiles, snapshotter: Snapshotter) -> None:
         self._node = node
@@ -101,11 +99,10 @@ class SnapshotLoader:
         self._snapshotter = snapshotter
         self._log = LimitedLogger(logger, node.log_limiter)
         self._sums: dict[ServerId, tuple[int, int]] = {}
-        """The size and the checksum of what was read for each follower, from offset 0 on."""
+        """The running size and checksum of the data read for each follower."""
 
     async def load(self, load: LoadChunk) -> None:
-        """Gives the core a part. If the data is damaged, the core begins again with the snapshot that replaces
-        it."""
+        """Read a chunk for the core. If the snapshot is corrupt, replace it so the transfer can restart."""
         data = None
         try:
             data = await run_in_thread(self._read_verified, load)
@@ -116,11 +113,12 @@ class SnapshotLoader:
         self._loop.post(ChunkLoaded(load, data))
 
     def _read_verified(self, load: LoadChunk) -> bytes:
-        """Raises ValueError instead of returning the last part if the checksum of the whole is wrong."""
+        """Read a chunk. On the last one, raise ValueError if the snapshot's checksum does not match."""
         data = self._files.read(load.snapshot, load.offset, load.size)
         size, checksum = self._sums.pop(load.to, (0, 0)) if load.offset else (0, 0)
-        if size == load.offset:  # it is not if the follower had the first parts already
-            size, checksum = size + len(data), crc32(data, checksum)
+        if size == load.offset:  # a resumed transfer cannot be verified here
+            size += len(data)
+            checksum = crc32(data, checksum)
             if size < load.snapshot.size:
                 self._sums[load.to] = size, checksum
             elif checksum != load.snapshot.checksum:
@@ -129,21 +127,21 @@ class SnapshotLoader:
         return data
 
     def report(self, damaged: Snapshot, why: str) -> None:
-        """Replaces a damaged snapshot. Any thread may call this."""
+        """Schedule the replacement of a corrupt snapshot. Thread-safe."""
         node = self._node
         node.loop.call_soon_threadsafe(lambda: node.create_task(self._replace(damaged, why)))
 
     async def _replace(self, damaged: Snapshot, why: str) -> None:
-        """Takes a new snapshot, because the data of this one is damaged (spec STORE-17).
+        """Replace a corrupt snapshot with a new one, and wait until it is saved (spec STORE-17).
 
-        Returns when it is saved. If that fails, returns after two election timeouts, so that a caller can try
-        again.
+        On failure, sleep for two election timeouts so that the caller does not retry in a tight loop.
         """
         raft = self._loop.raft
         if raft is None or raft.snapshot != damaged:
             return  # a newer one has replaced it
-        about, name = ("damaged snapshot",), f"the snapshot up to entry {damaged.last_included_index}"
-        text = f"{name} is damaged: {why}; a new one replaces it"
+        about = ("damaged snapshot",)
+        name = f"the snapshot up to entry {damaged.last_included_index}"
+        text = f"{name} is damaged: {why}; replacing it with a new one"
         self._log.error(text, key=about)
         try:
             if await self._snapshotter.replace():

@@ -1,20 +1,20 @@
-"""`LogStorage`: opens the storage of a node's log, writes to it in a thread of its own, reads it and closes it.
+"""Gives the event loop access to the log's storage without letting a slow disk block it.
 
-How it works. The event loop must never wait long for a disk. So `open_storage` and `close_storage` work in a
-thread, and `LogWriter` has a thread that takes all queued writes at once: one write and one fsync serve
-everything that was submitted during the last one. Then it reports the highest token, and the core releases the
-messages that depended on these writes.
+Opening, reading and closing run in worker threads. `LogWriter` performs group commit in a dedicated thread:
+one write and one fsync cover everything queued during the previous fsync. It then reports the highest write
+token, and the core releases the messages that depended on those writes.
 
-A fast disk needs less time than the event loop needs to sleep, to be woken by the thread and to compete with it
-for the interpreter. So the loop waits for the thread, but at most `WAIT_SECONDS`: that halves the processor
-time of a write. If the disk is slower than that, or hangs, the loop goes on. It waits in vain only once in
-`PAUSE_SECONDS` on average. So a slow disk takes a hundredth of the loop's time from heartbeats and actors.
+A fast disk finishes in less time than the event loop needs to sleep, wake up and reacquire the GIL. The
+loop therefore blocks on each write for up to `WAIT_SECONDS`, which halves the CPU cost of a write. If that
+times out, it stops blocking for `PAUSE_SECONDS` on average, so a slow disk costs about 1% of the loop's
+time.
 
-What must never happen:
+Two invariants hold:
 
-- a token is reported before its write and all earlier ones are durable;
-- a failed write or fsync is tried again. The kernel may have dropped the data, so the thread reports the error
-  and ends (spec PERSIST-4).
+- A token is reported only when its write and all earlier writes are durable.
+
+- A failed write or fsync is never retried, because the kernel may have dropped the data. The thread reports
+  the error and exits (spec PERSIST-4).
 """
 
 from __future__ import annotations
@@ -42,28 +42,26 @@ from casty.storage.memory import MemoryStorage
 logger = logger_of(__name__)
 
 CLOSE_SECONDS = 5.0
-"""How long the disk has to finish its writes when the node ends. None of them was acknowledged."""
+"""How long shutdown waits for queued writes. They are unacknowledged, so abandoning them is safe."""
 
 WAIT_SECONDS = 0.001
-"""How long the event loop waits for one write."""
+"""Maximum time that the event loop blocks on one write."""
 
 PAUSE_SECONDS = 0.1
-"""How long it does not wait after a write that took longer."""
+"""How long the event loop stops blocking on writes after one exceeds WAIT_SECONDS."""
 
 BACKOFF_CREDITS = 5
-"""The time without such a write counts for up to so many later pauses, because a fast disk has slow writes,
-too."""
+"""Number of slow writes tolerated in a burst before backing off. Even fast disks have outliers."""
 
 
 async def open_storage(
     directory: Path | None, node_id: NodeId | None, default: NodeId, log_bytes_max: int = UNLIMITED
 ) -> tuple[Storage, NodeId, Recovered]:
-    """The storage, its node id, and its content. A storage on disk is opened in a thread, because that may take
-    long.
+    """Open the storage, and return it with its node id and recovered contents.
 
-    `node_id` must match the directory. If it is None, the directory's own id is used, else `default`.
-    `log_bytes_max` is that of `Storage.load`. Raises UnusableStorageError and StorageError. After an error or a
-    cancellation the storage is closed.
+    `node_id` must match the directory. If it is None, the stored id is used, or `default` for a new
+    directory. `log_bytes_max` limits how much of the log is loaded into memory. Raises UnusableStorageError
+    or StorageError. The storage is closed again on error or cancellation.
     """
     if directory is None:
         memory = MemoryStorage(platform.current().random)
@@ -78,9 +76,9 @@ async def open_storage(
 
 
 async def close_storage(storage: Storage, writer: LogWriter | None) -> bool:
-    """Closes the storage after the queued writes. Returns False if the disk hangs.
+    """Finish the queued writes and close the storage. Return False if the disk hangs.
 
-    In that case it closes when the disk continues. Until then no other process can use the directory.
+    In that case the storage closes in the background, and the directory stays locked until it has.
     """
     if writer is None:
         storage.close()
@@ -105,7 +103,7 @@ def _open(
 
 
 def _close_abandoned(opening: asyncio.Future[tuple[FileStorage, Recovered]]) -> None:
-    """Closes a storage that was opened after its caller was cancelled."""
+    """Close a storage that finished opening after its caller was canceled."""
     if not opening.cancelled() and opening.exception() is None:
         opening.result()[0].close()
 
@@ -116,19 +114,19 @@ def _join_and_close(storage: Storage, writer: LogWriter) -> None:
 
 
 class _Batch(NamedTuple):
-    """Writes that the thread has finished."""
+    """A group of writes that became durable together."""
 
     size: int
     token: int
-    """The highest one."""
+    """The highest write token in the batch."""
     seconds: float
 
 
 class LogWriter:
-    """Writes to a storage in a thread of its own, in order, and reports to the event loop what is durable.
+    """Performs writes in order in a dedicated thread, and notifies the event loop when they are durable.
 
-    `durable` gets the highest token of each batch. `failed` gets the error that ends the thread, once.
-    `durations` gets the seconds that each write has taken, its fsync included.
+    `durable` is called with the highest token of each batch, and `failed` with the error that stops the
+    thread. `durations` records the write latency, including fsync.
     """
 
     def __init__(
@@ -141,7 +139,7 @@ class LogWriter:
     ) -> None:
         self._durations = durations
         self.slowest = 0.0
-        """The seconds of the slowest write since `take_slowest`."""
+        """Duration of the slowest write since the last `take_slowest`, in seconds."""
         self._uptime = platform.current().uptime
         self._storage = storage
         self._loop = loop
@@ -150,25 +148,25 @@ class LogWriter:
         self._queue: SimpleQueue[Write | None] = platform.current().queue()
         self._finished: SimpleQueue[_Batch] = platform.current().queue()
         self._open = 0
-        """Writes that were submitted and not reported."""
+        """Number of writes in flight."""
         self._busy_since = 0.0
-        """When the thread began its present batch, by the clock of the loop."""
+        """When the current batch started, in event loop time."""
         self._waits_from = loop.time()
-        """When the loop may wait for a write again, by its clock."""
+        """The earliest event loop time at which the loop may block on a write again."""
         self._is_waiting = False
-        """The loop waits for the thread, which need not wake it in another way."""
+        """Whether the event loop is blocked on `_finished`, and so needs no separate wakeup."""
         self._thread = platform.current().thread(self._run, "casty-writer")
 
     @property
     def busy_seconds(self) -> float:
-        """How long the present write has taken so far; 0 without one."""
+        """How long the current write has been running, or 0 if the writer is idle."""
         return self._loop.time() - self._busy_since if self._open else 0.0
 
     def start(self) -> None:
         self._thread.start()
 
     def submit(self, write: Write) -> None:
-        """Queues a write. On a fast disk, it is durable and reported when this returns."""
+        """Queue a write. On a fast disk, `durable` is called before this method returns."""
         if not self._open:
             self._busy_since = self._loop.time()
         waits = not self._open and self._busy_since >= self._waits_from
@@ -185,13 +183,13 @@ class LogWriter:
             earliest = self._loop.time() - BACKOFF_CREDITS * PAUSE_SECONDS
             self._waits_from = max(self._waits_from, earliest) + PAUSE_SECONDS
             self._is_waiting = False
-            self._report()  # the thread may have finished before it could see that
+            self._report()  # the thread may have finished just before the flag was cleared
         else:
             self._is_waiting = False
             self._on_durable(batch)
 
     def _report(self) -> None:
-        """Reports the batches that have been finished, if they were not reported yet."""
+        """Report any completed batches that have not been reported yet."""
         while not self._finished.empty():
             self._on_durable(self._finished.get())
 
@@ -205,17 +203,17 @@ class LogWriter:
         self._durable(batch.token)
 
     def take_slowest(self) -> float:
-        """Returns `slowest`, and begins it again."""
+        """Return and reset the duration of the slowest write."""
         seconds = self.slowest
         self.slowest = 0.0
         return seconds
 
     def stop(self) -> None:
-        """Lets the thread finish the queued writes, and end."""
+        """Ask the thread to exit after finishing the queued writes."""
         self._queue.put(None)
 
     def join(self) -> None:
-        """Blocks until the thread has ended."""
+        """Block until the thread has exited."""
         if self._thread.is_alive():
             self._thread.join()
 
@@ -261,31 +259,32 @@ class LogWriter:
 
 
 class LogStorage:
-    """The storage of one node. It writes what the core asks for, and reads entries that have left the memory.
+    """A node's log storage, which performs the reads and writes that the Raft core requests.
 
-    `durable` gets the highest token of the writes that are durable.
+    `durable` is called with the highest token of each group of completed writes.
     """
 
     def __init__(self, node: Node, loop: RaftLoop, durable: Callable[[int], None]) -> None:
         self.storage: Storage | None = None
-        """None before `open` and after `close`."""
+        """The underlying storage, or None before `open` and after `close`."""
         self.writer: LogWriter | None = None
-        """None for a storage in memory, which writes at once."""
+        """The writer thread, or None for in-memory storage, which writes synchronously."""
         self.durations = Histogram()
-        """Of the writes."""
+        """Write latency, including fsync."""
         self._node = node
         self._loop = loop
         self._durable = durable
 
     async def open(self, default: NodeId) -> tuple[NodeId, Recovered]:
-        """See `open_storage`."""
-        node, options = self._node, self._node.options
+        """Open the storage, and return the node id (`default` if it has none) and the recovered state."""
+        node = self._node
+        options = node.options
         memory = options.raft.log_memory_bytes
         self.storage, node_id, recovered = await open_storage(options.directory, node.known_as, default, memory)
         return node_id, recovered
 
     def start(self, damaged: Callable[[Snapshot, str], None]) -> None:
-        """Starts the threads that write and verify the files. `damaged` is called from such a thread."""
+        """Start the writer and scrubber threads. The scrubber calls `damaged` for a corrupt snapshot."""
         node = self._node
         if isinstance(self.storage, FileStorage):
             self.storage.claims.begin_waiting()
@@ -297,8 +296,9 @@ class LogStorage:
                 self.storage.scrub(node.options.scrub_rate, damaged)
 
     async def close(self) -> None:
-        """Closes the storage after the queued writes."""
-        storage, self.storage = self.storage, None
+        """Finish the queued writes and close the storage."""
+        storage = self.storage
+        self.storage = None
         if isinstance(storage, FileStorage):
             storage.claims.end_waiting()
         if storage is not None and not await close_storage(storage, self.writer):
@@ -306,7 +306,7 @@ class LogStorage:
             logger.error(text, self._node.known_as, CLOSE_SECONDS)
 
     def write(self, write: Write) -> None:
-        """Begins a write."""
+        """Start a write, whose completion is reported through `durable`."""
         if self.writer is not None:
             self.writer.submit(write)
         elif self.storage is not None:
@@ -315,26 +315,26 @@ class LogStorage:
 
     @property
     def damage(self) -> str | None:
-        """What the scrubber has found in the log; None if nothing."""
+        """A description of the log corruption found by the scrubber, or None."""
         return self.storage.damage if isinstance(self.storage, FileStorage) else None
 
     def require_open(self) -> Storage:
-        """The storage. Raises StorageError if it is closed."""
+        """Return the storage, or raise StorageError if it is closed."""
         if self.storage is None:
             raise StorageError("the storage is closed")
         return self.storage
 
     async def entries(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """See `Storage.read_entries`. A disk is read in a thread of its own."""
+        """Read about `bytes_max` bytes of entries from index `first`, without blocking the event loop."""
         storage = self.require_open()
         if isinstance(storage, MemoryStorage):  # only one thread may use it
             return storage.read_entries(first, bytes_max)
         return await run_in_thread(storage.read_entries, first, bytes_max)
 
     async def load(self, load: LoadEntries) -> None:
-        """Gives the core the entries that it asks for.
+        """Read the entries that the core requested, and post them back to it.
 
-        If they cannot be read, Raft ends here, as after a failed write, and another member can lead.
+        A read error stops Raft on this node, like a write error, so that another member can take over.
         """
         try:
             entries = await self.entries(load.first, load.bytes_max)

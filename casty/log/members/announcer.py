@@ -1,4 +1,4 @@
-"""`Announcer` tells the other nodes what has changed on this one since the handshake."""
+"""Advertises changes in this node's state to peers after the handshake."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from casty.wire.messages import Peers
 
 
 class Announced(NamedTuple):
-    """What the other nodes know from this one."""
+    """The state that this node last advertised to its peers."""
 
     cluster_id: ClusterId | None = None
     leader: NodeId | None = None
@@ -22,7 +22,7 @@ class Announced(NamedTuple):
 
 
 class Announcer:
-    """Sends a PEER_LIST whenever this node's cluster id, leader, schema or data revision changes."""
+    """Sends a PEER_LIST whenever this node's cluster id, leader, schema or storage revision changes."""
 
     def __init__(
         self,
@@ -41,17 +41,18 @@ class Announcer:
         node.on_tick(self.announce)
 
     def start(self) -> None:
-        """Treats the current schema as announced, because every new connection begins with it."""
+        """Treat the current schema as advertised, because every new connection starts by sending it."""
         self._announced = Announced(commands=self._cluster.readable_commands)
 
     def announce(self) -> None:
-        """Sends the revision of this node's data directory (spec PEER-11), the id of its cluster (PEER-20), the
-        leader (PEER-15) and the commands that it can read (PEER-16), if one of them has changed.
+        """Advertise any change in the storage revision, cluster id, leader or schema.
 
-        One connection to each node is enough for the revision and the leader. The cluster id and the commands
-        go on all, because they must arrive before later frames there.
+        The revision (spec PEER-11) and leader (PEER-15) are sent once per peer. The cluster id (PEER-20)
+        and schema (PEER-16) are sent on every connection, because they must arrive before the frames that
+        depend on them.
         """
-        revision, before = self._stale_data.revision, self._announced
+        revision = self._stale_data.revision
+        before = self._announced
         is_new = revision is not None and self._stale_data.detector.is_new(revision)
         now = self._announced = Announced(
             self._cluster.cluster_id, self._cluster.followed, self._cluster.readable_commands
@@ -63,13 +64,15 @@ class Announcer:
         me = self._node.identity.node_id
         frame = self._node.wire.encode(Peers(me, (), revision, now.cluster_id, now.leader, commands))
         connections = [connection for connection in self._mesh.routes.all() if connection.is_open]
-        for connection in connections if is_for_all else {each.node_id: each for each in connections}.values():
+        if not is_for_all:
+            connections = list({each.node_id: each for each in connections}.values())
+        for connection in connections:
             connection.send(frame)
 
     def announce_cluster(self) -> NodeId | None:
-        """Announces a new cluster id before the first request of that cluster (spec PEER-20).
+        """Advertise a new cluster id before sending that cluster's first request (spec PEER-20).
 
-        Returns the leader that was announced before, for `announce_leader`.
+        Returns the previously advertised leader, to be passed to `announce_leader`.
         """
         before = self._announced
         if before.cluster_id is None and self._cluster.cluster_id is not None:
@@ -77,13 +80,13 @@ class Announcer:
         return before.leader
 
     def announce_leader(self, before: NodeId | None) -> None:
-        """Tells the peers and the observers if the leader has changed."""
+        """Notify peers and local observers if the leader is no longer `before`."""
         if self._cluster.followed != before:
             self.announce()
             self._cluster.notify_leader_observers()
 
     def on_schema_changed(self) -> None:
-        """Tells the others that this node can read other commands than before."""
+        """Recompute this node's schema and advertise it to peers."""
         self._compatibility.renew()
         if self._node.is_started:
-            self._node.loop.call_soon(self.announce)  # several changes together
+            self._node.loop.call_soon(self.announce)  # deferred, to coalesce consecutive changes

@@ -1,13 +1,13 @@
-"""`DiskQuota` keeps the disks of a cluster from filling up, and reports a slow one (spec REQUEST-9).
+"""Keeps the cluster's disks from filling up, and warns about slow ones (spec REQUEST-9).
 
-How it works. Each member measures its room once a second, and tells it to the others. The room is the free
-space beyond the reserve. A fast writer could use it up between two measurements, so each member also counts the
-entries that it proposes or receives. A disk is full when that count reaches the limit of that disk.
+Once a second, each member measures and advertises its headroom: the free space beyond its reserve. A fast
+writer could exhaust that between measurements, so members also count the bytes they propose or receive. A
+disk is considered full when that count reaches its limit.
 
-What must never happen: the log takes the space of the snapshot that would replace it. So the leader refuses
-commands while no majority has room. Only commands that add no state may use a share of the margin, which is a
-part of the reserve. A single full member hands over if it leads. It takes no entries while it
-saves a snapshot, and none that do not fit: the write that frees its log would wait behind them.
+The log must never use the space needed for the snapshot that would compact it. The leader therefore rejects
+commands unless a majority has headroom. Only commands that add no state may use the margin, which is part
+of the reserve. If only the leader is full, it transfers leadership. A full follower accepts no entries
+while saving a snapshot, and none that do not fit, because they would block the write that compacts its log.
 """
 
 from __future__ import annotations
@@ -44,24 +44,27 @@ from casty.wire.messages import Peers
 logger = logger_of(__name__)
 
 COST: Final = 2
-"""A byte of the log takes two of the room, because the reserve grows with it."""
+"""Bytes of headroom consumed per byte of log. The reserve grows with the log, so each byte counts twice."""
 
 ENTRY_BYTES: Final = 64
-"""About what an entry takes on the disk besides its command."""
+"""Approximate disk overhead of a log entry, excluding its command."""
 
 SLOW_SECONDS: Final = 0.5
 SLOW_TICKS: Final = 15
-"""A write that takes so long is logged, and the status shows it for so many ticks."""
+"""A write that takes SLOW_SECONDS is logged. The status shows the slowest write of the last SLOW_TICKS."""
 
 COMPACTION_SECONDS: Final = 2.5
-"""So long after it began a compaction, a leader hands over only to a disk with more room than that can give."""
+"""Time allowed for a compaction to free space.
+
+Meanwhile, leadership is transferred only to a member with more headroom than the compaction could yield.
+"""
 
 SNAPSHOT_SECONDS: Final = 60.0
-"""While space is low, a short log is compacted this often, too: its commands may have deleted much."""
+"""Interval between snapshots while space is low. Even a short log may have deleted a lot of state."""
 
 
 class DiskQuota(MeshObserver):
-    """The room on the disks of all members, and the speed of this one."""
+    """Tracks free disk space on all voters, and rejects commands that would exhaust it."""
 
     def __init__(
         self,
@@ -73,7 +76,7 @@ class DiskQuota(MeshObserver):
         policy: LeaderPolicy,
     ) -> None:
         self.space: Space | None = None
-        """The latest measurement; None without a directory, or if it has failed."""
+        """The latest disk space measurement, or None if it failed or there is no data directory."""
         self._node = node
         self._mesh = mesh
         self._log_storage = log_storage
@@ -82,14 +85,14 @@ class DiskQuota(MeshObserver):
         self._policy = policy
         self._log = LimitedLogger(logger, node.log_limiter)
         self._spent = 0
-        """The room that all entries since the start have taken."""
+        """Total headroom consumed by log entries since startup, in bytes."""
         self._marks = deque([0, 0], maxlen=2)
-        """`_spent` at the last two ticks. A measurement may lack the entries since the first of them."""
+        """`_spent` at the last two ticks. A measurement may not yet reflect entries after the older one."""
         self._limits: dict[ServerId, float] = {}
         """The value of `_spent` at which each disk is full."""
         self._margins: dict[ServerId, int] = {}
         self._least = inf
-        """The lowest limit."""
+        """The smallest value in `_limits`, cached for the fast path."""
         self._slowest = deque([0.0], maxlen=SLOW_TICKS)
         self._is_measuring = False
         self._compacted_at = -inf
@@ -99,7 +102,8 @@ class DiskQuota(MeshObserver):
     # -------------------------------------------------------------------------------------------- measuring
 
     def _tick(self) -> None:
-        storage, writer = self._log_storage.storage, self._log_storage.writer
+        storage = self._log_storage.storage
+        writer = self._log_storage.writer
         self._report()
         self._marks.append(self._spent)
         if writer is None or not isinstance(storage, FileStorage):
@@ -107,7 +111,7 @@ class DiskQuota(MeshObserver):
         seconds = writer.take_slowest()
         self._slowest.append(seconds)
         if seconds >= SLOW_SECONDS:
-            text = f"the disk of {self._node.known_as} is slow: a write has taken {seconds:,.1f} s"
+            text = f"the disk of {self._node.known_as} is slow: a write took {seconds:,.1f} s"
             self._log.warning(text, key=("slow disk",))
         if not self._is_measuring:
             self._node.create_task(self._measure(storage, self._marks[0]), eager=True)
@@ -119,12 +123,15 @@ class DiskQuota(MeshObserver):
             self._health.report(int(self._headroom(self._node.server)), self.space.margin)
 
     async def _measure(self, storage: FileStorage, mark: int) -> None:
-        """A real disk may hang, so it is asked in a thread. If it fails, the next write reports that."""
-        self._is_measuring, space = True, None
-        with contextlib.suppress(OSError, RuntimeError):  # the second one: no thread can start
+        """Measure free space, in a thread in case the disk hangs. Errors are left for the next write."""
+        self._is_measuring = True
+        space = None
+        with contextlib.suppress(OSError, RuntimeError):  # RuntimeError: cannot start a thread
             space = storage.space() if platform.current().disk else await run_in_thread(storage.space)
         self._is_measuring = False
-        self.space = space = space if space is not None and space.total else None  # some tell no size
+        if space is not None and not space.total:  # some file systems do not report a size
+            space = None
+        self.space = space
         if space is None:
             self._set_limit(self._node.server, inf, 0)
         else:
@@ -150,33 +157,39 @@ class DiskQuota(MeshObserver):
 
     def _warn(self, space: Space) -> None:
         if space.room < space.warning:
-            level, state = (logging.ERROR, "full") if space.room < 0 else (logging.WARNING, "nearly full")
+            level = logging.WARNING
+            state = "nearly full"
+            if space.room < 0:
+                level = logging.ERROR
+                state = "full"
             sizes = f"{in_units(space.free)} are free, and its reserve is {in_units(space.reserve)}"
             self._log.log(level, f"the disk of {self._node.known_as} is {state}: {sizes}", key=("space", state))
 
     def status(self) -> dict[str, Any]:
-        """The keys "space" and "fsync" of a node's status."""
+        """Return the "space" and "fsync" fields of the node's status."""
         space = self.space
         writer = self._log_storage.writer
-        figures = None
+        usage = None
         if space is not None:
             states = {"is_low": space.room < space.warning, "is_full": space.room < 0}
-            figures = {**space._asdict(), "reserve": space.reserve, **states}
-        return {"space": figures, "fsync": None if writer is None else max(writer.slowest, *self._slowest)}
+            usage = {**space._asdict(), "reserve": space.reserve, **states}
+        return {"space": usage, "fsync": None if writer is None else max(writer.slowest, *self._slowest)}
 
     # ------------------------------------------------------------------------------------------- compacting
 
     @property
     def is_low(self) -> bool:
-        """Whether this disk has little room. Then no entries stay in the log behind a snapshot."""
+        """Whether disk space is low, in which case compaction retains no entries behind the snapshot."""
         return self.space is not None and self._headroom(self._node.server) < self.space.warning
 
     def _compact(self) -> None:
-        """Requests a snapshot if space is low, and if the snapshot probably fits and frees enough.
+        """Request a snapshot if space is low and it is likely to fit and to free enough space.
 
-        Now and then it also tries one that seems too large, because the state may have become smaller.
+        A snapshot that seems too large is still attempted periodically, because the state may have shrunk.
         """
-        space, snapshotter, now = self.space, self._snapshotter, self._node.loop.time()
+        space = self.space
+        snapshotter = self._snapshotter
+        now = self._node.loop.time()
         if space is None or self._node.options.snapshot_every is None:
             return
         if not self.is_low:
@@ -190,11 +203,12 @@ class DiskQuota(MeshObserver):
             snapshotter.request_if_possible()
 
     def accept_entries(self, request: AppendEntriesRequest) -> AppendEntriesRequest | None:
-        """The request with the first entries that this disk takes now; None if it takes none.
+        """Trim an AppendEntries request to the entries that fit on this disk, or return None if none do.
 
-        The leader sends the others again.
+        The leader resends the rest later.
         """
-        cost, me = COST * sum(map(size_of, request.entries)), self._node.server
+        cost = COST * sum(map(size_of, request.entries))
+        me = self._node.server
         if self._spent + cost > self._least and cost > self._headroom(me) and self.space is not None:
             self._compact()
             if not self._full_voters(COST * ENTRY_BYTES):
@@ -204,65 +218,71 @@ class DiskQuota(MeshObserver):
                 ]
                 if not costs:
                     return None
-                request, cost = request._replace(entries=request.entries[: len(costs)]), costs[-1]
+                request = request._replace(entries=request.entries[: len(costs)])
+                cost = costs[-1]
         self._spent += cost
         return request
 
     # --------------------------------------------------------------------------------------------- refusing
 
     def spend(self, size: int) -> None:
-        """Counts an entry of `size` bytes that this node proposes."""
+        """Charge a proposed entry of `size` bytes against the quota."""
         self._spent += COST * (size + ENTRY_BYTES)
 
     def _full_voters(self, cost: int, margin_share: float = 0.0) -> list[str]:
-        """The voters without that much room, if the other connected ones are no majority."""
-        voters, me = self._health.voters, self._node.server
+        """Return the voters with less than `cost` headroom, unless a connected majority has enough."""
+        voters = self._health.voters
+        me = self._node.server
         here = [voter for voter in voters if voter == me or self._mesh.routes.of(voter.node_id)]
         full: list[str] = [voter.node_id for voter in here if self._headroom(voter, margin_share) < cost]
         return full if len(here) - len(full) < majority(len(voters)) else []
 
     @property
     def refusing(self) -> str | None:
-        """Why a leader must refuse even the smallest command; None if it need not."""
+        """The reason that even the smallest command must be rejected, or None if there is space."""
         return _reason(self._full_voters(COST * ENTRY_BYTES))
 
     def has_space(self, size: int) -> bool:
-        """Whether all disks have room for `size` more bytes of entries. This is cheap."""
+        """Return whether every voter has space for `size` more bytes. Cheap enough for the hot path."""
         return self._spent + COST * (size + ENTRY_BYTES) <= self._least
 
     def fits(self, size: int) -> bool:
-        """Whether this disk can physically take `size` more bytes, and keeps half of its margin free."""
+        """Return whether `size` more bytes physically fit on this disk, leaving half the margin free."""
         space = self.space
         cost = COST * (size + ENTRY_BYTES)
         return space is None or self._headroom(self._node.server) + space.reserve - cost > space.margin // 2
 
     def refusal(self, size: int, margin_share: float = 0.0) -> NotExecutedError | None:
-        """Why this leader must not append `size` bytes, which may use that share of the margins; None if it
-        may.
+        """Return the error for appending `size` bytes, or None if there is enough disk space.
 
-        If only its own disk is full, it hands over or waits for its compaction. The error is no DiskFullError.
+        `margin_share` is the fraction of each disk's margin that the command may use. If only the leader's
+        disk is full, it transfers leadership or waits for compaction, and the error is a retryable
+        NotExecutedError rather than DiskFullError.
         """
         if self.has_space(size):
             return None
         cost = COST * (size + ENTRY_BYTES)
-        if reason := _reason(self._full_voters(cost, margin_share)):
+        reason = _reason(self._full_voters(cost, margin_share))
+        if reason:
             return DiskFullError(reason)
-        if (space := self.space) is None or cost <= self._headroom(self._node.server, margin_share):
+        space = self.space
+        if space is None or cost <= self._headroom(self._node.server, margin_share):
             return None
         measured = space.room + int(margin_share * space.margin)
         if cost <= measured or self._node.loop.time() < self._compacted_at + COMPACTION_SECONDS:
-            cost = max(cost, measured + COST * space.log)  # an equal disk would soon hand back
+            cost = max(cost, measured + COST * space.log)  # avoid flapping between equally full disks
         successor = self._policy.successor(lambda server: self._headroom(server, margin_share) >= cost)
         if successor is not None:
             self._policy.transfer(successor, "its own disk is full")
         return NotExecutedError(f"the disk of the leader, {self._node.known_as}, is full")
 
     def admit(self, size: int) -> None:
-        """Raises the error of `refusal`, and counts it."""
-        if (error := self.refusal(size)) is not None:
+        """Raise DiskFullError or NotExecutedError if there is no space for a command of `size` bytes."""
+        error = self.refusal(size)
+        if error is not None:
             self._node.refused["disk_full"] += isinstance(error, DiskFullError)
             raise error
 
 
 def _reason(full: list[str]) -> str | None:
-    return f"too little disk space is left on {', '.join(full)}" if full else None
+    return f"disk space is too low on {', '.join(full)}" if full else None

@@ -1,8 +1,8 @@
-"""`Health`: what members tell each other once a second, and what follows from it (spec PEER-21).
+"""The health reports that members exchange once a second (spec PEER-21).
 
-They tell their clocks, the room on their disks, the limit of their stores, and whether they are impaired. A
-member is impaired if it lacks the callback for its next entry or snapshot. It then takes no users' values
-(spec REQUEST-8).
+A report contains the member's clock, free disk space and store size limit, and whether it is blocked. A
+member is blocked (`impaired` on the wire) when it lacks the callback needed for its next entry or snapshot.
+It then accepts no user commands (spec REQUEST-8).
 """
 
 from __future__ import annotations
@@ -27,13 +27,14 @@ logger = logger_of(__name__)
 
 SKEW_SECONDS: Final = 2.0
 WARN_TICKS: Final = 3
-"""A node warns if its clock is so far off for so many ticks. One late message looks like a wrong clock."""
+"""Number of consecutive ticks before a problem is logged. One delayed report looks like clock skew."""
 
 
 def majority_time(clocks: Sequence[float], voters: int, silent: int) -> float | None:
-    """The time that a majority of the voters' clocks has reached: the median, or the lower of two.
+    """Return the latest time that a majority of the voters' clocks have reached (the lower median).
 
-    `silent` voters are connected, but tell no clock. Returns None if no majority is connected.
+    `silent` is the number of connected voters that report no clock. Returns None without a connected
+    majority.
     """
     majority = voters // 2 + 1
     if not clocks or len(clocks) + silent < majority:
@@ -42,7 +43,7 @@ def majority_time(clocks: Sequence[float], voters: int, silent: int) -> float | 
 
 
 class Condition(NamedTuple):
-    """What speaks against a member as the leader, the gravest first. So a lower condition is a better one."""
+    """The problems that make a member a poor leader, most serious first. Healthier members sort lower."""
 
     is_full: bool = False
     is_blocked: bool = False
@@ -50,23 +51,23 @@ class Condition(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What a member has last told."""
+    """The latest health report received from a member."""
 
     offset: float
-    """Its wall clock minus this node's uptime, in seconds."""
+    """The member's wall clock minus this node's monotonic clock, in seconds."""
     condition: Condition = Condition()
 
 
 class Health(MeshObserver):
-    """The clocks of the connected members, and the condition of this one."""
+    """Sends this member's health reports, and tracks the clocks and health of its peers."""
 
     def __init__(self, node: Node, mesh: Mesh, loop: RaftLoop, applier: Applier) -> None:
         self.stuck_seconds = 0.0
-        """For about so long, committed entries have waited and none was applied."""
+        """Approximately how long committed entries have been waiting without any being applied."""
         self.ticks = 0
-        """How many ticks Raft has run."""
+        """Number of ticks since Raft started."""
         self.is_ready = True
-        """False while this member does not know that its code can read the store."""
+        """False until the compatibility check confirms that this version can read the stored data."""
         self._code: int | None = None
         self._space: tuple[int | None, int | None] | None = None
         """The arguments of the last `report`."""
@@ -79,21 +80,21 @@ class Health(MeshObserver):
         self._log = LimitedLogger(logger, node.log_limiter)
         self._platform = platform.current()
         self._reports: dict[ServerId, Report | None] = {}
-        """Of each connected member; None if it tells nothing."""
+        """The latest report of each connected member, or None for a member that sends none."""
         self._skewed_ticks = self._blocked_ticks = 0
         mesh.subscribe(self)
         node.on_tick(self._tick)
 
     @property
     def blocked_reason(self) -> str | None:
-        """Why this member cannot apply the log; None if it can.
+        """The reason this member cannot apply the log, or None if it can.
 
-        A member without any state only keeps the log, as the user wants it.
+        A member with no state machine at all stores the log by design, and does not count as blocked.
         """
         return self._applier.missing if self._applier.is_active else None
 
     def record_check(self, code: int | None, *, is_ready: bool) -> None:
-        """The others learn a change at once, because they choose the leader by it."""
+        """Record the compatibility check's result. A change is sent at once, as it affects who leads."""
         is_changed = is_ready != self.is_ready
         self.is_ready = is_ready
         self._code = code
@@ -101,24 +102,28 @@ class Health(MeshObserver):
             self.report(*self._space)
 
     def _tick(self) -> None:
-        if (raft := self._loop.raft) is None:
+        raft = self._loop.raft
+        if raft is None:
             return
         self.ticks += 1
         self._watch_applier(raft.commit_index)
         self._warn()
 
     def _watch_applier(self, commit_index: Index) -> None:
-        """Counts `stuck_seconds`. A large snapshot takes long to restore, so that does not count."""
+        """Update `stuck_seconds`, ignoring snapshot restores, which can legitimately be slow."""
         applied = self._applier.last_applied
         waits = applied < commit_index and not self._applier.unrestored
         is_stuck = waits and applied == self._applied_at_tick
-        self.stuck_seconds = self.stuck_seconds + TICK_SECONDS if is_stuck else 0.0
+        if is_stuck:
+            self.stuck_seconds += TICK_SECONDS
+        else:
+            self.stuck_seconds = 0.0
         self._applied_at_tick = applied if waits else None
 
     # ------------------------------------------------------------------------------------------ the reports
 
     def report(self, room: int | None, margin: int | None) -> None:
-        """Sends a report to the other members. `room` and `margin` are those of `Space`, if there is a disk."""
+        """Send a health report to all members, with the disk's headroom and margin in bytes, if known."""
         if self._loop.raft is None:
             return
         self._is_full = room is not None and room <= 0
@@ -153,7 +158,8 @@ class Health(MeshObserver):
             self._reports[server] = Report(self._offset(message.clock), condition)
 
     def connection_ended(self, connection: Connection) -> None:
-        server, others = connection.server, self._mesh.routes.of(connection.node_id)
+        server = connection.server
+        others = self._mesh.routes.of(connection.node_id)
         if server is not None and not any(other.server == server for other in others):
             self._reports.pop(server, None)
 
@@ -163,22 +169,26 @@ class Health(MeshObserver):
     @property
     def voters(self) -> tuple[ServerId, ...]:
         raft = self._loop.raft
-        return raft.configuration.voters if raft is not None and raft.configuration is not None else ()
+        if raft is None or raft.configuration is None:
+            return ()
+        return raft.configuration.voters
 
     # --------------------------------------------------------------------------------------------- the time
 
     def agreed_time(self) -> float | None:
-        """The seconds since 1970 by a majority of the voters' clocks; None if no majority is connected."""
+        """Return the Unix time according to a majority of voters, or None if no majority is connected."""
         uptime = self._platform.uptime()
         voters = self.voters
         me = self._node.server
         reports = self._reports
-        clocks, silent = [self._platform.time()] if me in voters else [], 0
+        clocks = [self._platform.time()] if me in voters else []
+        silent = 0
         for voter in voters:
-            if (report := reports.get(voter)) is not None:
+            report = reports.get(voter)
+            if report is not None:
                 clocks.append(uptime + report.offset)
-            else:
-                silent += voter in reports
+            elif voter in reports:
+                silent += 1
         return majority_time(clocks, len(voters), silent)
 
     @property
@@ -188,7 +198,8 @@ class Health(MeshObserver):
         return 0.0 if agreed is None else self._platform.time() - agreed
 
     def _warn(self) -> None:
-        skew, me = self.skew, self._node.known_as
+        skew = self.skew
+        me = self._node.known_as
         self._skewed_ticks = self._skewed_ticks + 1 if abs(skew) > SKEW_SECONDS else 0
         self._blocked_ticks = self._blocked_ticks + 1 if self.blocked_reason else 0
         if self._skewed_ticks >= WARN_TICKS:
@@ -198,14 +209,14 @@ class Health(MeshObserver):
             )
         if self._blocked_ticks >= WARN_TICKS:
             self._log.error(
-                f"{me} applies nothing more: {self.blocked_reason}", key=("impaired",), on_change=True
+                f"{me} cannot apply the log: {self.blocked_reason}", key=("impaired",), on_change=True
             )
 
     # --------------------------------------------------------------------------------------- the conditions
 
     @property
     def condition(self) -> Condition:
-        """That of this member."""
+        """This member's own fitness to lead."""
         return Condition(self._is_full, bool(self.blocked_reason), not self.is_ready)
 
     @property
@@ -214,11 +225,11 @@ class Health(MeshObserver):
         return self._reports.keys()
 
     def condition_of(self, server: ServerId) -> Condition:
-        """What that member has last told; the best one if it tells nothing."""
+        """Return a member's last reported condition, assuming it is healthy if it has sent no report."""
         report = self._reports.get(server)
         return Condition() if report is None else report.condition
 
 
 def wall_clock() -> Millis:
-    """This node's clock, as it tells it to others."""
+    """Return the Unix time in milliseconds, as advertised to peers."""
     return Millis(max(0, int(platform.current().time() * 1000)))

@@ -58,12 +58,12 @@ class ClusterIdentity(MeshObserver):
 
     @property
     def cluster_id(self) -> ClusterId | None:
-        """None until this node has entries or a snapshot."""
+        """The cluster id in this node's log, or None until it has entries or a snapshot."""
         return self.configuration.cluster_id if self.configuration is not None else None
 
     @property
     def bound_cluster_id(self) -> ClusterId | None:
-        """The cluster that gets this node's commands: that of its log, else the one that it is a client of."""
+        """The cluster that this node sends commands to: its own, or the one it uses as a non-member."""
         return self.cluster_id or self.binding.cluster_id
 
     @property
@@ -73,8 +73,7 @@ class ClusterIdentity(MeshObserver):
 
     @property
     def gets_log(self) -> bool:
-        """Whether the cluster replicates its log to this node, as far as it knows. It does not before the node
-        is added, and after it was removed."""
+        """Whether this node is in the cluster's configuration, and therefore receives the log."""
         return self.configuration is not None and self._node.server in self.configuration.servers
 
     @property
@@ -87,36 +86,38 @@ class ClusterIdentity(MeshObserver):
     def leader_id(self) -> NodeId | None:
         """The leader's node id, as far as this node knows.
 
-        A node that does not get the log hears of it from others. They may report a leader that has just died,
-        so it must be one that can be asked now.
+        A node outside the configuration learns the leader from its peers. Their information may be stale,
+        so it is trusted only while that leader is connected.
         """
         if self.gets_log or self._reported_leader is None:
             return self.followed
-        routes, home = self._mesh.routes, self.bound_cluster_id
+        routes = self._mesh.routes
         connection = routes.to(self._reported_leader, "actor")
         if connection is None or connection.server is None or connection.role < MEMBER:
             return None
-        if (connection.cluster_id or routes.clusters().get(connection.server)) != home:
+        if (connection.cluster_id or routes.clusters().get(connection.server)) != self.bound_cluster_id:
             return None
         is_unsure = self.cluster_id is None and not self.binding.is_confirmed
-        return None if is_unsure and self._mesh.address_book.is_reaching_seeds else self._reported_leader
+        if is_unsure and self._mesh.address_book.is_reaching_seeds:
+            return None
+        return self._reported_leader
 
     def on_leader(self, observer: Callable[[], None]) -> None:
-        """Calls the function when this node knows another leader, or none."""
+        """Register a function to be called when the leader changes or is lost."""
         self._leader_observers.append(observer)
 
     def notify_leader_observers(self) -> None:
-        """Tells light clients and local observers that the leader has changed."""
+        """Notify clients and local observers that the leader has changed."""
         self._mesh.clients.announce()
         for observer in self._leader_observers:
             observer()
 
     def end(self) -> None:
-        """Forgets the leader, because Raft has ended on this node."""
+        """Forget the leader once Raft has stopped on this node."""
         self._reported_leader = None
 
     def complete(self, hello: Hello) -> Hello:
-        """This node's hello, with the optional fields about its cluster and its clock."""
+        """Fill in the optional cluster and clock fields of this node's handshake message."""
         if not hello.member:
             return hello._replace(client_of=self.bound_cluster_id)
         ancestors = self.configuration.ancestors if self.configuration is not None else b""
@@ -136,16 +137,15 @@ class ClusterIdentity(MeshObserver):
 
     @property
     def readable_commands(self) -> bytes | None:
-        """The commands that this node can read; None if it takes no part in Raft (spec PEER-16)."""
+        """This node's encoded schema, or None on a non-member node (spec PEER-16)."""
         return self._schemas.readable_commands
 
     def stale_data_reason(self, hello: Hello) -> str | None:
-        """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
+        """Return the evidence that a peer's data directory is stale, or None (spec HELLO-11)."""
         return self._stale_data.stale_data_reason(hello)
 
     def is_preferred(self, hello: Hello, incumbent: Connection) -> bool:
-        """Whether the cluster needs the sender more than a connected process with its node id (spec
-        HELLO-12)."""
+        """Return whether a new peer should replace a connected one with the same id (spec HELLO-12)."""
         raft = self._loop.raft
         if raft is None or incumbent.server is None or not hello.member:
             return False
@@ -156,22 +156,24 @@ class ClusterIdentity(MeshObserver):
         return raft.need_for(server, hello.cluster_id) > raft.need_for(incumbent.server, announced)
 
     def check_cluster(self, connection: Connection, hello: Hello) -> None:
-        """Raises ProtocolError if this node is a client of another cluster than the sender (spec CLIENT-1).
+        """Raise ProtocolError if this is a non-member node and the peer has another cluster (spec
+        CLIENT-1).
 
-        A member without a log refuses no cluster, because any may add it. But it sends commands only to one.
+        A member with an empty log accepts peers from any cluster, since any of them might add it, but sends
+        commands to only one.
         """
-        before, dial, seeds = self.bound_cluster_id, connection.dial, self._mesh.address_book.seeds
-        theirs, is_client = (
-            hello.cluster_id if hello.member else hello.client_of,
-            not self._node.identity.member,
-        )
+        before = self.bound_cluster_id
+        dial = connection.dial
+        seeds = self._mesh.address_book.seeds
+        theirs = hello.cluster_id if hello.member else hello.client_of
+        is_client = not self._node.identity.member
         is_stranger = dial is None and not connection.is_open and hello.address not in map(str, seeds)
         if is_client and before is None and theirs is not None and seeds and is_stranger:
-            text = f"node {hello.node_id} has a cluster, and its peer waits for that of its own seeds"
+            text = f"node {hello.node_id} is in a cluster, but its peer must first reach its own seeds"
             raise ProtocolError("CLUSTER_MISMATCH", "CLIENT-1", text)
         if self.cluster_id is None and hello.member and theirs is not None:
             seed = dial.address if dial is not None and dial.address in seeds else None
-            # A member also dials back the strangers that a client refuses.
+            # Members also dial back unknown peers, so for them only a dial to a seed counts.
             is_dialed = (dial if is_client else seed) is not None
             self.binding.meet(hello, seed, is_dialed=is_dialed, has_leader=self.leader_id is not None)
             if self.bound_cluster_id != before:
@@ -180,23 +182,24 @@ class ClusterIdentity(MeshObserver):
             raise error
 
     def _switch_cluster(self, before: ClusterId | None, via: Connection) -> None:
-        """Leaves the nodes of all other clusters, and tells the other clients."""
-        home, self._reported_leader = self.bound_cluster_id, None
-        assert home is not None, "this node has met a member"
+        """Handle binding to a new cluster: disconnect from other clusters and notify non-member peers."""
+        self._reported_leader = None
+        bound = self.bound_cluster_id
+        assert bound is not None, "this node has met a member"
         if before is not None:
-            text = "%s follows the cluster %s at %s, which replaces %s. Its open commands are uncertain"
+            text = "%s follows the cluster %s at %s, which replaces %s. In-flight outcomes are unknown"
             fields = {"peer": via.peer}
-            logger.warning(text, self._node.known_as, home.hex(), via.location, before.hex(), extra=fields)
+            logger.warning(text, self._node.known_as, bound.hex(), via.location, before.hex(), extra=fields)
         if self._node.identity.member:
             return
         if before is not None:
             self._mesh.address_book.forget_peers()
-        frame = self._node.wire.encode(Peers(self._node.identity.node_id, (), client_of=home))
+        frame = self._node.wire.encode(Peers(self._node.identity.node_id, (), client_of=bound))
         for connection in self._mesh.routes.all():
             hello = connection.hello
             if connection is via or not connection.is_open or hello is None:
                 continue
-            if (connection.cluster_id if hello.member else hello.client_of) not in (None, home):
+            if (connection.cluster_id if hello.member else hello.client_of) not in (None, bound):
                 connection.retire()
             elif not hello.member:
                 connection.send(frame)
@@ -224,26 +227,27 @@ class ClusterIdentity(MeshObserver):
             self._record_leader(connection.node_id, message.leader)
 
     def _record_leader(self, sender: NodeId, leader: NodeId | None) -> None:
-        """Notes the leader that a member names. If it names none, it does not lead itself."""
+        """Record the leader reported by a peer. None only proves that the sender is not the leader."""
         if leader != self._reported_leader and (leader is not None or sender == self._reported_leader):
             self._reported_leader = leader
             if not self.gets_log:
                 self.notify_leader_observers()
 
     def _tick(self) -> None:
-        if (configuration := self.configuration) is not None:
+        configuration = self.configuration
+        if configuration is not None:
             self._mesh.keep(configuration.servers)
         self._close_other_clusters()
         self._discover()
 
     def _discover(self) -> None:
-        """Tells the core which servers are connected (spec FORM-4)."""
+        """Report the connected servers to the Raft core (spec FORM-4)."""
         if self._node.identity.member:
             others = self._mesh.address_book.discovered(self._node.loop.time())
             self._loop.post(Discovered(others | {self._node.server}, self._mesh.routes.clusters()))
 
     def _close_other_clusters(self) -> None:
-        """Closes the connections with nodes that have joined another cluster (spec MEMBERS-15)."""
+        """Close connections to nodes that have joined another cluster (spec MEMBERS-15)."""
         clusters = self._mesh.routes.clusters()  # an id that came on one connection counts for all
         for connection in self._mesh.routes.all():
             theirs = clusters.get(connection.server) if connection.server is not None else None

@@ -1,8 +1,8 @@
-"""`LeaderPolicy` decides which member should lead, and hands over to it (spec REQUEST-11).
+"""Decides when the leader should transfer leadership, and to whom (spec REQUEST-11).
 
-Raft elects any member with a complete log. But that one may have a full disk, lack the apply callback, or have
-code that cannot run what is sent. All members rank each other in the same way, and a leader hands over only
-upwards. So no two reasons can send the leadership back and forth.
+Raft can elect any member with an up-to-date log, even one that has a full disk, lacks the apply callback,
+or runs an application version that cannot handle the incoming messages. All members use the same ranking,
+and leadership moves only to a better member, so it cannot flap between two of them.
 """
 
 from __future__ import annotations
@@ -24,19 +24,23 @@ logger = logger_of(__name__)
 
 SILENT_SECONDS: Final = 1.0
 LAG_MAX: Final = 1000
-"""A voter is current if it has answered within this time or two heartbeats, and lacks at most so many committed
-entries."""
+"""Maximum number of committed entries by which a successor may lag.
+
+It must also have responded within SILENT_SECONDS or two heartbeats, whichever is longer.
+"""
 
 MEMORY_TICKS: Final = 60
-"""For so long, messages count for the choice, and hand-overs for the rate limit."""
+"""Length of the sliding window for message statistics and for rate-limiting leadership transfers."""
 
 UNREADY_TICKS: Final = 2
-"""The check of a new member begins with the first commit of the term, and that of a small store ends at once.
-So a leader hands over only if it is unready at so many ticks after that commit."""
+"""Number of ticks that a leader may stay unready after its first commit before it transfers leadership.
+
+That commit starts a new member's compatibility check, which finishes almost at once on a small store.
+"""
 
 
 class LeaderPolicy:
-    """Ranks the voters by their condition, by the recent messages that they can run, and by their logs."""
+    """Ranks voters by health, then by the recent messages they can handle, then by replication progress."""
 
     def __init__(self, node: Node, loop: RaftLoop, health: Health, compatibility: MemberSchemas) -> None:
         self._node = node
@@ -44,16 +48,17 @@ class LeaderPolicy:
         self._health = health
         self._compatibility = compatibility
         self._gains = deque([Counter[int]()], maxlen=MEMORY_TICKS)
-        """For each tick, by the checksum of other code: how many more messages it could have run than this."""
+        """Per tick and version fingerprint, how many more messages that version could handle than ours."""
         self._transfer_times: deque[float] = deque()
-        """When this member began its recent ones."""
+        """The start times of this member's recent leadership transfers."""
         self._transfer: asyncio.Future[Outcome] | None = None
         self._unready_ticks = 0
         node.on_tick(self._tick)
 
     def _tick(self) -> None:
         self._gains.append(Counter())
-        health, mine = self._health, self._health.condition
+        health = self._health
+        mine = health.condition
         raft = self._loop.raft
         has_committed = raft is not None and raft.log.term_at(raft.commit_index) == raft.term
         self._unready_ticks = self._unready_ticks + 1 if mine.is_unready and has_committed else 0
@@ -67,8 +72,10 @@ class LeaderPolicy:
             self.transfer(successor, health.blocked_reason or "it is not ready")
 
     def count(self, code: int, messages: int) -> None:
-        """Notes messages that the code with this checksum can run, and this code cannot; negative for the
-        reverse."""
+        """Count messages that only the version with fingerprint `code` can handle.
+
+        A negative number counts messages that this version can handle but that one cannot.
+        """
         self._gains[-1][code] += messages
 
     def _gain(self, server: ServerId) -> int:
@@ -76,8 +83,11 @@ class LeaderPolicy:
         return sum(gains[code] for gains in self._gains)
 
     def successor_for_message(self, codes: Collection[int]) -> NodeId | None:
-        """A `successor` for a message that only these codes can run, and that is not counted yet. With it, the
-        successor can run more of the recent messages than this member. Its condition is no worse."""
+        """Choose a new leader for a message that only the versions in `codes` can handle, or return None.
+
+        Call this before counting the message. The successor must be at least as healthy as this member and,
+        including this message, able to handle more of the recent traffic.
+        """
 
         def is_wanted(server: ServerId) -> bool:
             is_able = self._compatibility.checksum_of(server) in codes and self._gain(server) >= 0
@@ -86,18 +96,19 @@ class LeaderPolicy:
         return self.successor(is_wanted)
 
     def successor(self, is_wanted: Callable[[ServerId], bool]) -> NodeId | None:
-        """The best of the wanted voters; None if there is none, or if this member must not hand over now."""
+        """Return the best voter that satisfies `is_wanted`, or None if no transfer is possible now."""
         if self.is_transferring or self._is_limited():
             return None
         return next((server.node_id for server in self._ranking() if is_wanted(server)), None)
 
     def best(self) -> NodeId | None:
-        """The best other voter, for a leader that ends or is asked to hand over; None if none is current."""
+        """Return the best up-to-date voter for a shutdown or a manual leadership transfer, or None."""
         return next((server.node_id for server in self._ranking()), None)
 
     def _ranking(self) -> list[ServerId]:
-        """The other voters that are current, the best first. Empty unless this member leads."""
-        if (raft := self._loop.raft) is None:
+        """Return the other up-to-date voters, best first. The list is empty on a follower."""
+        raft = self._loop.raft
+        if raft is None:
             return []
         silent_max = 1000 * max(SILENT_SECONDS, 2 * self._node.options.heartbeat_interval)
         health = self._health
@@ -110,20 +121,24 @@ class LeaderPolicy:
         return sorted(ranks, key=ranks.__getitem__)
 
     def _is_limited(self) -> bool:
-        """Each hand-over stops all writes for a moment. So the pause doubles with each recent one."""
-        now, recent = self._node.loop.time(), self._transfer_times
+        """Return whether it is too soon for another transfer.
+
+        Each transfer briefly stalls all writes, so they back off exponentially.
+        """
+        now = self._node.loop.time()
+        recent = self._transfer_times
         while recent and recent[0] <= now - MEMORY_TICKS:
             recent.popleft()
         return bool(recent) and now < recent[-1] + 2 ** len(recent)
 
     @property
     def is_transferring(self) -> bool:
-        """Whether a transfer of `transfer` is under way."""
+        """Whether a leadership transfer started by this policy is in progress."""
         return self._transfer is not None and not self._transfer.done()
 
     def transfer(self, successor: NodeId, why: str) -> None:
-        """Lets a voter lead that `successor` has just returned."""
-        logger.info("%s lets %s lead: %s", self._node.known_as, successor, why)
+        """Start transferring leadership to a voter chosen by `successor`."""
+        logger.info("%s is transferring leadership to %s: %s", self._node.known_as, successor, why)
         self._transfer_times.append(self._node.loop.time())
         self._transfer = self._node.loop.create_future()
         self._loop.post(TransferRequested(self._transfer, successor))

@@ -1,4 +1,4 @@
-"""`LeaderProbe`: tells a crashed leader from a broken connection, for fast failover (spec ELECT-1).
+"""Distinguishes a crashed leader from a broken connection, for fast failover (spec ELECT-1).
 
 When a process dies, its kernel closes its connections and refuses new ones. A firewall or proxy can also close
 connections, but then a new one succeeds. A hung or unreachable machine does neither, and is left to the

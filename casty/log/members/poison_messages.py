@@ -1,11 +1,11 @@
-"""`PoisonDetector` finds a message that ends the process, and sets it aside (ACTOR-86, spec REPLICA-17).
+"""Detects and quarantines poison messages, which crash the process (ACTOR-86, spec REPLICA-17).
 
-How it works. While a message runs, its id is in a memory-mapped file, which outlives the process. At the next
-start, the member tells that id to the others. The message is then a suspect on each of them, until it has run
-there to its end. If a suspect ends a process, it is set aside.
+While a message runs, its id is kept in a crash marker: a memory-mapped file that outlives the process.
+After a restart, the member advertises that id. Each member then treats the message as a suspect until it
+has seen it complete. A suspect that causes another crash is quarantined.
 
-What must never happen: `kill -9` sets a message aside that is only frequent. So two crashes count only if the
-member of the second has known of the first, and has not seen the message end since.
+An unrelated `kill -9` must not quarantine a message merely because it runs often. A second crash therefore
+counts only if that member knew of the first one and had not seen the message complete since.
 """
 
 from __future__ import annotations
@@ -29,33 +29,36 @@ logger = logger_of(__name__)
 FILE: Final = "running"
 
 CRASH_SECONDS: Final = 600
-"""A crash counts so long. A deploy may have corrected the code by then."""
+"""How long a crash is remembered. After that, a deployment may have fixed the bug."""
 
 SUSPECT_SECONDS: Final = 60
-"""A message that ends processes comes again at once. A later end is another accident."""
+"""How long a message stays a suspect. A poison message is retried promptly, so a later crash is unrelated."""
 
 CRASHES_MAX: Final = 32
-"""A member keeps so many of its own."""
+"""Maximum number of its own crashes that a member remembers."""
 
 _CRASH: Final = struct.Struct(">QQ")
-"""The id of the message, and the time of the next start in seconds since 1970."""
+"""A crash record: the message id and the Unix time of the restart, in seconds."""
 
 _MARKER_BYTES: Final = 8
 _WAS_SUSPECT: Final = 1
-"""The lowest bit of an id in the file or in a hello."""
+"""Flag bit in a crash marker, set if the message was already a suspect when it started."""
 
 
 _NAME_BITS: Final = 0xFFFF_FFFE
 
 
 def id_of(name: str, address: str, identity: bytes) -> int:
-    """`identity` is the cause of a stored message. Of a request it is the message, which a client may
-    repeat."""
+    """Return the 64-bit id that identifies a message across crashes. Its low half hashes the actor type.
+
+    `identity` is the causation id of a stored message, or the payload of a request, since a client may
+    resend it.
+    """
     return crc32(identity, crc32(address.encode())) << 32 | crc32(name.encode()) & _NAME_BITS
 
 
 class PoisonDetector(MeshObserver):
-    """The recent crashes of this member, and of those that it has met."""
+    """Tracks recent crashes of this member and its peers to identify poison messages."""
 
     def __init__(self, node: Node, mesh: Mesh) -> None:
         self._node = node
@@ -64,23 +67,23 @@ class PoisonDetector(MeshObserver):
         self._own: list[tuple[int, int]] = []
         self._suspects: dict[int, int] = {}
         self._quarantined: dict[int, int] = {}
-        """Both have the time of the crash for each id."""
+        """Like `_suspects`, maps each message id to the time of its crash."""
         self._all: set[tuple[int, int]] = set()
         mesh.subscribe(self)
         node.on_tick(self._forget_old)
 
     def open(self, directory: Path) -> None:
-        """Reads what the last process has left. The node holds the lock of the directory."""
+        """Load the crash marker and history left by the previous process. The directory must be locked."""
         try:
             data = (self._platform.disk or Disk()).map(
                 directory / FILE, _MARKER_BYTES + CRASHES_MAX * _CRASH.size
             )
         except OSError as error:
-            logger.warning("%s will not know a message that ends its process: %s", self._node.known_as, error)
+            logger.warning("%s cannot detect poison messages: %s", self._node.known_as, error)
             return
         self._marker = data[:_MARKER_BYTES].cast("Q")
         if self._marker[0]:
-            text = "the last process of %s has ended while the message %016x of a replicated actor ran"
+            text = "the previous process of %s died while a replicated actor was handling message %016x"
             logger.warning(text, self._node.known_as, self._marker[0] & ~_WAS_SUSPECT)
             latest = _CRASH.pack(self._marker[0], max(0, int(self._platform.time())))
             data[_MARKER_BYTES:] = latest + bytes(data[_MARKER_BYTES : -_CRASH.size])
@@ -89,13 +92,14 @@ class PoisonDetector(MeshObserver):
         self._learn(self.recent())
 
     def recent(self) -> bytes:
-        """This member's crashes, for its hello."""
+        """Return this member's recent crashes, encoded for the handshake."""
         return b"".join(
             _CRASH.pack(marker, time) for marker, time in self._own if marker and self._counts(time)
         )
 
     def peer_up(self, connection: Connection) -> None:
-        if (hello := connection.hello) is not None and hello.member:
+        hello = connection.hello
+        if hello is not None and hello.member:
             with contextlib.suppress(struct.error):
                 self._learn(hello.crashes[: CRASHES_MAX * _CRASH.size])
 
@@ -122,19 +126,18 @@ class PoisonDetector(MeshObserver):
         return bool(self._all)
 
     def delay(self, message_id: int, *, is_committed: bool) -> str | None:
-        """Why a stored message must wait because of other messages for actors of its name; None if it may
-        run."""
+        """Return why a stored message must wait after crashes in its actor type, or None if it may run."""
         name = message_id & _NAME_BITS
         if message_id in self._quarantined:
             return None
         if sum(each & _NAME_BITS == name for each in self._quarantined) > 1:
-            return f"several messages for actors of this name have ended processes within {CRASH_SECONDS} s"
+            return f"several messages for this actor type have crashed the process within {CRASH_SECONDS} s"
         if not is_committed and any(each & _NAME_BITS == name for each, _ in self._all):
-            return "it waits for its commit, so that it has the same id after a crash"
+            return "the message must commit first, so that it keeps its id after a crash"
         return None
 
     def enter(self, message_id: int) -> bool:
-        """Notes that the message runs until `leave`. Returns False instead if it is set aside."""
+        """Set the crash marker until `leave` is called, or return False if the message is quarantined."""
         if message_id in self._quarantined:
             return False
         self._marker[0] = (

@@ -32,12 +32,12 @@ class SchemaGossip(MeshObserver):
 
     @property
     def readable_commands(self) -> bytes | None:
-        """The commands that this node can read; None if it takes no part in Raft (spec PEER-16)."""
+        """This node's encoded schema, or None on a non-member node (spec PEER-16)."""
         is_member = self._log_storage.storage is not None and self._node.identity.member
         return self._compatibility.readable if is_member else None
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        """Notes the commands that a member can read. Its first PEER_LIST may name none (spec PEER-16)."""
+        """Record the schema that a member advertises. Its first PEER_LIST may have none (spec PEER-16)."""
         if connection.server is None or connection.hello is None or not connection.hello.member:
             return
         commands = message.commands
@@ -48,7 +48,7 @@ class SchemaGossip(MeshObserver):
 
 
 def _schema_in(commands: bytes, sender: NodeId) -> Schema:
-    """Raises ProtocolError if the schema is invalid, or that of a member whose log has other commands."""
+    """Decode a peer's schema, raising ProtocolError if it is invalid or from an incompatible release."""
     try:
         schema = Schema.decode(commands)
     except ValueError as error:

@@ -1,7 +1,7 @@
-"""`MemberSchemas` decides which commands may enter the log: those that every member can read (spec REQUEST-6).
+"""Ensures that only commands that every member can decode enter the log (spec REQUEST-6).
 
-Each member tells the others its schema. While a member is away, its last schema counts. A member that was never
-heard of counts as one like this node, because the cluster must work without it.
+Each member advertises its schema, and the last one seen stays in effect while it is offline. A member that
+has never connected is assumed to match this node, because the cluster must be able to work without it.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ from casty.wire.member_schema import CALLBACK, STORE, Schema, Shape, first_unrea
 
 
 class MemberSchemas:
-    """The schemas of the members. Almost always they are all alike, and then no command is looked at.
+    """The schemas of all members. Commands are inspected only while these differ, as in a rolling upgrade.
 
     `describe` returns the schema of this node.
     """
 
     def __init__(self, describe: Callable[[], Schema]) -> None:
         self.members: dict[NodeId, Schema | None] = {}
-        """The schemas of the other servers in the configuration; None for one that tells none."""
+        """The schema of each other member, or None for a member that advertises none."""
         self.batch_refusal = ""
-        """Why no batch may be appended; empty if one may."""
+        """The reason that batches cannot be appended, or an empty string if they can."""
         self.may_differ = False
-        """False only if `other_versions` is empty. It is cheap enough for each message."""
+        """A cheap per-message check: if False, `other_versions` is known to be empty."""
         self._describe = describe
         self._here: Schema | None = None
         self._encoded: bytes | None = None
         self._schemas: dict[ServerId, Schema | None] = {}
         """The last schema of each other server."""
         self._checksums: dict[ServerId, int] = {}
-        """Of the bytes that each one has sent. Another implementation may encode an equal schema otherwise."""
+        """Checksum of each schema as received. Other implementations may encode equal schemas differently."""
         self._configuration: Configuration | None = None
         self._other_types: dict[NodeId, Mapping[str, Shape]] | None = None
-        """The types of the members that have other ones than this node; None if that must be found out."""
+        """The types of the members that differ from this node, or None if they must be recomputed."""
 
     @property
     def here(self) -> Schema:
@@ -47,34 +47,34 @@ class MemberSchemas:
 
     @property
     def readable(self) -> bytes:
-        """The schema of this node as the others get it (spec PEER-16)."""
+        """This node's schema, encoded for its peers (spec PEER-16)."""
         if self._encoded is None:
             self._encoded = self.here.encode()
         return self._encoded
 
     def checksum(self) -> int:
-        """The CRC-32 of `readable`."""
+        """Return the CRC-32 of this node's encoded schema, which fingerprints the application version."""
         return crc32(self.readable)
 
     def renew(self) -> None:
-        """Notes that the schema of this node has changed."""
+        """Invalidate cached values after this node's schema has changed."""
         self._here = self._encoded = self._other_types = None
         self.may_differ = True
 
     def learn(self, server: ServerId, schema: Schema | None, checksum: int) -> None:
-        """Notes the schema of another server; None if it sends none."""
+        """Record a peer's schema, which is None if it advertises none."""
         self._schemas[server] = schema
         self._checksums[server] = checksum
         self._find_members()
 
     def follow(self, configuration: Configuration | None) -> None:
-        """Notes the configuration in force."""
+        """Record the current cluster configuration."""
         if configuration is not self._configuration:
             self._configuration = configuration
             self._find_members()
 
     def keep(self, connected: Collection[ServerId | None]) -> None:
-        """Forgets the servers that are neither members nor connected."""
+        """Forget the servers that are neither members nor connected."""
         for server in self._schemas.keys() - self._servers - set(connected):
             del self._schemas[server], self._checksums[server]
 
@@ -87,38 +87,41 @@ class MemberSchemas:
         self.members = {server.node_id: self._schemas[server] for server in known}
         self._other_types = None
         self.may_differ = True
-        unable = [name for name, told in self.members.items() if told is None or STORE not in told.machines]
-        self.batch_refusal = f"there is no store on {', '.join(unable)}" if unable else ""
+        unable = [name for name, each in self.members.items() if each is None or STORE not in each.machines]
+        self.batch_refusal = f"replicated actors are not supported by {', '.join(unable)}" if unable else ""
 
     @property
     def knows_all(self) -> bool:
-        """Whether `members` has all other servers of the configuration."""
+        """Whether this node has heard from every other member of the configuration."""
         return len(self.members) == len(self._servers) - 1
 
     def other_versions(self) -> dict[int, Schema]:
-        """The schemas of the members that differ from this node, by their checksums."""
+        """Return the members' schemas that differ from this node's, keyed by checksum."""
         servers = sorted(self._servers & self._schemas.keys())
         schemas = {self._checksums[server]: self._schemas[server] for server in servers}
-        codes = {code: told for code, told in schemas.items() if told is not None and told != self.here}
+        codes = {code: each for code, each in schemas.items() if each is not None and each != self.here}
         self.may_differ = bool(codes)
         return codes
 
     def schema_of(self, server: ServerId) -> Schema | None:
-        """What that server has last told; None if nothing."""
+        """Return the schema that a server last advertised, or None."""
         return self._schemas.get(server)
 
     def checksum_of(self, server: ServerId) -> int:
-        """The `checksum` of that server; 0 if it has told nothing."""
+        """Return the checksum of a server's schema, or 0 if it has advertised none."""
         return self._checksums.get(server, 0)
 
     def has_callback(self, server: ServerId) -> bool:
-        """Whether that server has told an apply callback."""
+        """Return whether a server has advertised an apply callback."""
         schema = self._schemas.get(server)
         return schema is not None and CALLBACK in schema.machines
 
     def check_value(self, command: bytes) -> None:
-        """Checks a user's value. Raises NotExecutedError if some member has a state but no apply callback, and
-        SerializationError if some member could not read the value."""
+        """Check that every member can apply an encoded user command.
+
+        Raises NotExecutedError if a member with a state machine has no apply callback, and
+        SerializationError if a member could not decode the command.
+        """
         if self._other_types is None:
             self._other_types = self._compare()
         if not self._other_types:
@@ -131,15 +134,16 @@ class MemberSchemas:
         if problems:
             name = next(iter(problems.values()))[0]
             text = "; ".join(f"{node_id}: {why}" for node_id, (kind, why) in problems.items() if kind == name)
-            advice = "first start the new version of your program on all members"
+            advice = "deploy the new application version to all members first"
             raise SerializationError(f"not all members can read this {name} ({text}): {advice}")
 
     def _compare(self) -> dict[NodeId, Mapping[str, Shape]]:
-        active = {name: told for name, told in self.members.items() if told is not None and told.has_state}
-        if unable := [name for name, told in active.items() if CALLBACK not in told.machines]:
+        active = {name: each for name, each in self.members.items() if each is not None and each.has_state}
+        unable = [name for name, each in active.items() if CALLBACK not in each.machines]
+        if unable:
             raise NotExecutedError(f"there is no apply callback on {', '.join(unable)}")
         return {
-            name: told.types
-            for name, told in active.items()
-            if told.types is not None and told.types != self.here.types
+            name: each.types
+            for name, each in active.items()
+            if each.types is not None and each.types != self.here.types
         }

@@ -1,13 +1,13 @@
 """Detects peers that restarted from a stale copy of their data directory (spec HELLO-10, HELLO-11,
 PEER-11). Pure.
 
-How it works. A directory's revision rises with each write and with each start of its process. It is reported
-only after it is durable. So a process must start with at least the revision that the last process reported; a
-lower one means that the directory was replaced by an older copy.
+A directory's storage revision increases with every write and every boot (process start), and is advertised
+only once it is durable. A process that starts below the revision last advertised must therefore be running
+on an older copy of the directory.
 
-If a process writes to a copy, its revision can rise to any number. So a hello also lists the latest boots of
-the directory, each with the revision at its start. The list must contain the last boot that this node knows,
-with all that it wrote, and must not contain a boot that was refused.
+A stale copy can reach any revision through further writes, so the handshake also lists the directory's
+recent boots with their starting revisions. That history must include the last boot this node saw, with all
+its writes, and must not include a boot that was rejected.
 """
 
 from __future__ import annotations
@@ -21,49 +21,50 @@ from casty.raft.events import LostData
 from casty.raft.types import Boot, NodeId, PeerRevision, ServerId
 
 PEERS_MAX: Final = 64
-"""Limit of remembered peers: the length of the longest member list. The oldest non-member is dropped first."""
+"""Maximum number of peers remembered, equal to the largest cluster. The oldest non-member is evicted first."""
 
 REFUSED_MAX: Final = 4
-"""Limit of refused boots that are remembered of each peer. A hello lists many more."""
+"""Maximum number of rejected boots remembered per peer."""
 
 NO_BOOT: Final = b""
-"""The boot id if only refused boots of a directory are known."""
+"""Placeholder boot id for a peer whose known boots have all been rejected."""
 
-REMEDY: Final = (
-    "stop it, and put the right directory back, or remove this one: then it comes back as a new server"
-)
+REMEDY: Final = "stop the node and restore its latest directory, or delete this one to rejoin as a new server"
 
 
 class StaleDataDetector:
-    """The revisions that peers have reported, and the last one that this node has reported."""
+    """Remembers the storage revisions of peers in order to recognize a rolled-back data directory."""
 
     def __init__(self, known: Iterable[PeerRevision] = ()) -> None:
         self._known = {peer.server: peer for peer in known}
         self._keep: frozenset[ServerId] = frozenset()
         self._earlier: dict[ServerId, frozenset[bytes]] = {}
-        """The boots before the known one. Their processes have ended, but a late hello may still arrive."""
+        """Each peer's earlier boots. Those processes have exited, but a delayed handshake may still arrive."""
         self._is_new = False
         self._advertised: int | None = None
 
     def rejection(
         self, server: ServerId, boot_id: bytes, revision: int | None, boots: Sequence[Boot] = ()
     ) -> str | None:
-        """Why this server is refused: its directory is an older copy. None if nothing shows that.
+        """Return an error message if the server's data directory is stale, or None.
 
-        A refused boot is remembered, and so later boots of the same copy are refused, whatever revision they
-        reach. An exception is a boot that the known boot descends from.
+        The rejected boot is remembered, so later boots of the same copy are rejected whatever revision they
+        reach. Ancestors of the last accepted boot are exempt from being remembered.
         """
         known = self._known.get(server)
-        if known is None or (why := _staleness_reason(known, boot_id, revision, boots[:BOOTS_MAX])) is None:
+        if known is None:
+            return None
+        why = _staleness_reason(known, boot_id, revision, boots[:BOOTS_MAX])
+        if why is None:
             return None
         if boot_id not in self._earlier.get(server, ()):
             self._refuse(known, boot_id)
-        return f"the data directory of node {server.node_id} is an older copy: {why}; {REMEDY}"
+        return f"the data directory of node {server.node_id} is stale: {why}; {REMEDY}"
 
     def record(
         self, server: ServerId, revision: int, boot_id: bytes, boots: Sequence[Boot] = (), address: str = ""
     ) -> None:
-        """Notes the revision of an accepted server, and where it can be reached."""
+        """Record the storage revision and address of an accepted server."""
         known = self._known.get(server)
         if known is not None and revision <= known.revision:
             return
@@ -73,10 +74,9 @@ class StaleDataDetector:
             self._earlier[server] = frozenset(boot.boot_id for boot in boots) - {boot_id}
 
     def record_loss(self, lost: LostData) -> str:
-        """Refuses the boot of a member that has lost entries it had acknowledged. Returns the text for the
-        member.
+        """Reject the boot of a member that lost acknowledged entries, and return the error message for it.
 
-        The revisions that this boot reported are forgotten, because they were those of a wrong directory.
+        Revisions advertised by that boot are discarded, because they came from the stale directory.
         """
         known = self._known.get(lost.server)
         if known is not None or self._evict_if_full():
@@ -85,28 +85,28 @@ class StaleDataDetector:
                 known = PeerRevision(lost.server, 0, NO_BOOT, refused, address)
             self._refuse(known, lost.boot_id)
         return (
-            f"the data directory of node {lost.server.node_id} is an older copy: it acknowledged entry "
+            f"the data directory of node {lost.server.node_id} is stale: it acknowledged entry "
             f"{lost.acknowledged} to the leader of term {lost.term}, and does not have it; {REMEDY}"
         )
 
     def keep(self, servers: Iterable[ServerId]) -> None:
-        """Sets the members of the cluster, which are never forgotten."""
+        """Set the cluster's members, which are never evicted."""
         self._keep = frozenset(servers)
 
     @property
     def addresses(self) -> list[tuple[NodeId, str]]:
-        """Where the peers could last be reached (spec STORE-19)."""
+        """The last known address of each peer (spec STORE-19)."""
         return [(peer.server.node_id, peer.address) for peer in self._known.values() if peer.address]
 
     def to_write(self) -> tuple[PeerRevision, ...] | None:
-        """All that must be stored, if it has changed since the last call; else None."""
+        """Return the peer revisions to persist, or None if they are unchanged since the last call."""
         if not self._is_new:
             return None
         self._is_new = False
         return tuple(self._known.values())
 
     def is_new(self, revision: int) -> bool:
-        """Whether this revision of the node's own directory is not reported yet. It then counts as reported."""
+        """Mark this node's storage revision as advertised, and return whether it had changed."""
         if revision == self._advertised:
             return False
         self._advertised = revision
@@ -134,10 +134,10 @@ class StaleDataDetector:
 def _staleness_reason(
     known: PeerRevision, boot_id: bytes, revision: int | None, boots: Sequence[Boot]
 ) -> str | None:
-    """The sign that this boot began with an older copy than the known boot; None if there is none."""
+    """Return the evidence that a boot started from older data than the last known boot, or None."""
     line = [boot_id, *(boot.boot_id for boot in boots)]
     if not set(line).isdisjoint(known.refused):
-        return "it was refused as one before"
+        return "it was already rejected as stale"
     if revision is None or known.boot_id in (boot_id, NO_BOOT):
         return None
     for later, boot in pairwise(boots):
@@ -145,9 +145,9 @@ def _staleness_reason(
             had = later.revision - 1
             return _describe_regression(had, known) if had < known.revision else None
     if len(boots) and len(boots) < BOOTS_MAX:
-        return f"it has never been that of boot {known.boot_id.hex()[:8]}"
+        return f"its history does not include boot {known.boot_id.hex()[:8]}"
     return _describe_regression(revision, known) if revision <= known.revision else None
 
 
 def _describe_regression(revision: int, known: PeerRevision) -> str:
-    return f"its revision was {revision} when it was started, and {known.revision} before"
+    return f"it started at storage revision {revision}, but had previously reached {known.revision}"

@@ -1,4 +1,4 @@
-"""`StaleDataGuard` keeps out members that restarted from an older copy of their data (spec HELLO-11)."""
+"""Rejects members that restarted from a stale data directory (spec HELLO-11)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class StaleDataGuard(MeshObserver):
         node.on_tick(self._tick)
 
     def start(self, known: Iterable[PeerRevision]) -> None:
-        """Restores the revisions that this node saved before its restart."""
+        """Restore the peer revisions that this node saved before restarting."""
         self.detector = StaleDataDetector(known)
 
     def _tick(self) -> None:
@@ -50,9 +50,9 @@ class StaleDataGuard(MeshObserver):
         self._record_revision(connection, message.revision)
 
     def _record_revision(self, connection: Connection, revision: int | None) -> None:
-        """Notes the revision of a member's data directory, from its hello or a later PEER_LIST (spec HELLO-11,
-        PEER-11)."""
-        hello, server = connection.hello, connection.server
+        """Record a member's storage revision from its handshake or a PEER_LIST (spec HELLO-11, PEER-11)."""
+        hello = connection.hello
+        server = connection.server
         if hello is None or server is None or revision is None:
             return
         if hello.member and self._node.identity.member:
@@ -62,32 +62,35 @@ class StaleDataGuard(MeshObserver):
     @property
     def revision(self) -> int | None:
         """The durable revision of this node's data directory; None without a directory (spec HELLO-10)."""
-        store = self._log_storage.storage
-        return store.revision if store is not None and self._log_storage.writer is not None else None
+        storage = self._log_storage.storage
+        if storage is None or self._log_storage.writer is None:
+            return None
+        return storage.revision
 
     def stale_data_reason(self, hello: Hello) -> str | None:
-        """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
+        """Return the evidence that a peer's data directory is stale, or None (spec HELLO-11)."""
         if not (hello.member and self._node.identity.member):
             return None
         server = ServerId(hello.node_id, StoreId(hello.store_id))
         return self.detector.rejection(server, hello.boot_id, hello.revision, hello.boots)
 
     def with_revisions(self, write: Write) -> Write:
-        """The write, with the revisions that peers have reported since the last one."""
+        """Piggyback any changed peer revisions on a log write."""
         peers = self.detector.to_write() if self._log_storage.writer is not None else None
         return write if peers is None else write._replace(peers=peers)
 
     def save_revisions(self) -> None:
-        """Writes the revisions that peers reported, if one has changed (spec HELLO-11).
+        """Persist the peers' storage revisions if any have changed (spec HELLO-11).
 
-        This does not happen at each report. A write raises this node's own revision, which it reports to its
-        peers; they would write that in turn, and so on without end.
+        Do not call this for every report. Each write increases this node's own revision, which its peers
+        would then persist in turn, causing an endless cycle of writes.
         """
-        if (write := self.with_revisions(Write(0))).peers is not None:
+        write = self.with_revisions(Write(0))
+        if write.peers is not None:
             self._log_storage.write(write)
 
     def exclude(self, lost: LostData) -> None:
-        """Refuses the current boot of a member that has lost entries it had acknowledged (LEADER-10)."""
+        """Disconnect and reject a member that has lost acknowledged entries (spec LEADER-10)."""
         why = self.detector.record_loss(lost)
         logger.error("%s", why, extra={"peer": lost.server.node_id})
         for connection in self._mesh.routes.of(lost.server.node_id):

@@ -34,9 +34,9 @@ class RaftTransport(MeshObserver):
         mesh.subscribe(self)
 
     def send(self, messages: Iterable[Outgoing]) -> None:
-        """Sends requests on this node's connection to their target, and replies on the connection of their
-        request (PEER-6)."""
-        routes, wire = self._mesh.routes, self._node.wire
+        """Send Raft messages. A reply uses the connection that its request arrived on (spec PEER-6)."""
+        routes = self._mesh.routes
+        wire = self._node.wire
         frames: dict[Connection, list[bytes]] = {}
         for to, message, via in messages:
             connection = cast("Connection", via) if via is not None else routes.to(to.node_id, "raft")
@@ -73,8 +73,9 @@ class RaftTransport(MeshObserver):
         self._update_route(node_id)
 
     def _update_route(self, node_id: NodeId) -> None:
-        """Tells the core if the connection for requests to that node has changed (spec LEADER-7)."""
-        connection, before = self._mesh.routes.to(node_id, "raft"), self._request_routes.get(node_id)
+        """Notify the core if the connection used for requests to a node has changed (spec LEADER-7)."""
+        connection = self._mesh.routes.to(node_id, "raft")
+        before = self._request_routes.get(node_id)
         if connection is before:
             return
         if (

@@ -165,7 +165,7 @@ class Walk:
         self.set_callbacks()
         await applier.applied(last)
         for outcome in await asyncio.gather(*self.snapshots, return_exceptions=True):
-            assert isinstance(outcome, bool) or "this node saves no snapshot" in str(outcome)
+            assert isinstance(outcome, bool) or "cannot take a snapshot on this node" in str(outcome)
         await applier.snapshotter.create()
         self.check()
         self.check_snapshots()

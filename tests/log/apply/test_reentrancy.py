@@ -93,7 +93,7 @@ async def test_a_task_that_its_callback_waits_for_gets_an_error(monkeypatch: pyt
     monkeypatch.setattr(reentrancy, "CALLBACK_SECONDS", 0.05)
     async with alone() as (node, _, waits):
         waits["begin"] = lambda: asyncio.create_task(node.append_command("from within", timeout=None))
-        with pytest.raises(ApplyError, match=r"ReentrancyError.*has started calls append_command\(\)"):
+        with pytest.raises(ApplyError, match=r"ReentrancyError.*started by .* calls append_command\(\)"):
             await within(node.append_command("begin", timeout=None))
         assert raft_of(node).log.last_index == 2
 
@@ -123,7 +123,7 @@ async def test_an_actor_that_a_callback_asks_gets_an_error_at_once(call: str, ac
         waits["begin"] = lambda: ref.ask(call, timeout=None)
         assert await within(node.append_command("begin", timeout=None))
         assert [type(error) for error in caller.raised] == [ReentrancyError]
-        assert "an actor that a state machine callback waits for calls" in str(caller.raised[0])
+        assert "deadlock: an actor awaited by a callback calls" in str(caller.raised[0])
         assert raft_of(node).log.last_index == 2
 
 

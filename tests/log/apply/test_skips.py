@@ -191,7 +191,10 @@ async def test_a_skip_is_ignored_after_a_snapshot_replaced_the_entry(
                 assert await within(alone.create_snapshot())
             else:
                 assert machine.commands == ["['before', 'after', 1]", 2]
-                assert f"entry {name} is not skipped here: the state is that of a snapshot" in caplog.text
+                assert (
+                    f"entry {name} cannot be skipped here: it is already included in the snapshot"
+                    in caplog.text
+                )
 
 
 @pytest.mark.extended
@@ -240,7 +243,7 @@ async def test_the_caller_of_a_skipped_command_gets_an_error(data: bytes) -> Non
         seen: list[Any] = []
         b.applier.set_apply_callback(seen.append)
         outcome, after = b.commit(1, entry, "after")
-        with pytest.raises(ApplyError, match="entry 1 is committed, but was skipped, as skip_entries says"):
+        with pytest.raises(ApplyError, match="entry 1 is committed, but was skipped because of skip_entries"):
             await within(outcome)
         assert await within(after)
         assert (seen, b.map.revision, b.applier.last_applied, b.fatal) == (["after"], b"", 2, [])
@@ -266,7 +269,7 @@ async def test_a_batch_that_cannot_be_read_ends_raft_and_names_the_skip() -> Non
         (
             ["5:3:9a0b1c2d", "5:4:9a0b1c2d"],
             ValueError,
-            "two entries of one index: 5:3:9a0b1c2d and 5:4:9a0b1c2d",
+            "two entries with the same index: 5:3:9a0b1c2d and 5:4:9a0b1c2d",
         ),
     ],
 )

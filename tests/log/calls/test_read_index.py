@@ -19,7 +19,7 @@ async def test_only_the_leader_gives_the_index_of_what_is_committed() -> None:
         leader = await append(nodes, 1)
         index = await within(raft_host_of(leader).read_index())
         for each in (*others(nodes, leader), outsider):
-            with pytest.raises(NotExecutedError, match="does not lead"):
+            with pytest.raises(NotExecutedError, match="is not the leader"):
                 await within(raft_host_of(each).read_index())
         await until(lambda: all(raft_host_of(each).applier.last_applied >= index for each in nodes))
         assert [machine.commands for machine in machines] == [[1]] * 3

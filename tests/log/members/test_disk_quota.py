@@ -200,7 +200,7 @@ async def test_a_refusing_cluster_does_everything_else(
             cluster.run_on(follower, lambda each: each.ref("alarm/b").ask("ring")),
             cluster.run_on(leader, lambda each: each.append_command([1])),
         ):
-            with pytest.raises(DiskFullError, match="too little disk space is left on n1, n2, n3"):
+            with pytest.raises(DiskFullError, match="disk space is too low on n1, n2, n3"):
                 await call
     assert node_of(cluster.systems[leader]).refused == {"disk_full": 5}
     await cluster.run_on(follower, hold)
@@ -208,7 +208,7 @@ async def test_a_refusing_cluster_does_everything_else(
     assert await alarm.ask(Rings()) == 0
     full = report(cluster)
     assert (full.exit_status, full.problems) == (2, dict.fromkeys(NAMES, State.FULL))
-    assert "accepts no commands, because too little disk space" in "".join(conclusions(full, ""))
+    assert "accepts no commands, because disk space is too low" in "".join(conclusions(full, ""))
     assert "the disk of n1 is full" in caplog.text
     for name in NAMES:
         cluster.resize_disk(name, 100 * SIZE)

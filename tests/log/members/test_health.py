@@ -185,6 +185,6 @@ async def test_a_member_without_the_callback_serves_its_store_and_hands_over(clu
     assert await cluster.run_on("n2", lambda member: member.ref("notes", Notes).ask(Lines())) == ["served"]
     with pytest.raises(NotExecutedError, match="no apply callback on n2"):
         await commit(cluster, "refused")
-    with pytest.raises(RuntimeError, match="saves no snapshot: the next entry needs set_apply_callback"):
+    with pytest.raises(RuntimeError, match="a snapshot on this node: the next entry needs set_apply_callback"):
         await cluster.run_on("n2", lambda member: member.create_snapshot())
     starting.cancel()

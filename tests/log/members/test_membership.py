@@ -55,7 +55,7 @@ async def test_nodes_that_only_join_form_no_cluster_and_hinder_none() -> None:
         node(j1, node_id="j3", join_only=True) as j3,
     ):
         await meshed(j1, j2, j3)
-        with pytest.raises(TimeoutError, match="it only joins a cluster, and is connected with none"):
+        with pytest.raises(TimeoutError, match="it is join-only, and has not reached a cluster"):
             await j1.wait_ready(0.01)
         async with (
             node(j1, node_id="n1") as n1,

@@ -133,7 +133,7 @@ def test_a_member_without_a_store_stops_batches_while_it_is_a_member(told: Schem
     assert compatibility()[0].batch_refusal == ""
     made, _ = compatibility(n2=told, n3=Schema(frozenset({STORE}), None))
     made.keep([])
-    assert made.batch_refusal == "there is no store on n2"
+    assert made.batch_refusal == "replicated actors are not supported by n2"
     made.follow(CLUSTER._replace(voters=(N3,)))
     assert made.batch_refusal == ""
 

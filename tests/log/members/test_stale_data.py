@@ -38,17 +38,25 @@ def told(revision: int = 100, name: str = "x") -> StaleDataDetector:
     [
         (101, boot_list(("y", 101), ("x", 7)), None),
         (900, boot_list(("y", 101), ("x", 7)), None),
-        (100, boot_list(("y", 100), ("x", 7)), "its revision was 99 when it was started, and 100 before"),
-        (900, boot_list(("y", 52), ("x", 7)), "its revision was 51 when it was started, and 100 before"),
+        (
+            100,
+            boot_list(("y", 100), ("x", 7)),
+            "it started at storage revision 99, but had previously reached 100",
+        ),
+        (
+            900,
+            boot_list(("y", 52), ("x", 7)),
+            "it started at storage revision 51, but had previously reached 100",
+        ),
         (
             900,
             boot_list(("z", 300), ("y", 52), ("x", 7)),
-            "its revision was 51 when it was started, and 100 before",
+            "it started at storage revision 51, but had previously reached 100",
         ),
         (900, boot_list(("z", 300), ("y", 101), ("x", 7)), None),
-        (900, boot_list(("y", 52), ("w", 1)), "it has never been that of boot 2e2e2e2e"),
+        (900, boot_list(("y", 52), ("w", 1)), "its history does not include boot 2e2e2e2e"),
         (101, (), None),
-        (100, (), "its revision was 100 when it was started, and 100 before"),
+        (100, (), "it started at storage revision 100, but had previously reached 100"),
         (None, (), None),
     ],
 )
@@ -65,8 +73,8 @@ def test_a_boot_list_shows_whether_a_directory_has_the_reported_revision(
 def test_the_rejection_names_the_remedy() -> None:
     """HELLO-11: for the operator of the other node."""
     text = told().rejection(N2, boot("y"), 3) or ""
-    assert text.startswith("the data directory of node n2 is an older copy: ")
-    assert text.endswith("put the right directory back, or remove this one: then it comes back as a new server")
+    assert text.startswith("the data directory of node n2 is stale: ")
+    assert text.endswith("restore its latest directory, or delete this one to rejoin as a new server")
 
 
 def test_a_known_boot_may_report_a_lower_revision() -> None:

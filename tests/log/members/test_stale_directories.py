@@ -63,7 +63,7 @@ async def test_an_older_copy_is_refused_by_members_that_know_a_higher_revision(
         assert await refused(n1, store, revision=100) is None
         await until(lambda: not routes_of(n1).of(NodeId("n2")))
         code, text = await refused(n1, store, revision=100) or ("", "")
-        assert (code, "an older copy" in text, "remove this one" in text) == ("STALE_DATA", True, True)
+        assert (code, "is stale" in text, "delete this one" in text) == ("STALE_DATA", True, True)
         assert await refused(n1, store, revision=101) is None
         await until(lambda: not routes_of(n1).of(NodeId("n2")))
         assert await refused(n1, os.urandom(16), revision=1) is None
@@ -141,7 +141,7 @@ async def test_a_member_that_lost_data_is_refused(tmp_path: Path, caplog: pytest
         raft_host_of(n1).stale_data.exclude(LostData(server, peer.boot_id, Index(7), Term(3)))
         assert await peer.refused() == "STALE_DATA"
         (line,) = logged(caplog, level=logging.ERROR)
-        assert "node n2 is an older copy: it acknowledged entry 7 to the leader of term 3" in line
+        assert "node n2 is stale: it acknowledged entry 7 to the leader of term 3" in line
         async with peer_of(n1, "n2", greet=False, boot_id=peer.boot_id) as again:
             again.store_id = peer.store_id
             again.send(again.hello(member=True))

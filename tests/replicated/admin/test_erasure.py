@@ -236,7 +236,7 @@ async def test_a_member_that_cannot_take_a_snapshot_is_named(cluster: Cluster) -
     await store_and_delete(system)
     status, text = await casty_erase(system)
     assert status == 75
-    assert "n1: not erased, because this node saves no snapshot" in text
+    assert "n1: not erased, because cannot take a snapshot on this node" in text
 
 
 @pytest.mark.slow

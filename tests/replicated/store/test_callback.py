@@ -129,7 +129,7 @@ async def test_a_read_after_a_barrier_misses_nothing(cluster: Cluster) -> None:
         await cluster.run_on(node, DistributedActorSystem.read_barrier)
         assert len(seen[node]) == count
     await asyncio.gather(*map(cluster.kill, await followers(cluster)))
-    with pytest.raises(NotExecutedError, match=r"no leader has answered a read within 0\.1 s"):
+    with pytest.raises(NotExecutedError, match=r"no leader confirmed the read within 0\.1 s"):
         await cluster.run_on(leader, lambda member: member.read_barrier(timeout=0.1))
 
 
