@@ -32,7 +32,7 @@ from casty.errors import ActorNotFoundError, SystemStoppedError
 from casty.runtime.local_ref import LocalRef
 from casty.runtime.message_types import class_name
 from casty.runtime.registry import Registry, check_name
-from casty.runtime.tracing import tracing_of
+from casty.runtime.tracing import create_tracing
 from casty.values.registry import ADVICE_ON_SCRIPTS
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ class ActorSystem(Spawner):
             copy=self._copier(),
             admitted=self._admitted if type(self)._admitted is not ActorSystem._admitted else None,
             dead_letters=DeadLetters(on_dead_letter),
-            tracing=tracing_of(context, interceptor),
+            tracing=create_tracing(context, interceptor),
             supervision=checked_strategy(supervision) if supervision is not None else None,
         )
 
@@ -182,7 +182,7 @@ class ActorSystem(Spawner):
         checked_timeout(timeout)
         ref = self._lookup_here(name, actor)
         if ref is None:
-            await asyncio.sleep(0)  # so that a loop of retries does not block the event loop
+            await asyncio.sleep(0)  # so that a retry loop cannot starve the event loop
             raise ActorNotFoundError(f"there is no actor named {name!r}")
         return ref
 
@@ -230,10 +230,10 @@ class ActorSystem(Spawner):
         """
         checked_timeout(timeout)
         if not isinstance(cast("object", ref), ActorRef):
-            raise TypeError(f"stop takes the ref of an actor, not {shown_value(ref)}")
+            raise TypeError(f"stop expects an ActorRef, not {shown_value(ref)}")
         cell = ref.cell if isinstance(ref, LocalRef) else None
         if cell is None or cell.host is not self._registry:
-            raise ValueError(f"{ref!r} does not live in this system; ask it to stop itself")
+            raise ValueError(f"{ref!r} does not belong to this system; ask it to stop itself")
         self._registry.check_loop()
         here = asyncio.current_task()
         cell.close(drain=True)
@@ -243,7 +243,7 @@ class ActorSystem(Spawner):
             async with asyncio.timeout(timeout):
                 await cell.wait_stopped()
         except TimeoutError:
-            logger.warning("actor %s had not stopped in %s s and is cancelled", ref, timeout)
+            logger.warning("actor %s did not stop within %s s and will be cancelled", ref, timeout)
             cell.kill()
             await cell.wait_stopped()
 
@@ -265,7 +265,7 @@ class ActorSystem(Spawner):
 
     async def __aenter__(self) -> Self:
         if self._registry.is_closed:
-            raise SystemStoppedError("the actor system has been shut down; make a new one")
+            raise SystemStoppedError("the actor system has been shut down; create a new one")
         self._registry.bind()
         return self
 

@@ -51,7 +51,7 @@ from casty.replicated.leases.client import Lease, LeaseClient
 from casty.replicated.protocol.builtin_types import new_registry
 from casty.runtime.host import running_loop
 from casty.runtime.no_await import refuse_await
-from casty.runtime.tracing import tracing_of
+from casty.runtime.tracing import create_tracing
 from casty.values.value_codec import ValueCodec
 from casty.wire.messages import MessageCodec
 
@@ -148,7 +148,9 @@ class ClientParts(Endpoint):
             trusted = checked_texts("trusted_modules", trusted_modules, "names")
         self.types = types = new_registry(trusted)
         values = ValueCodec(types, ref_parts=ref_parts, make_ref=self.ref)
-        super().__init__(MessageCodec(values), DeadLetters(on_dead_letter), tracing_of(context, interceptor))
+        super().__init__(
+            MessageCodec(values), DeadLetters(on_dead_letter), create_tracing(context, interceptor)
+        )
         self._name = None if name is None else checked_node_id(checked_text("name", name))
         self._cluster = checked_cluster_name(checked_text("cluster", cluster))
         self.leader = leader = ClientLeader(self, addresses, checked_tls(tls))

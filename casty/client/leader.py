@@ -18,7 +18,7 @@ from casty.network.connection import Connection
 from casty.network.endpoint import Endpoint
 from casty.network.tls import TLS
 from casty.raft.types import ClusterId, NodeId
-from casty.remote.ask_errors import error_of
+from casty.remote.ask_errors import decode_error
 from casty.replicated.client.transport import RequestSender, check_frame
 from casty.wire.messages import AskResponse, Responses, Undecodable
 
@@ -92,7 +92,7 @@ class ClientLeader(LeaderRoute):
         elif (answer := self._asks.close(connection, message.id)) is None:
             return
         elif message.code is not None:
-            fail(answer, error_of(message, connection.node_id))
+            fail(answer, decode_error(message, connection.node_id))
         elif isinstance(message.value, Undecodable):
             fail(answer, ResultLostError(f"the answer cannot be decoded: {message.value.error}"))
         else:

@@ -262,7 +262,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
 
     def _require_open(self) -> None:
         if self._registry.is_closed:
-            msg = "the actor system has been shut down; make a new one"
+            msg = "the actor system has been shut down; create a new one"
             raise SystemStoppedError(msg)
 
     def _on_failure(self, error: StorageError) -> None:

@@ -1,1 +1,1 @@
-"""Actors on other nodes: messages, lookups, watches, groups and spawning. Knows no Raft."""
+"""Messaging, lookups, watches and groups for actors on other nodes. Independent of Raft."""

@@ -1,4 +1,4 @@
-"""The errors of remote asks: as the codes of an ASK_RES frame, and back as exceptions (spec ask_errors)."""
+"""Converts between exceptions and the error codes of ASK_RES frames (spec ask_errors)."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from casty.wire.messages import AskResponse
 _NOT_EXECUTED: Final = {
     kind.__name__: kind for kind in (DiskFullError, NotSentError, OverloadedError, StoreFullError)
 }
-"""MAILBOX_FULL is the one code for "no effect, try later". A replicated actor has these other reasons."""
+"""Errors that share MAILBOX_FULL, the only wire code for "no effect, retry later", by class name."""
 
 
-def code_of(error: CastyError) -> tuple[str, str, str]:
-    """The code, error type and text that an ASK_RES has for this error."""
+def encode_error(error: CastyError) -> tuple[str, str, str]:
+    """Return the code, error type and text that represent `error` in an ASK_RES frame."""
     match error:
         case ActorFailedError():
             return "ACTOR_FAILED", error.error_type, error.message
@@ -56,8 +56,8 @@ def code_of(error: CastyError) -> tuple[str, str, str]:
             return "ACTOR_FAILED", type(error).__name__, str(error)
 
 
-def error_of(response: AskResponse, node_id: NodeId) -> CastyError:
-    """The exception that the asker gets for a response with a code."""
+def decode_error(response: AskResponse, node_id: NodeId) -> CastyError:
+    """Convert an error response into the exception that `ask` raises."""
     text = response.text or str(response.code)
     match response.code:
         case "ACTOR_NOT_FOUND":
@@ -79,7 +79,7 @@ def error_of(response: AskResponse, node_id: NodeId) -> CastyError:
 
 
 def application_error(codec: ValueCodec, text: str, data: bytes) -> ApplicationError:
-    """The encoded error. If this process cannot read it, the base class with its text."""
+    """Decode an application error, falling back to a plain `ApplicationError(text)`."""
     try:
         error = codec.decode(data)
     except SerializationError:
@@ -87,8 +87,8 @@ def application_error(codec: ValueCodec, text: str, data: bytes) -> ApplicationE
     return error if isinstance(error, ApplicationError) else ApplicationError(text)
 
 
-def named(error: CastyError, node_id: NodeId, address: str, message_type: str) -> CastyError:
-    """The same error, with the actor and the type of the message in its text if they are not there yet."""
+def add_context(error: CastyError, node_id: NodeId, address: str, message_type: str) -> CastyError:
+    """Return `error` with the actor, node and message type added to its text."""
     if isinstance(error, ActorFailedError):
         failure = ActorFailedError(error.error_type, error.message, error.node_id, address, message_type)
         return failure.with_effect(error.effect)
@@ -96,9 +96,9 @@ def named(error: CastyError, node_id: NodeId, address: str, message_type: str) -
         return error
     text = str(error)
     if f"actor {address}" not in text:
-        place = f"actor {address} on node {node_id}, "
+        location = f"actor {address} on node {node_id}, "
     elif not re.search(rf"\bnode {re.escape(node_id)}(?![A-Za-z0-9_:-])", text):
-        place = f"node {node_id}, "
+        location = f"node {node_id}, "
     else:
-        place = ""
-    return type(error)(f"{text} ({place}message {message_type})").with_effect(error.effect)
+        location = ""
+    return type(error)(f"{text} ({location}message {message_type})").with_effect(error.effect)

@@ -1,11 +1,10 @@
-"""`RemoteGroups`: the members that groups have on other nodes (spec GROUP-1).
+"""Tracks the members that actor groups have on other nodes (spec GROUP-1).
 
-For each group that code here uses, this node has one open ask of `$actors` on each connected node. It is
-answered when the members there change, and ends with the connection. So the members of a lost node leave at
-once.
+For each group in use, this node long-polls the `$actors` service of every peer. The peer replies when its
+members change. The poll fails if the connection is lost, which removes that peer's members immediately.
 
-A group is freed when it has had no members and no use for a while, and no code refers to it. Its asks end then,
-on both nodes. So only `_used` and `_used_before` may keep a group alive here; the tasks know only its name.
+An empty, unreferenced group is freed after a while, and its polls are cancelled on both nodes. For that to
+work, only `_used` and `_used_before` may hold groups strongly; the polling tasks know only their names.
 """
 
 from __future__ import annotations
@@ -29,21 +28,21 @@ from casty.wire.messages import Peers
 
 logger = logger_of(__name__)
 
-PAUSE: Final = 1e-5
-"""Seconds for each member until this node asks again. So a large group that always changes costs little."""
+POLL_SECONDS_PER_MEMBER: Final = 1e-5
+"""Delay between polls, in seconds per member. It throttles large groups that change constantly."""
 
 RETRY_SECONDS: Final = 0.1
-"""After a lost connection, if there is another one."""
+"""Delay before polling a peer again after a connection is lost."""
 
 SWEEP_SECONDS: Final = 60.0
-"""A group without members is kept at least so long after its last use, so that the next use finds new ones."""
+"""Minimum time that an empty group is tracked after its last use, so that the next use sees new members."""
 
-NO_NUMBER: Final = -1
-"""No group has this number. So an ask that knows it is answered at once, and replaces the open one."""
+NO_VERSION: Final = -1
+"""A membership version that never occurs. A poll with it returns immediately and replaces the pending one."""
 
 
 class RemoteGroups(MeshObserver):
-    """Keeps the groups of this node up to date."""
+    """Polls peers to keep the remote members of this node's actor groups up to date."""
 
     def __init__(self, remote: RemoteMessaging) -> None:
         self._remote = remote
@@ -51,7 +50,7 @@ class RemoteGroups(MeshObserver):
         self._log = LimitedLogger(logger, remote.node.log_limiter)
         self._groups = remote.node.registry.groups
         self.followed: dict[tuple[str, NodeId], asyncio.Task[None]] = {}
-        """The task for each group and node."""
+        """The polling task for each group name and peer."""
         self._leaving: set[NodeId] = set()
         """Nodes that are shutting down."""
         self._used: dict[str, SharedGroup] = {}
@@ -66,20 +65,21 @@ class RemoteGroups(MeshObserver):
         self._used[group.name] = group
 
     def _sweep(self) -> None:
-        """Lets go of the groups that have had no members and no use since the last sweep."""
+        """Release the groups that have been empty and unused since the last sweep."""
         if self._node.loop.time() < self._swept_at + SWEEP_SECONDS:
             return
-        self._swept_at, self._used_before = self._node.loop.time(), self._used
+        self._swept_at = self._node.loop.time()
+        self._used_before = self._used
         self._used = {name: group for name, group in self._used.items() if group.has_members}
         if self.followed or self._groups.found:
             self._node.create_task(self._renew_asks())
 
     async def _renew_asks(self) -> None:
-        """Ends the asks about freed groups. For the other groups, asks again where an ask has failed."""
+        """Cancel the polls for freed groups, and restart any failed polls for the others."""
         found = self._groups.found
         for count, (name, node_id) in enumerate(list(self.followed), 1):
-            if name not in found and (task := self.followed.pop((name, node_id), None)) is not None:
-                task.cancel()
+            if name not in found and (name, node_id) in self.followed:
+                self.followed.pop((name, node_id)).cancel()
                 self._node.create_task(self._end_ask(name, node_id), eager=True)
             if not count % YIELD_EVERY:
                 await asyncio.sleep(0)
@@ -90,7 +90,7 @@ class RemoteGroups(MeshObserver):
 
     async def _end_ask(self, name: str, node_id: NodeId) -> None:
         with contextlib.suppress(CastyError):
-            await self._ask(name, node_id, NO_NUMBER)
+            await self._ask(name, node_id, NO_VERSION)
 
     def group_created(self, name: str) -> None:
         if self._node.is_started:
@@ -98,7 +98,7 @@ class RemoteGroups(MeshObserver):
                 self._follow(name, connection.node_id)
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        """Forgets the members on a node that is shutting down, before this node sends them more (PEER-17)."""
+        """Drop the group members of a peer that is shutting down, so that nothing is routed there (PEER-17)."""
         if message.leaving:
             self._leaving.add(connection.node_id)
             for name in list(self._groups.found):
@@ -115,8 +115,7 @@ class RemoteGroups(MeshObserver):
             self.followed[name, node_id] = self._node.create_task(self._update(name, node_id))
 
     async def _update(self, name: str, node_id: NodeId) -> None:
-        """Asks for the members on one node, again and again, until the node is lost or gives no valid
-        answer."""
+        """Poll a peer for a group's members until it disconnects or sends an invalid reply."""
         task = asyncio.current_task()
         try:
             while self._remote.reaches(node_id) and node_id not in self._leaving:
@@ -126,11 +125,11 @@ class RemoteGroups(MeshObserver):
                     self._set_members(name, node_id, [])
                     await asyncio.sleep(RETRY_SECONDS)
         except (ActorUnavailableError, SystemStoppedError) as error:
-            # One of the two nodes shuts down, or the implementation of the other has no groups.
+            # Either node is shutting down, or the peer does not implement groups.
             text = "node %s has no members of group %r: %s"
             logger.debug(text, node_id, name, error, extra={"peer": node_id})
         except (CastyError, TypeError, ValueError) as error:
-            text = f"the members of group {name!r} on node {node_id} are not known: {error}"
+            text = f"cannot fetch the members of group {name!r} on node {node_id}: {error}"
             self._log.warning(text, key=("group", node_id), peer=node_id)
         finally:
             if self.followed.get((name, node_id)) is task:
@@ -142,12 +141,12 @@ class RemoteGroups(MeshObserver):
         while True:
             number, members = _checked(await self._ask(name, node_id, known))
             if number == known:
-                raise ValueError(f"{ACTOR} has answered the number that was known, {number}")
+                raise ValueError(f"{ACTOR} replied with the unchanged membership version {number}")
             known = number
             if node_id in self._leaving:
                 return
             self._set_members(name, node_id, members)
-            await asyncio.sleep(len(members) * PAUSE)
+            await asyncio.sleep(len(members) * POLL_SECONDS_PER_MEMBER)
 
     async def _ask(self, name: str, node_id: NodeId, known: int) -> object:
         request = {"op": "group", "group": name, "known": known, "node": self._node.known_as}
@@ -160,7 +159,7 @@ class RemoteGroups(MeshObserver):
 
 
 def _checked(answer: object) -> tuple[int, list[str]]:
-    """The number and the members in an answer. Raises ValueError or TypeError if it is invalid."""
+    """Parse a poll reply into a version and member addresses. Raise ValueError or TypeError if invalid."""
     match answer:
         case [int(number), list()] if len(members := cast("list[Any]", answer[1])) <= MEMBERS_MAX:
             for address in members:
@@ -168,4 +167,4 @@ def _checked(answer: object) -> tuple[int, list[str]]:
                     check_name(address)
             return number, members
         case _:
-            raise ValueError(f"{ACTOR} has answered {shown(answer)}")
+            raise ValueError(f"{ACTOR} sent an invalid reply: {shown(answer)}")

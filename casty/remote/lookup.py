@@ -1,4 +1,4 @@
-"""Lookups of actors by name: this node asks all other nodes at once, and answers their lookups."""
+"""Finds actors by name by querying all peers in parallel, and answers their queries."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ from casty.wire.messages import LookupRequest, LookupResponse
 logger = logger_of(__name__)
 
 GRACE = 0.1
-"""Seconds that the other nodes have to answer after one node has the actor. If several nodes have an actor of
-that name, all callers then choose the same one."""
+"""Seconds to wait for the remaining peers after the first match, so that all callers choose the same actor
+when several nodes use the name."""
 
-PAUSES = (0.05, 0.1, 0.2)
-PAUSE_MAX = 0.5
-"""Seconds until all nodes are asked again: short pauses first, then this one."""
+RETRY_DELAYS = (0.05, 0.1, 0.2)
+MAX_RETRY_DELAY = 0.5
+"""Seconds between lookup attempts, once the shorter initial delays are used up."""
 
 
 class Found(NamedTuple):
-    """The node that has the actor, and the name of the actor's class."""
+    """The result of a lookup: the node that hosts the actor, and the actor's class name."""
 
     node_id: NodeId
     actor_class: str
@@ -43,9 +43,9 @@ class Found(NamedTuple):
 
 
 class Search:
-    """One lookup. It is done when a node has the actor and all other nodes that were asked have answered.
+    """A lookup in progress, which completes once a node has the actor and the others have responded.
 
-    While no node has the actor, it asks nodes that connect later, and asks the others again.
+    Until there is a match, peers are queried repeatedly, including any that connect later.
     """
 
     def __init__(self, name: str, done: asyncio.Future[Found]) -> None:
@@ -57,28 +57,28 @@ class Search:
         self._grace: asyncio.TimerHandle | None = None
 
     def asked(self, connection: Connection, number: int) -> None:
-        """Notes that the request with this number left on this connection."""
+        """Record that request `number` was sent on `connection`."""
         self._waiting[connection] = number
 
     def waits_for(self, connection: Connection) -> bool:
-        """Whether an answer is still to come on this connection."""
+        """Return whether a response is outstanding on `connection`."""
         return connection in self._waiting
 
     def unanswered(self) -> list[tuple[Connection, int]]:
-        """The connections and numbers of the requests that have no answer yet."""
+        """Return the connection and number of each outstanding request."""
         return list(self._waiting.items())
 
     @property
     def holders(self) -> list[NodeId]:
-        """The nodes that have answered that they have an actor of that name, unless it is replicated."""
+        """The nodes that reported a non-replicated actor with the requested name."""
         return sorted(node_id for node_id, found in self._found.items() if not found.is_replicated)
 
     def fail(self, error: CastyError) -> None:
-        """Ends the search with this error, unless it is done."""
+        """Fail the lookup with `error`, unless it has already completed."""
         fail(self._done, error)
 
     def answered(self, connection: Connection, found: Found | None) -> None:
-        """Takes an answer: None if the node has no such actor, or if the connection was lost."""
+        """Record a peer's response. `found` is None if it has no such actor or has disconnected."""
         self._waiting.pop(connection, None)
         if found is not None:
             self._found[found.node_id] = found
@@ -88,7 +88,7 @@ class Search:
             self._grace = self._loop.call_later(GRACE, self.conclude)
 
     def conclude(self) -> None:
-        """Chooses the smallest node id that has the actor, so that all callers find the same one."""
+        """Complete the lookup with the match on the lowest node id, so that all callers agree."""
         if self._grace is not None:
             self._grace.cancel()
         if self._done.done() or not self._found:
@@ -97,7 +97,7 @@ class Search:
 
 
 class Lookups(MeshObserver):
-    """Owns the lookups that this node has open on others, and answers theirs."""
+    """Runs this node's actor lookups, and serves lookup requests from peers."""
 
     def __init__(self, node: Node, mesh: Mesh) -> None:
         self.open: OrderedSet[Search] = OrderedSet()
@@ -110,20 +110,20 @@ class Lookups(MeshObserver):
         mesh.handle({p.LOOKUP_REQ: self._on_request, p.LOOKUP_RES: self._on_response})
 
     def find_replicated_with(self, class_at: Callable[[str], str | None]) -> None:
-        """Sets the function that returns the class of a replicated actor, or None if this node has none."""
+        """Set the function that maps an address to its replicated actor's class name, or to None."""
         self._replicated_class = class_at
 
     async def find(self, name: str, timeout: float | None) -> Found:
-        """The actor of that name on another node, or on this one if it is spawned meanwhile.
+        """Find a named actor on another node, or on this one if it is spawned during the search.
 
-        Raises ActorNotFoundError after `timeout` seconds and before the start of this node, and
-        SystemStoppedError after its end.
+        Raise ActorNotFoundError after `timeout` seconds or if this node has not started, and
+        SystemStoppedError if it has shut down.
         """
         node = self.node
         if node.is_ending:
             raise SystemStoppedError(f"this node has shut down; no node was asked for an actor named {name!r}")
         if not node.is_started:
-            await asyncio.sleep(0)  # a loop of retries must let others run
+            await asyncio.sleep(0)  # so that a retry loop cannot starve the event loop
             raise ActorNotFoundError(f"there is no actor named {name!r} here, and this node has not started")
         try:
             name.encode()
@@ -136,16 +136,17 @@ class Lookups(MeshObserver):
         try:
             async with asyncio.timeout(timeout):
                 await node.start_finished.wait()
-                for pause in chain(PAUSES, repeat(PAUSE_MAX)):
+                for delay in chain(RETRY_DELAYS, repeat(MAX_RETRY_DELAY)):
                     self._ask_all(search)
-                    await asyncio.wait([done], timeout=pause)
+                    await asyncio.wait([done], timeout=delay)
                     if done.done():
                         break
-                    if (cell := node.registry.find_live(name)) is not None:
+                    cell = node.registry.find_live(name)
+                    if cell is not None:
                         return Found(node.identity.node_id, class_name(cell.kind))
                 return await done
         except TimeoutError:
-            search.conclude()  # a node that has the actor need not wait for the others any longer
+            search.conclude()  # settle for any match so far, even if some peers have not responded
             if done.done():
                 return done.result()
             asked = {each.node_id for each in self.mesh.routes.to_all("actor") if each.role is MEMBER}
@@ -158,15 +159,15 @@ class Lookups(MeshObserver):
             msg = "; ".join([f"there is no actor named {name!r} {where}, after {timeout:g} s", *why])
             raise ActorNotFoundError(msg) from None
         finally:
-            self._note_holders(search)
+            self._warn_of_duplicates(search)
             self.open.discard(search)
             for connection, number in search.unanswered():
                 self.requests.close(connection, number)
 
-    def _note_holders(self, search: Search) -> None:
-        """Logs if several nodes have the name: by mistake, or because one of them is restarting.
+    def _warn_of_duplicates(self, search: Search) -> None:
+        """Warn if several nodes have an actor with the same name, by mistake or during a restart.
 
-        Names with `$` belong to services that many nodes have.
+        Names starting with `$` are exempt, because internal services run on many nodes.
         """
         if len(search.holders) > 1 and not search.name.startswith("$"):
             text = f"several nodes have an actor named {search.name!r}: {', '.join(search.holders)}"
@@ -179,7 +180,7 @@ class Lookups(MeshObserver):
 
     def _ask(self, connection: Connection, search: Search) -> None:
         if connection.role < MEMBER:
-            return  # it could answer for a singleton, or for an actor of a member that restarts (HELLO-15)
+            return  # a non-member could impersonate a singleton or a restarting member's actor (HELLO-15)
         if connection.out.is_congested:
             return  # the next round asks it again
         number = self.requests.open(connection, search)
@@ -187,7 +188,8 @@ class Lookups(MeshObserver):
         connection.send(self.node.wire.encode(LookupRequest(search.name, number)))
 
     def _on_request(self, connection: Connection, message: LookupRequest) -> None:
-        name, number = message.actor, message.id
+        name = message.actor
+        number = message.id
         if (cell := self.node.registry.find_live(name)) is not None:
             answer = LookupResponse(name, number, True, class_name(cell.kind))
         elif (kind := self._replicated_class(name)) is not None:
@@ -199,13 +201,13 @@ class Lookups(MeshObserver):
     def _on_response(self, connection: Connection, message: LookupResponse) -> None:
         search = self.requests.close(connection, message.id)
         if search is not None:
-            kind, is_replicated = message.actor_class or "", bool(message.replicated)
-            search.answered(
-                connection, Found(connection.node_id, kind, is_replicated) if message.found else None
-            )
+            found = None
+            if message.found:
+                found = Found(connection.node_id, message.actor_class or "", bool(message.replicated))
+            search.answered(connection, found)
 
     def route_opened(self, connection: Connection, lane: str) -> None:
-        """Open lookups ask the new node, too."""
+        """Extend the lookups in progress to a newly connected peer."""
         if lane == "actor":
             for search in self.open:
                 self._ask(connection, search)
@@ -215,6 +217,6 @@ class Lookups(MeshObserver):
             search.answered(connection, None)
 
     def end(self, error: CastyError) -> None:
-        """Ends all open lookups with this error."""
+        """Fail all lookups in progress with `error`."""
         for search in list(self.open):
             search.fail(error)

@@ -1,8 +1,7 @@
-"""Messages and asks between nodes, and the refs to actors on other nodes.
+"""Implements `send` and `ask` between nodes, and refs to remote actors.
 
-Messages from one sender leave in the order of its calls, each at most once (spec MSG-2). An ask ends when its
-answer comes, or when the connection is lost on which the answer would have come. The timeout ends only an ask
-that gets neither.
+Messages from one sender are sent in order, at most once (spec MSG-2). An ask fails as soon as its connection is
+lost, without waiting for its timeout.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from casty.network.node import Node
 from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER, OF_MEMBERS
 from casty.raft.types import NodeId
-from casty.remote.ask_errors import application_error, code_of, error_of, named
+from casty.remote.ask_errors import add_context, application_error, decode_error, encode_error
 from casty.remote.lookup import Lookups
 from casty.remote.tracing import RemoteContext
 from casty.remote.watches import ACTOR, RemoteWatches
@@ -57,14 +56,13 @@ REACH_SECONDS = 2.0
 """How long a message or an ask waits for the first connection to a known node."""
 
 TEXT_MAX = 10_000
-"""Characters of an error's text that an ASK_RES holds: enough for a traceback."""
+"""Maximum length of the error text in an ASK_RES frame, in characters. It is enough for a traceback."""
 
 TYPE_NAME_MAX = 255
 
 
 class RemoteRef[M](ActorRef[M]):
-    """A ref to an actor on another node. It holds only node id and address, so it survives lost connections and
-    restarts."""
+    """A ref to a remote actor. It holds only a node id and address, so it survives reconnects and restarts."""
 
     __slots__ = ("_messaging", "_node_id")
 
@@ -80,7 +78,9 @@ class RemoteRef[M](ActorRef[M]):
     @property
     def _incarnation(self) -> object:
         node = self._messaging.node
-        return node.registry.find(self.address) if self._node_id == node.known_as else object()
+        if self._node_id == node.known_as:
+            return node.registry.find(self.address)
+        return object()
 
     async def send(self, msg: M) -> None:
         await self._messaging.send_remote(self._node_id, self.address, msg)
@@ -102,7 +102,7 @@ class RemoteRef[M](ActorRef[M]):
 
 
 class TracedRemoteRef[M](RemoteRef[M]):
-    """A remote ref that sends and asks inside the interceptor."""
+    """A remote ref that wraps each `send` and `ask` in the system's interceptor."""
 
     __slots__ = ()
 
@@ -131,7 +131,7 @@ class OutgoingAsk:
     ) -> None:
         self.connection = connection
         self.context = context
-        """The frame that leaves before the ask; may be empty."""
+        """The CONTEXT frame to send ahead of the ask, or empty if there is none."""
         self.address = address
         self.message = message
         self.deadline = deadline
@@ -142,7 +142,7 @@ class OutgoingAsk:
 
 
 class RemoteAsker:
-    """The asker on another node that waits for the answer to one ask (spec MSG-3)."""
+    """Sends the reply or error for an incoming ask back to the calling node (spec MSG-3)."""
 
     __slots__ = (
         "_deadline",
@@ -198,7 +198,7 @@ class RemoteAsker:
         self.connection.quota.end_ask(self)
         wire = self._node.wire
         if isinstance(error, CastyError):
-            self.connection.send(wire.encode(_failure(self.number, *code_of(error))))
+            self.connection.send(wire.encode(_failure(self.number, *encode_error(error))))
             return
         kind = type(error).__name__
         try:
@@ -211,16 +211,18 @@ class RemoteAsker:
         self.connection.send(frame)
 
     def _rejection(self, kind: str, error: ApplicationError) -> bytes:
-        """Encodes the response frame for an application error whose class is named `kind` (spec VALUE-9)."""
+        """Encode the response frame for an application error whose class is named `kind` (spec VALUE-9)."""
         wire = self._node.wire
         response = _failure(self.number, "ACTOR_FAILED", kind, text_of(error))
         return wire.encode(response._replace(error=wire.values.encode(error)))
 
     def _unsendable(self, value: object, problem: BaseException) -> AskResponse:
-        """The error response for a reply that cannot be sent (spec MSG-8). The log names the actor."""
+        """Log that a reply cannot be encoded, and build the error response to send instead (spec MSG-8)."""
         is_expected = isinstance(problem, (SerializationError, MessageTooLargeError))
         what = text_of(problem) if is_expected else f"it raised {text_of(problem, repr)}"
-        asked, kind, asker = self.message_type.__qualname__, type(value).__qualname__, self.connection.node_id
+        asked = self.message_type.__qualname__
+        kind = type(value).__qualname__
+        asker = self.connection.node_id
         who = f"actor {self.actor} on node {self._node.known_as} replied to {asked} of node {asker}"
         about = ("reply", asker, self.actor, type(problem))
         text = f"{who} with a {kind} that cannot be sent: {what}"
@@ -231,7 +233,7 @@ class RemoteAsker:
 
 
 class RemoteMessaging(MeshObserver):
-    """Owns the asks that this node has open on other nodes, and handles messages and asks from them."""
+    """Exchanges actor messages with other nodes, and tracks the outgoing asks in flight."""
 
     def __init__(self, node: Node, mesh: Mesh) -> None:
         self.node = node
@@ -239,14 +241,14 @@ class RemoteMessaging(MeshObserver):
         self._log = LimitedLogger(logger, node.log_limiter)
         self.asks: PendingRequests[asyncio.Future[Any]] = PendingRequests()
         self.chosen: dict[NodeId, Connection] = {}
-        """The connection that `Routes.to` chose for each node. While it is open, the choice stays the same."""
+        """The cached route to each node, which is reused until the connection closes."""
         self.lookups = Lookups(node, mesh)
         self.watches = RemoteWatches(node, self.ask_remote)
         self.reach_waiters: list[asyncio.Future[None]] = []
-        """Callers that wait for a first connection. All check again when an attempt to connect has ended."""
+        """Senders waiting for a first connection to a peer. All are woken after each connection attempt."""
         self.reaching: dict[NodeId, int] = {}
         """The number of callers that wait for the first connection to each node."""
-        self._ask_timer = Timer(self._give_up_overdue)
+        self._ask_timer = Timer(self._expire_asks)
         mesh.subscribe(self)
         mesh.handle(
             {
@@ -261,7 +263,7 @@ class RemoteMessaging(MeshObserver):
         """Sends and reads the context variables of messages."""
 
     def ref(self, node_id: NodeId, address: str) -> ActorRef[Any]:
-        """The ref for an actor: a local one if the actor is on this node (spec VALUE-5)."""
+        """Return a ref to an actor, using its local ref if it runs on this node (spec VALUE-5)."""
         if node_id == self.node.known_as:
             cell = self.node.registry.find(address)
             if cell is not None:
@@ -270,13 +272,13 @@ class RemoteMessaging(MeshObserver):
             return TracedRemoteRef(self, node_id, address)
         return RemoteRef(self, node_id, address)
 
-    # ------------------------------------------------------------------------------------------- going out
+    # Outgoing messages.
 
     async def send_remote(self, node_id: NodeId, address: str, message: Any) -> None:
-        """Sends a message. Waits while the other node reads slowly.
+        """Send a message to a remote actor, blocking while the connection is congested.
 
-        Messages leave in the order of the calls (spec MSG-2). A message that cannot be sent becomes a dead
-        letter. Raises SerializationError, MessageTooLargeError, and RuntimeError outside the node's event loop.
+        Messages are sent in call order (spec MSG-2), and undeliverable ones become dead letters. Raise
+        SerializationError or MessageTooLargeError if encoding fails, and RuntimeError outside the node's loop.
         """
         self.node.registry.check_loop()
         frame = self.node.wire.encode(ActorMessage(address, message))
@@ -287,7 +289,7 @@ class RemoteMessaging(MeshObserver):
             frame = self.context.frame(node_id) + frame
         connection = self.connection_to(node_id)
         if connection is None or self.reaching:
-            connection = await self._reached(node_id, REACH_SECONDS)
+            connection = await self._wait_for_connection(node_id, REACH_SECONDS)
         if connection is None:
             self._dead_letter(message, address, node_id, f"node {node_id} is not connected")
         elif connection.out.is_busy:
@@ -304,7 +306,7 @@ class RemoteMessaging(MeshObserver):
         self.node.registry.dead_letters.add(DeadLetter(message, address, node_id, why))
 
     async def ask_remote(self, node_id: NodeId, address: str, message: Any, timeout: float | None) -> Any:
-        """Asks an actor on another node. Raises the errors of `ActorRef.ask`."""
+        """Send a message to a remote actor and wait for the reply. This implements `ActorRef.ask`."""
         if not self.node.is_started or asyncio.get_running_loop() is not self.node.loop:
             self.node.registry.check_loop()
         if node_id == self.node.known_as:
@@ -317,13 +319,13 @@ class RemoteMessaging(MeshObserver):
             connection = self.connection_to(node_id)
         if connection is None or self.reaching:
             seconds = REACH_SECONDS if timeout is None else min(timeout, REACH_SECONDS)
-            connection = await self._reached(node_id, seconds)
+            connection = await self._wait_for_connection(node_id, seconds)
         if connection is None:
-            await asyncio.sleep(0)  # a loop of retries must let others run
+            await asyncio.sleep(0)  # so that a retry loop cannot starve the event loop
             raise self._not_asked(node_id, address, message, f"node {node_id} is not connected")
         if connection.role < MEMBER and address in OF_MEMBERS:
             await asyncio.sleep(0)
-            raise ActorNotFoundError(f"there is no actor {address} on node {node_id}, which is no member")
+            raise ActorNotFoundError(f"there is no actor {address} on node {node_id}, a non-member node")
         context = self.context.frame(node_id) if self.context is not None else b""
         ask = OutgoingAsk(connection, address, message, deadline, self.node.loop.create_future(), context)
         if connection.out.is_busy:
@@ -333,19 +335,22 @@ class RemoteMessaging(MeshObserver):
         try:
             return await ask.answer
         except AskTimeoutError:
-            kind, progress = type(message).__qualname__, self._progress(connection, ask.sent)
-            text = f"actor {address} on node {node_id} gave no answer to {kind} in {timeout:g} s: {progress}"
+            kind = type(message).__qualname__
+            progress = self._progress(connection, ask.sent)
+            text = f"actor {address} on node {node_id} did not reply to {kind} in {timeout:g} s: {progress}"
             raise AskTimeoutError(text) from None
         except CastyError as error:
             self.asks.close(connection, ask.number)
-            raise named(error, node_id, address, type(message).__qualname__) from error.__cause__
+            raise add_context(error, node_id, address, type(message).__qualname__) from error.__cause__
         except BaseException:
             self.asks.close(connection, ask.number)
             raise
 
     def _send_ask(self, ask: OutgoingAsk, seconds: float | None) -> None:
-        """Sends an ask that may still take so long. Frees its number if the message cannot be encoded."""
-        connection, deadline, asks = ask.connection, ask.deadline, self.asks
+        """Register and send an ask with `seconds` left until its timeout. Unregister it if encoding fails."""
+        connection = ask.connection
+        deadline = ask.deadline
+        asks = self.asks
         ask.number = number = asks.open(connection, ask.answer, deadline)
         timeout_ms = None if seconds is None else int(seconds * 1000)
         try:
@@ -353,14 +358,14 @@ class RemoteMessaging(MeshObserver):
         except BaseException:
             asks.close(connection, number)
             raise
-        # A single ask leaves at once. Several leave together, with one write.
+        # Flush a lone ask immediately for latency. Batch concurrent asks into one write for throughput.
         connection.send(ask.context + frame if ask.context else frame, flush=len(asks.waiting) == 1)
         ask.sent = connection.out.queued_bytes
         if deadline is not None and deadline < self._ask_timer.when:
             self._ask_timer.set(self.node.loop, deadline)
 
     async def _wait_to_ask(self, node_id: NodeId, ask: OutgoingAsk, timeout: float | None) -> None:
-        """Sends an ask after the senders before it. The time that it waits counts towards its own timeout."""
+        """Queue an ask behind earlier senders on a congested connection. The wait counts toward its timeout."""
         try:
             async with asyncio.timeout_at(ask.deadline):
                 await ask.connection.out.wait_writable(lambda: self._send_ask(ask, self._seconds_left(ask)))
@@ -376,7 +381,9 @@ class RemoteMessaging(MeshObserver):
             raise
 
     def _seconds_left(self, ask: OutgoingAsk) -> float | None:
-        return None if ask.deadline is None else max(0.0, ask.deadline - self.node.loop.time())
+        if ask.deadline is None:
+            return None
+        return max(0.0, ask.deadline - self.node.loop.time())
 
     def _not_asked(self, node_id: NodeId, address: str, message: Any, why: str) -> CastyError:
         what = f"actor {address} was not asked (message {type(message).__qualname__})"
@@ -385,35 +392,34 @@ class RemoteMessaging(MeshObserver):
         return NotSentError(f"{why}; {what}")
 
     def _progress(self, connection: Connection, sent: int) -> str:
-        """How far an ask has come, as far as this node knows. `sent` is the connection's count of queued bytes
-        after the ask."""
+        """Describe how far a timed-out ask got. `sent` is its end offset in the connection's output."""
         if connection.is_closed:
             return "the connection is being closed"
         if not connection.out.has_left(sent):
-            return f"not sent: {connection.out.backlog:,} bytes wait until node {connection.node_id} reads"
+            return f"not sent: {connection.out.backlog:,} bytes are queued for node {connection.node_id}"
         silent = self.node.loop.time() - connection.heard_at
         return f"sent; node {connection.node_id} was last heard from {silent:.1f} s ago"
 
-    def _give_up_overdue(self) -> None:
-        """Ends the asks whose deadline has passed. One timer serves all asks."""
+    def _expire_asks(self) -> None:
+        """Fail the asks whose deadline has passed, and rearm the timer that they all share."""
         for ask in self.asks.overdue(self.node.loop.time()):
             fail(ask, AskTimeoutError("its deadline has passed"))
         self._ask_timer.set(self.node.loop, self.asks.next_deadline())
 
     async def _ask_here(self, address: str, message: Any, timeout: float | None) -> Any:
-        """Asks an actor of this node through a remote ref, which may be older than the actor."""
+        """Ask a local actor through a remote ref, as happens when the ref predates the actor."""
         cell = self.node.registry.find(address)
         if cell is None:
-            text = f"there is no actor {address} on node {self.node.known_as}, which is this one"
+            text = f"there is no actor {address} on node {self.node.known_as}, the local node"
             raise ActorNotFoundError(f"{text} (message {type(message).__qualname__})")
         return await cell.ref.ask(message, timeout=timeout)
 
     def reaches(self, node_id: NodeId) -> bool:
-        """Whether that node can be asked now."""
+        """Return whether there is an open connection for actor messages to `node_id`."""
         return self.connection_to(node_id) is not None
 
     def connection_to(self, node_id: NodeId) -> Connection | None:
-        """The open connection for messages to that node; None if there is none."""
+        """Return the open connection for actor messages to `node_id`, or None."""
         connection = self.chosen.get(node_id)
         if connection is None or not connection.is_open:
             connection = self.mesh.routes.to(node_id, "actor")
@@ -421,27 +427,26 @@ class RemoteMessaging(MeshObserver):
                 self.chosen[node_id] = connection
         return connection
 
-    def _is_being_reached(self, node_id: NodeId) -> bool:
+    def _is_connecting(self, node_id: NodeId) -> bool:
         if self.connection_to(node_id) is not None or self.node.is_ending or not self.mesh.routes.all():
             return False
         return self.mesh.address_book.is_being_reached(node_id)
 
-    async def _reached(self, node_id: NodeId, seconds: float) -> Connection | None:
-        """The connection to that node; None if there is none. If the first attempt to dial the node is under
-        way, waits for it.
+    async def _wait_for_connection(self, node_id: NodeId, seconds: float) -> Connection | None:
+        """Return the connection to a node, or None, waiting up to `seconds` if a first dial is in progress.
 
-        This lets an actor answer through a ref from a node that has just connected and is not dialled back yet.
-        A caller that comes while others wait continues after them, to keep the order of messages.
+        The wait lets an actor use a ref from a peer that has just connected and has not been dialed back yet.
+        New callers queue behind those already waiting, to preserve message order.
         """
-        if node_id not in self.reaching and not self._is_being_reached(node_id):
+        if node_id not in self.reaching and not self._is_connecting(node_id):
             return self.connection_to(node_id)
         self.reaching[node_id] = self.reaching.get(node_id, 0) + 1
         try:
-            if not self._is_being_reached(node_id):
+            if not self._is_connecting(node_id):
                 await asyncio.sleep(0)  # the callers before this one are already awake and go first
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    while self._is_being_reached(node_id):
+                    while self._is_connecting(node_id):
                         waiter: asyncio.Future[None] = self.node.loop.create_future()
                         self.reach_waiters.append(waiter)
                         await waiter
@@ -451,9 +456,10 @@ class RemoteMessaging(MeshObserver):
                 del self.reaching[node_id]
         return self.connection_to(node_id)
 
-    def _look_again(self) -> None:
-        """Wakes the callers that wait for a connection, because an attempt has ended."""
-        waiters, self.reach_waiters[:] = self.reach_waiters[:], []
+    def _wake_senders(self) -> None:
+        """Wake the senders that are waiting for a connection attempt to finish."""
+        waiters = self.reach_waiters[:]
+        del self.reach_waiters[:]
         for waiter in waiters:
             resolve(waiter, None)
 
@@ -472,39 +478,39 @@ class RemoteMessaging(MeshObserver):
         elif error is not None:
             fail(ask, application_error(self.node.wire.values, text or "", error))
         else:
-            fail(ask, error_of(message, connection.node_id))
+            fail(ask, decode_error(message, connection.node_id))
 
     def end(self, error: CastyError) -> None:
-        """Ends all open asks and lookups with this error."""
+        """Fail all asks and lookups in flight with `error`."""
         for ask in self.asks.drain():
             fail(ask, error)
         self.lookups.end(error)
-        self._look_again()
+        self._wake_senders()
         self._ask_timer.cancel()
 
-    # ------------------------------------------------------------------------------- peers that come and go
+    # Connection events.
 
     def route_opened(self, connection: Connection, lane: str) -> None:
-        self._look_again()
+        self._wake_senders()
 
     def dial_failed(self) -> None:
-        self._look_again()
+        self._wake_senders()
 
     def connection_ended(self, connection: Connection) -> None:
-        """Fails the asks whose answers would have come on this connection (spec MSG-9)."""
+        """Fail the asks in flight on a connection that has closed (spec MSG-9)."""
         if self.chosen.get(connection.node_id) is connection:
             del self.chosen[connection.node_id]
         for ask in self.asks.lost(connection):
             text = f"the connection with node {connection.node_id} was lost; the message may have been handled"
             fail(ask, NodeUnreachableError(text))
-        self._look_again()
+        self._wake_senders()
 
-    # ------------------------------------------------------------------------------------------- coming in
+    # Incoming messages.
 
     def _on_actor_message(self, connection: Connection, message: ActorMessage) -> None:
         if isinstance(message.message, Undecodable):
             error = message.message.error
-            text = f"a message of node {connection.node_id} for actor {message.actor} was dropped: {error}"
+            text = f"a message from node {connection.node_id} for actor {message.actor} was dropped: {error}"
             if connection.is_new(f"message: {error}"):
                 key = ("dropped", connection.node_id, str(error))
                 self._log.error(text, key=key, actor=message.actor, peer=connection.peer)
@@ -522,13 +528,13 @@ class RemoteMessaging(MeshObserver):
         if isinstance(content, Undecodable):
             asker.fail(content.error)
         else:
-            # Asks that arrived together are handled together: the actor runs after the last one is delivered.
-            # But a watch begins at once, because the next message may end its actor.
+            # Batch asks that arrived together by running the actor only after the last one is queued.
+            # A watch must start immediately, though, because the next message may stop the watched actor.
             self.node.registry.deliver(actor, (content, asker), eager=connection.ends_batch or actor == ACTOR)
             if connection.is_limited and not asker.is_answered:
                 connection.quota.begin_ask(asker)
 
 
 def _failure(number: int, code: str, kind: str, text: str) -> AskResponse:
-    """The response for a failed ask, short enough for any frame."""
+    """Build the response to a failed ask, truncating its text to fit in a frame."""
     return AskResponse(number, code=code, error_type=kind[:TYPE_NAME_MAX], text=text[:TEXT_MAX])

@@ -1,5 +1,4 @@
-"""`Service`, the base class of the actors that a node offers to others, and `$actors`, which every node has
-(spec WATCH-1, GROUP-1)."""
+"""Internal actors that serve other nodes: the `Service` base class, and `$actors` (spec WATCH-1, GROUP-1)."""
 
 from __future__ import annotations
 
@@ -18,19 +17,19 @@ from casty.runtime.context import MessageContext
 from casty.runtime.registry import Registry, check_name
 
 OPEN_MAX: Final = 100_000
-"""The most asks of one op that wait for an answer. They are long, so a peer could otherwise fill the memory."""
+"""Maximum number of pending long polls per operation, so that a peer cannot exhaust this node's memory."""
 
 SWEEP_SIZE_MIN: Final = 64
 
 LAST_ANSWERS_SECONDS: Final = 0.5
-"""For the last answers of a node that shuts down. Only an actor that cannot be stopped needs so long."""
+"""How long shutdown waits to answer pending watches. Only an actor that refuses to stop takes this long."""
 
-type Place = tuple[str, object]
-"""The node that asks, and what it is about."""
+type PollKey = tuple[str, object]
+"""Identifies a long poll by the requesting node and the actor or group that it concerns."""
 
 
 class Service(Actor[dict[str, Any]]):
-    """An actor that works on many asks at the same time. A wrong message does not stop it."""
+    """Base class for internal actors that serve requests concurrently and survive invalid ones."""
 
     def __init__(self) -> None:
         self._replies: OrderedSet[asyncio.Task[None]] = OrderedSet()
@@ -41,7 +40,8 @@ class Service(Actor[dict[str, Any]]):
     def reply_later(
         self, ctx: Context[dict[str, Any]], answer: Coroutine[Any, Any, object]
     ) -> asyncio.Task[None]:
-        """Replies from a task that ends with this actor. It begins in this call, so answers begin in order."""
+        """Reply with the result of `answer`, from a task that is cancelled when this actor stops."""
+        # Start eagerly, so that requests begin executing in the order in which they arrived.
         task = asyncio.Task(_reply(answer, ctx), loop=asyncio.get_running_loop(), eager_start=True)
         if not task.done():
             self._replies.add(task)
@@ -53,58 +53,58 @@ class Service(Actor[dict[str, Any]]):
             task.cancel()
 
 
-class OpenAsks:
-    """The asks of one op that wait for their answers. Each op has its own limit, so none blocks another."""
+class LongPolls:
+    """The pending long polls of one operation. Each operation has its own limit, so none starves another."""
 
     def __init__(self, service: Service, registry: Registry) -> None:
         self._service = service
         self._registry = registry
-        self.open: dict[Place, tuple[MessageContext, asyncio.Task[None]]] = {}
+        self.open: dict[PollKey, tuple[MessageContext, asyncio.Task[None]]] = {}
         self._sweep_size = SWEEP_SIZE_MIN
 
     def answer(
-        self, place: Place, ctx: Context[dict[str, Any]], find: Callable[[], Coroutine[Any, Any, object]]
+        self, key: PollKey, ctx: Context[dict[str, Any]], find: Callable[[], Coroutine[Any, Any, object]]
     ) -> None:
-        """Replies when `find` has the answer. An earlier ask of the same place fails."""
-        if place in self.open:
-            earlier, task = self.open.pop(place)
+        """Reply once `find` returns, failing any earlier poll with the same key."""
+        if key in self.open:
+            earlier, task = self.open.pop(key)
             earlier.fail(CastyError("a later ask has replaced this one"))
             task.cancel()
-        self._make_room()
+        self._enforce_limit()
         task = self._service.reply_later(ctx, find())
         if not task.done():
-            self.open[place] = cast("MessageContext", ctx), task
-            task.add_done_callback(lambda done: self._forget(place, done))
+            self.open[key] = cast("MessageContext", ctx), task
+            task.add_done_callback(lambda done: self._forget(key, done))
 
-    def _make_room(self) -> None:
-        """Forgets the asks whose connections have ended. Raises OverloadedError if too many are left."""
+    def _enforce_limit(self) -> None:
+        """Drop polls whose callers have gone away. Raise OverloadedError if too many remain."""
         if len(self.open) < self._sweep_size:
             return
-        for place in [place for place, (ctx, _) in self.open.items() if not ctx.is_awaited]:
-            self.open.pop(place)[1].cancel()
+        for key in [key for key, (ctx, _) in self.open.items() if not ctx.is_awaited]:
+            self.open.pop(key)[1].cancel()
         if len(self.open) >= OPEN_MAX:
-            raise OverloadedError(f"{OPEN_MAX:,} asks of {ACTOR} wait for an answer{self._registry.on_node()}")
+            raise OverloadedError(f"{OPEN_MAX:,} asks of {ACTOR} are already pending{self._registry.on_node()}")
         self._sweep_size = min(max(SWEEP_SIZE_MIN, 2 * len(self.open)), OPEN_MAX)
 
-    def _forget(self, place: Place, task: asyncio.Task[None]) -> None:
-        if place in self.open and self.open[place][1] is task:
-            del self.open[place]
+    def _forget(self, key: PollKey, task: asyncio.Task[None]) -> None:
+        if key in self.open and self.open[key][1] is task:
+            del self.open[key]
 
 
 class ActorService(Service):
-    """`$actors`: tells other nodes about the actors of this one."""
+    """The `$actors` service, through which peers watch this node's actors and poll its groups."""
 
     def __init__(self, registry: Registry) -> None:
         super().__init__()
         self._registry = registry
-        self.watches = OpenAsks(self, registry)
-        self.groups = OpenAsks(self, registry)
+        self.watches = LongPolls(self, registry)
+        self.groups = LongPolls(self, registry)
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         match msg:
             case {"op": "watch", "actor": str(address), "node": str(node_id)}:
                 checked_node_id(node_id)
-                # By cell: the watch of an actor that has just ended must still get its answer.
+                # Key by cell, so that watching a successor does not replace a watch that is about to fire.
                 cell = self._registry.find(address)
                 self.watches.answer((node_id, cell), ctx, partial(self._end_of, address))
             case {"op": "group", "group": str(name), "known": int(known), "node": str(node_id)}:
@@ -130,7 +130,7 @@ class ActorService(Service):
             await groups.changed(name)
 
     async def on_stop(self) -> None:
-        """Answers the open watches first, because all actors of this node have ended."""
+        """Let pending watches report that this node's actors have stopped, then cancel what remains."""
         watches = [task for _, task in self.watches.open.values()]
         if watches:
             await asyncio.wait(watches, timeout=LAST_ANSWERS_SECONDS)

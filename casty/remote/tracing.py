@@ -1,7 +1,7 @@
-"""`RemoteContext`: the context variables of messages between nodes (spec MSG-13).
+"""Propagates context variables between nodes (spec MSG-13).
 
-They travel in a frame of their own, directly before the message. What cannot be sent or read is logged and left
-out: a trace must never cost a message.
+They are sent in a CONTEXT frame just before the message. Values that cannot be encoded or decoded are logged
+and dropped, because tracing must never cause a message to be lost.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ logger = logger_of(__name__)
 
 
 class RemoteContext(MeshObserver):
-    """Creates and reads the frames."""
+    """Encodes and decodes the CONTEXT frames that carry context variables between nodes."""
 
     def __init__(self, node: Node, mesh: Mesh, tracing: Tracing) -> None:
-        """Surrounds the present handlers of ACTOR_MSG and ASK_REQ."""
+        """Wrap the existing ACTOR_MSG and ASK_REQ handlers so that they run in the sender's context."""
         self._node = node
         self._gate = mesh.admission
         self._tracing = tracing
         self._log = LimitedLogger(logger, node.log_limiter)
         self._values: dict[Connection, dict[object, object]] = {}
-        """For the next message of each connection."""
-        surrounded = {kind: partial(self._handle, mesh.handler_of(kind)) for kind in (p.ACTOR_MSG, p.ASK_REQ)}
-        mesh.handle({p.CONTEXT: self._on_context, **surrounded})
+        """The context variables received for the next message on each connection."""
+        wrapped = {kind: partial(self._handle, mesh.handler_of(kind)) for kind in (p.ACTOR_MSG, p.ASK_REQ)}
+        mesh.handle({p.CONTEXT: self._on_context, **wrapped})
         mesh.subscribe(self)
 
     def frame(self, node_id: str) -> bytes:
-        """The frame for a message of the caller to that node. Empty if there is nothing to send."""
+        """Encode the current context as a CONTEXT frame, or return empty bytes if there is nothing to send."""
         headers = self._tracing.headers()
         if not headers:
             return b""
@@ -53,11 +53,13 @@ class RemoteContext(MeshObserver):
                 try:
                     encode(value)
                 except SerializationError as error:
-                    self._left_out("to", node_id, str(error), f"the context variable {name}")
+                    self._log_dropped("to", node_id, str(error), f"the context variable {name}")
                     del headers[name]
             values = encode(headers)
         if len(values) > p.CONTEXT_BYTES_MAX:
-            return self._left_out("to", node_id, f"{len(values):,} bytes; the limit is {p.CONTEXT_BYTES_MAX:,}")
+            return self._log_dropped(
+                "to", node_id, f"{len(values):,} bytes; the limit is {p.CONTEXT_BYTES_MAX:,}"
+            )
         return self._node.wire.encode(SenderContext(values))
 
     def _on_context(self, connection: Connection, message: SenderContext) -> None:
@@ -66,13 +68,13 @@ class RemoteContext(MeshObserver):
         try:
             values = self._node.wire.values.decode(message.values)
         except SerializationError as error:
-            self._left_out("from", connection.node_id, str(error))
+            self._log_dropped("from", connection.node_id, str(error))
         else:
             if isinstance(values, dict):
                 self._values[connection] = values
 
-    def _left_out(self, way: str, peer: str, why: str, what: str = "the context") -> bytes:
-        text = f"{what} of a message {way} node {peer} was left out: {why}"
+    def _log_dropped(self, way: str, peer: str, why: str, what: str = "the context") -> bytes:
+        text = f"{what} of a message {way} node {peer} was dropped: {why}"
         self._log.error(text, key=("context", what, way, peer), peer=peer)
         return b""
 

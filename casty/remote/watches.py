@@ -1,11 +1,9 @@
-"""Watches of actors on other nodes: one ask of `$actors` there, which is answered when the actor has ended
-(WATCH-1).
+"""Watches remote actors by long-polling their node's `$actors` service until they terminate (WATCH-1).
 
-An ask ends with its connection, so the watcher also learns that the node is gone.
+The poll fails if the connection is lost, so the watcher also learns when the node becomes unreachable.
 
-Each watch sends an ask of its own, because the answer to an earlier one may be on its way, and be about an
-earlier actor of that name. If the actor is the same, the other node replaces the earlier ask. The later answer
-then counts for both.
+Each watch sends a new ask, because a reply already in flight may concern a previous actor with the same name.
+If both asks concern the same actor, the peer replaces the earlier one, and the later reply resolves both.
 """
 
 from __future__ import annotations
@@ -22,47 +20,51 @@ from casty.network.node import Node
 from casty.raft.types import NodeId
 
 ACTOR: Final = "$actors"
-"""It answers on every node; see `ActorService`."""
+"""The address of the `ActorService` that runs on every node."""
 
 
 class _Watchers:
-    """Those who wait for the end of an actor at one address."""
+    """The local callers that are waiting for the actor at one remote address to terminate."""
 
     def __init__(self) -> None:
         self.waiting: dict[int, asyncio.Future[Terminated | None]] = {}
-        """By the number of their ask."""
+        """Each caller's future, keyed by the sequence number of its ask."""
         self.latest = 0
         self._replaced = 0
-        """The last ask that was replaced."""
+        """The sequence number of the latest ask that the peer replaced with a newer one."""
         self._of_one_actor: WeakKeyDictionary[object, int] = WeakKeyDictionary()
-        """The last ask of each watcher in an unbroken series of replaced asks."""
+        """Each watcher's latest ask among consecutively replaced asks, which all concern the same actor."""
 
-    def note_replaced(self, number: int, watcher: object) -> None:
-        """Ends an earlier call of the watcher for the same actor, so that repeated watches do not pile up."""
+    def record_replaced(self, number: int, watcher: object) -> None:
+        """Release the watcher's earlier wait for the same actor, so that repeated watches do not pile up."""
         if number != self._replaced + 1:
             self._of_one_actor.clear()
         self._replaced = number
         if watcher is not None:
-            if (earlier := self.waiting.get(self._of_one_actor.get(watcher, 0))) is not None:
+            earlier = self.waiting.get(self._of_one_actor.get(watcher, 0))
+            if earlier is not None:
                 resolve(earlier, None)
             self._of_one_actor[watcher] = number
 
 
 class RemoteWatches:
-    """The watches of this node. For each actor, only the latest ask stays open."""
+    """Tracks this node's watches of remote actors, keeping only the latest ask per actor in flight."""
 
     def __init__(self, node: Node, ask: Callable[[NodeId, str, Any, float | None], Awaitable[Any]]) -> None:
-        """`ask` asks an actor on another node: node, name, message and timeout."""
+        """Use `ask(node_id, address, message, timeout)` to send requests to other nodes."""
         self._node = node
         self._ask_remote = ask
         self._open: dict[tuple[NodeId, str], _Watchers] = {}
 
     async def terminated(self, ref: ActorRef[Any], node_id: NodeId, watcher: object) -> Terminated | None:
-        """Waits for the end of an actor on another node. See `ActorRef._watch`."""
-        loop, watchers = asyncio.get_running_loop(), self._open.setdefault((node_id, ref.address), _Watchers())
-        number = watchers.latest = watchers.latest + 1
+        """Wait for a remote actor to terminate. Return None if a later call by `watcher` supersedes this."""
+        loop = asyncio.get_running_loop()
+        watchers = self._open.setdefault((node_id, ref.address), _Watchers())
+        watchers.latest += 1
+        number = watchers.latest
         watchers.waiting[number] = loop.create_future()
-        # The ask leaves at once, before what follows. It outlives this call, because earlier ones need it.
+        # Start eagerly, so that the ask precedes later messages. The task outlives this call, because earlier
+        # watchers depend on its reply.
         asyncio.Task(self._watch(ref, node_id, watcher, watchers, number), loop=loop, eager_start=True)
         try:
             return await watchers.waiting[number]
@@ -76,26 +78,26 @@ class RemoteWatches:
             event = await self._ask(ref, node_id)
         except ActorFailedError as error:
             if number < watchers.latest:
-                watchers.note_replaced(number, watcher)
+                watchers.record_replaced(number, watcher)
                 return
             event = Terminated(ref, "unreachable", str(error))
         finally:
             if number == watchers.latest:
                 del self._open[node_id, ref.address]
         for asked, ended in watchers.waiting.items():
-            # An ask that finds no actor has replaced none.
+            # An ask that found no actor did not replace earlier asks, which get their own replies.
             if asked == number or (asked < number and event.reason != "unknown"):
                 resolve(ended, event)
 
     async def _ask(self, ref: ActorRef[Any], node_id: NodeId) -> Terminated:
-        """Raises ActorFailedError if the other node refuses the ask, or has replaced it."""
+        """Send a watch request and await its event. Raise ActorFailedError if it is refused or replaced."""
         request = {"op": "watch", "actor": ref.address, "node": self._node.known_as}
         try:
             reason, text = await self._ask_remote(node_id, ACTOR, request, None)
         except ActorFailedError:
             raise
         except NodeUnreachableError:
-            text = f"the connection with node {node_id} was lost, or there was none"
+            text = f"the connection with node {node_id} was lost or never established"
             return Terminated(ref, "unreachable", text)
         except (CastyError, TypeError, ValueError) as error:
             return Terminated(ref, "unreachable", str(error))

@@ -1,1 +1,1 @@
-"""The runtime of actors on one node: cells, mailboxes, refs, the registry, and what they need of the system."""
+"""The single-node actor runtime: cells, mailboxes, refs, supervision and the actor registry."""

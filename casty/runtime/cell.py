@@ -1,21 +1,20 @@
-"""The cell of one actor: its mailbox, its life cycle, and the task that runs it while it has messages.
+"""`Cell` owns one actor's mailbox and life cycle, and the task that runs the actor while it has messages.
 
-How an actor runs. An idle cell has no mailbox and no task. The first message creates both. The task (`_run`)
-calls `receive` for one message at a time and ends when the mailbox is empty. `post` starts it in the next loop
-iteration; `ask` starts it at once, inside the asker's own step, and often returns with the answer.
+An idle cell has no mailbox and no task; the first message creates both. The task (`_run`) calls `receive` for
+one message at a time and exits when the mailbox is empty. `post` starts the task in the next loop iteration.
+`ask` starts it eagerly, so the reply is often ready before the caller has to suspend.
 
-How it ends. `State` only moves forward. `close` refuses new messages. The task then handles or discards what is
-queued, stops the children, the youngest first, and calls `on_stop` (`_finish`). `_mark_stopped` is always the
-last step. A `StopReport` collects what went wrong and becomes one log line.
+Stopping begins with `close`, which refuses new messages. The task drains or discards the mailbox, stops the
+children newest first, and calls `on_stop` (`_finish`). `_mark_stopped` is always the last step. Failures along
+the way are collected in a `StopReport` and logged as one line.
 
-What must never happen:
+Invariants:
 
-- Two tasks of one actor at once. Only `_launch` creates tasks, and only if none is running.
-- A task that is cancelled before its first line ran: its messages would stay in the mailbox for ever. So tasks
-  run their first step before `_launch` returns.
-- An ask without an outcome. `receive` replies, or `_recover`, `_discard` or `_mark_stopped` fails the ask.
-- An exception of user code that stops more than its actor. Only KeyboardInterrupt and SystemExit end the
-  program, and they are raised from the event loop, not in the sender of the message.
+- An actor has at most one task. Only `_launch` creates tasks, and only if none is running.
+- A task is never cancelled before it starts, which would strand its messages. Starting eagerly ensures this.
+- Every ask gets an outcome: `receive` replies, or `_recover`, `_discard` or `_mark_stopped` fails it.
+- An exception in user code stops only its actor. KeyboardInterrupt and SystemExit do exit the program, but are
+  raised from the event loop rather than in the sender of the message.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ from casty.base.logs import logger_of
 from casty.errors import ActorStartError, ActorStoppedError, ApplicationError, ReentrancyError
 from casty.runtime.context import MessageContext
 from casty.runtime.deadlocks import waiting_for
-from casty.runtime.hooks import ENDED, call_on_error, call_on_stop, explained
+from casty.runtime.hooks import NO_INSTANCE, call_on_error, call_on_stop, explain_hook_error
 from casty.runtime.host import Host
 from casty.runtime.mailbox import BATCH_SIZE, Queue
 from casty.runtime.message_types import message_types
@@ -61,10 +60,10 @@ from casty.runtime.watches import Watches
 logger = logger_of(__name__)
 
 NESTED_MAX = 16
-"""Tasks that may be in their first step inside one another; each needs some of the C stack."""
+"""Maximum nesting depth of eagerly started tasks, each of which uses some of the C stack."""
 
 SLOW_STOP_SECONDS = 1.0
-"""If a failed actor takes longer than this to stop, the log says what it waits for."""
+"""If a failed actor takes longer than this to stop, log what it is waiting for."""
 
 
 class State(Enum):
@@ -87,7 +86,7 @@ class Cell(TreeNode["Cell"]):
     __slots__ = (
         "_deferred",
         "_drains",
-        "_notices",
+        "_pending_hooks",
         "_queue",
         "_stop_report",
         "_stopped",
@@ -116,28 +115,27 @@ class Cell(TreeNode["Cell"]):
         self.actor = actor
         self.kind = type(actor)
         self.accepted = message_types(self.generic_kind)
-        """The types that messages from other nodes may have; None for any."""
+        """The message types accepted from other nodes, or None to accept any."""
         self.new_mailbox = host.new_mailbox
         self.state = STARTING
         self._drains = True
         self.task: asyncio.Task[Any] | None = None
-        # Copied from the spawner. Without it, a task would run with the variables of the sender that started
-        # it.
+        # Copied from the spawner. Otherwise a task would inherit the context of whichever sender woke it.
         self.variables = contextvars.copy_context()
-        # Two names of one queue. Senders check only `inbox`, which is None while the actor is idle and after it
-        # has closed. The actor takes messages from `_queue`.
+        # These two refer to the same queue. Senders check only `inbox`, which is None while the actor is idle
+        # and after it has closed. The actor reads from `_queue`.
         self.inbox: Queue | None = None
         self._queue: Queue | None = None
         self.left = BATCH_SIZE
         self.mark: tuple[float, int] | None = None
-        """Both are for the `Meter`."""
-        self._notices: deque[Callable[[], Awaitable[None]]] | None = None
-        """What comes between two messages, such as the end of a child."""
+        """The `Meter` tracks the current batch in `left` and `mark`."""
+        self._pending_hooks: deque[Callable[[], Awaitable[None]]] | None = None
+        """Hook calls to run before the next message, such as `on_child_stopped`."""
         self._deferred: PendingSet[tuple[Asker, str]] | None = None
         self.timers: Timers | None = None
         self.watches: Watches | None = None
         self.groups: OrderedSet[Group[Any]] | None = None
-        """Those that the actor has joined."""
+        """The groups that the actor has joined."""
         self._stop_report: StopReport | None = None
         self._stopped: asyncio.Future[Exception | None] | None = None
 
@@ -145,21 +143,23 @@ class Cell(TreeNode["Cell"]):
     def generic_kind(self) -> Any:
         """The actor's class, with its type arguments if it was created from an alias such as `Box[int]`."""
         found = getattr(self.actor, "__orig_class__", self.kind)
-        return found if found is self.kind or getattr(found, "__origin__", None) is self.kind else self.kind
+        if found is self.kind or getattr(found, "__origin__", None) is self.kind:
+            return found
+        return self.kind
 
     @property
     def is_open(self) -> bool:
-        """Whether it accepts messages and timers."""
+        """Whether the actor accepts new messages and timers."""
         return self.state is LIVE or self.state is STARTING
 
     @property
     def has_work(self) -> bool:
-        """Whether it will handle another message: it is open, or stops after those that are queued."""
+        """Whether the actor may handle another message: it is open, or is still draining its mailbox."""
         return self.is_open or bool(self._queue)
 
     @property
     def queued(self) -> int:
-        """How many messages wait."""
+        """The number of messages in the mailbox."""
         return len(self._queue or ())
 
     @property
@@ -170,7 +170,7 @@ class Cell(TreeNode["Cell"]):
     # Messages.
 
     def post(self, envelope: Envelope) -> None:
-        """Puts a message in the mailbox. Raises ActorStoppedError."""
+        """Put a message in the mailbox, or raise ActorStoppedError."""
         if self.inbox is not None:
             self.inbox.append(envelope)
         else:
@@ -178,14 +178,16 @@ class Cell(TreeNode["Cell"]):
             self._launch_soon()
 
     def ask(self, envelope: Envelope) -> None:
-        """Like `post`, for a message with an asker. An idle actor runs at once, to save a loop iteration."""
+        """Enqueue a message that expects a reply. An idle actor runs eagerly, to save a loop iteration."""
         if self.inbox is None:
             if self.state is not LIVE:
                 raise self.stopped_error()
             self.inbox = self._queue = self.new_mailbox()  # as `_open` does
             self.inbox.append(envelope)
         elif self.task is not None and self.task is asyncio.current_task():
-            raise ReentrancyError(f"actor {self.ref} asked itself from its own task, which would never answer")
+            raise ReentrancyError(
+                f"actor {self.ref} asked itself from its own task, which would deadlock; use send() instead"
+            )
         else:
             self.inbox.append(envelope)
         if self.task is None:
@@ -211,17 +213,19 @@ class Cell(TreeNode["Cell"]):
             self.host.refuse(self.ref.address, envelope, self.stopped_error())
 
     def stopped_error(self) -> ActorStoppedError:
-        """The error for messages that come too late. While a failed actor stops, it names the failure."""
+        """Build the error for a message to a stopped actor, including the cause while it is still known."""
         why = self._stop_report.faults_text() if self._stop_report is not None else ""
-        text = f"actor {self.ref} has stopped" + (f": {why}" if why else "")
+        text = f"actor {self.ref} has stopped"
+        if why:
+            text += f": {why}"
         return ActorStoppedError(text).with_effect("no")
 
     # The task.
 
     def _launch(self) -> asyncio.Task[None] | None:
-        """Starts the actor's task, unless one is running, and runs its first step at once.
+        """Start the actor's task eagerly, unless it is already running.
 
-        If too many first steps run inside one another already, the task starts in the next loop iteration.
+        If eager starts are nested too deeply, defer the start to the next loop iteration.
         """
         host = self.host
         if self._queue is None or (self.task is not None and not self.task.done()):
@@ -251,28 +255,34 @@ class Cell(TreeNode["Cell"]):
         self.host.raise_exit()
 
     async def _run(self) -> None:
-        """Handles the queued messages one at a time until the mailbox is empty, or stops the actor."""
+        """Handle messages until the mailbox is empty, then finish stopping if the cell has been closed."""
         task = self.task = asyncio.current_task()
-        queue, receive, unasked = self._queue, self.actor.receive, self.actor.context
+        queue = self._queue
+        receive = self.actor.receive
+        send_context = self.actor.context
         assert queue is not None, "an actor has a queue as long as it has a task"
         assert task is not None, "this runs in a task"
-        left, tracing, meter = BATCH_SIZE, self.host.tracing, self.host.meter
+        left = BATCH_SIZE
+        tracing = self.host.tracing
+        meter = self.host.meter
         if meter is not None:
             meter.begin(self)
         try:
             while True:
-                while queue or self._notices:
+                while queue or self._pending_hooks:
                     if tracing is not None and tracing.has_leftovers():
                         await self._renew_context(task, tracing)
                         return
-                    if self._notices:
-                        await self._notices.popleft()()
-                        receive, unasked = self.actor.receive, self.actor.context
+                    if self._pending_hooks:
+                        await self._pending_hooks.popleft()()
+                        # A restart may have replaced the actor instance.
+                        receive = self.actor.receive
+                        send_context = self.actor.context
                         continue
                     message, asker = queue.popleft()
                     try:
                         if asker is None:
-                            await receive(message, unasked)
+                            await receive(message, send_context)
                         elif not asker.done():
                             asker.progress = "still being handled"
                             context = MessageContext(self, asker)
@@ -281,14 +291,16 @@ class Cell(TreeNode["Cell"]):
                                 self._defer(asker, message)
                     except BaseException as exc:
                         await self._recover(exc, receive, type(message).__qualname__, asker)
-                        receive, unasked = self.actor.receive, self.actor.context  # perhaps of a new object
+                        receive = self.actor.receive
+                        send_context = self.actor.context
                     self.left = left = left - 1
                     if not left:
-                        left, meter = BATCH_SIZE, await self._end_batch()
+                        left = BATCH_SIZE
+                        meter = await self._end_batch()
                 if not task.cancelling():
                     break
-                await asyncio.sleep(0)  # raises a cancellation that came while no `await` could raise it
-                if not queue and not self._notices:
+                await asyncio.sleep(0)  # deliver any pending cancellation
+                if not queue and not self._pending_hooks:
                     break
             if meter is not None:
                 meter.end(self)
@@ -302,7 +314,7 @@ class Cell(TreeNode["Cell"]):
             self.timers.idle_since = self.host.loop.time()
 
     async def _end_batch(self) -> Meter | None:
-        """Lets other tasks run. Returns the meter of the next batch."""
+        """Yield to the event loop between batches of messages, and return the meter for the next batch."""
         if self.host.meter is not None:
             self.host.meter.end(self)
         await asyncio.sleep(0)
@@ -311,9 +323,9 @@ class Cell(TreeNode["Cell"]):
         return self.host.meter
 
     async def _renew_context(self, task: asyncio.Task[Any], tracing: Tracing) -> None:
-        """Lets a new task continue, because a task cannot change its context. This one must end then."""
+        """Move the actor to a new task, since a task cannot change its context. The caller must then exit."""
         if task.cancelling():
-            await asyncio.sleep(0)  # raises a cancellation that came while no `await` could raise it
+            await asyncio.sleep(0)  # deliver any pending cancellation
         if self.host.meter is not None:
             self.host.meter.end(self)
         self.variables = tracing.context_of(self.variables)
@@ -321,17 +333,17 @@ class Cell(TreeNode["Cell"]):
         self._launch()
 
     async def _abort(self, exc: BaseException) -> bool:
-        """Stops the actor after `exc` has ended its task. Returns whether the task shall raise `exc`."""
+        """Stop the actor after `exc` escaped its message loop. Return whether to re-raise `exc`."""
         if is_torn_down(exc, self.task):
-            # No `await` is allowed any more. If the loop is closed, nothing that waits can be told.
+            # The coroutine is being destroyed and cannot await. With a closed loop, waiters cannot be woken.
             if not self.host.loop.is_closed():
                 self.close(drain=False)
                 self._mark_stopped()
             return True
         self.close(drain=False)
         if isinstance(exc, CancelledError):
-            # Cancelled by `kill` or at the end of the loop. The actor stops in the usual way.
-            self._note_cancelled("a pause between two messages")
+            # Cancelled by `kill` or by event loop shutdown. The stop hooks still run.
+            self._record_cancellation("a pause between two messages")
             await self._finish()
             return True
         if isinstance(exc, EXIT_EXCEPTIONS):
@@ -345,15 +357,16 @@ class Cell(TreeNode["Cell"]):
         return True
 
     async def _call_hook(self, hook: Callable[..., Awaitable[None]], *args: object, is_strategy: bool) -> None:
-        """Calls a hook between two messages. Its failure is one of the actor."""
+        """Call a hook between messages, treating an exception as a failure of the actor."""
+        should_run = self.has_work if is_strategy else self.is_open
         try:
-            if self.has_work if is_strategy else self.is_open:
+            if should_run:
                 await hook(*args)
         except BaseException as exc:
             await self._recover(exc, hook)
 
     def _defer(self, asker: Asker, message: Any) -> None:
-        """Remembers an asker that has no reply yet, so that the ask fails when the actor stops."""
+        """Track an ask that `receive` left unanswered, so that it can be failed if the actor stops."""
         asker.progress = "handled without a reply"
         if self._deferred is None:
             self._deferred = PendingSet(lambda entry: entry[0].done())
@@ -362,7 +375,7 @@ class Cell(TreeNode["Cell"]):
     async def _recover(
         self, exc: BaseException, hook: Callable[..., Any], kind: str = "", asker: Asker | None = None
     ) -> None:
-        """Fails the ask, lets `on_error` decide whether the actor continues, and logs both.
+        """Handle an exception from actor code: fail the ask, then apply `on_error` and supervision.
 
         `hook` raised the exception; for `receive`, `kind` is the class name of the message.
         """
@@ -371,64 +384,68 @@ class Cell(TreeNode["Cell"]):
         waiting = asker if asker is not None and not asker.done() else None
         torn_down = is_torn_down(exc, self.task)
         if torn_down or is_cancelled(exc) or isinstance(exc, EXIT_EXCEPTIONS):
-            self._note_interruption(exc, where)
+            self._record_interruption(exc, where)
             if waiting is not None and not (torn_down and self.host.loop.is_closed()):
-                waiting.fail(ActorStoppedError(f"actor {self.ref} was stopped while it handled {kind}"))
+                waiting.fail(ActorStoppedError(f"actor {self.ref} was stopped while handling {kind}"))
             raise exc
         if asker is not None and isinstance(exc, ApplicationError):
-            self.host.note_application_error(self.kind)
+            self.host.record_application_error(self.kind)
             if waiting is not None:
                 waiting.fail(exc)
             return
-        self.host.note_failure(self.kind)
-        exc = explained(exc, hook)
+        self.host.record_failure(self.kind)
+        exc = explain_hook_error(exc, hook)
         if waiting is not None:
             waiting.fail(for_asker(exc, self.ref.node_id, self.ref.address, kind))
         observer = platform.current().failure_observer
         if waiting is None and observer is not None:
             observer.actor_failed(self.ref.address, exc)
         try:
-            goes_on = await call_on_error(self.actor, exc)
+            survives = await call_on_error(self.actor, exc)
         except BaseException as raised:
             error = safe_exception(raised)
             if is_torn_down(error, self.task):
                 raise
             self._report().add_cause(Fault(exc, where))
             if is_cancelled(error) or isinstance(error, EXIT_EXCEPTIONS):
-                self._note_interruption(error, "on_error")
+                self._record_interruption(error, "on_error")
                 raise
             self._report().add_fault(Fault(error, "on_error"))
-            goes_on = False
+            survives = False
         else:
-            if not goes_on:
+            if not survives:
                 self._report().add_cause(Fault(exc, where))
-        if goes_on:
+        if survives:
             logger.error(
-                "actor %s failed in %s and goes on: %s", self.ref, where, line_of(exc), exc_info=for_log(exc)
+                "actor %s failed in %s and will continue: %s",
+                self.ref,
+                where,
+                line_of(exc),
+                exc_info=for_log(exc),
             )
-        elif not await self._is_kept(Fault(exc, where)):
+        elif not await self._supervise(Fault(exc, where)):
             self.close(drain=False)
 
-    async def _is_kept(self, fault: Fault) -> bool:
-        """Whether the actor continues although `on_error` did not keep it. See `SupervisedCell`."""
+    async def _supervise(self, fault: Fault) -> bool:
+        """Apply the supervision strategy and return whether the actor survives. A plain cell has none."""
         return False
 
-    def _note_interruption(self, exc: BaseException, where: str) -> None:
-        """Records that a cancellation, or the end of the program, stopped the actor."""
+    def _record_interruption(self, exc: BaseException, where: str) -> None:
+        """Record that the actor was stopped by cancellation or program exit."""
         if isinstance(exc, EXIT_EXCEPTIONS):
             self._report().add_cause(Fault(exc, where))
         else:
-            self._note_cancelled(where)
+            self._record_cancellation(where)
 
-    def _note_cancelled(self, where: str) -> None:
-        """Records where the actor's task was cancelled. Only the first record counts."""
+    def _record_cancellation(self, where: str) -> None:
+        """Record where the actor's task was first cancelled."""
         if self.state is not STOPPED and self._report().interrupted is None:
             self._report().interrupted = where
 
     # Start.
 
     async def start(self) -> None:
-        """Runs `on_start` in the actor's own task. Raises ActorStartError if it raises."""
+        """Run `on_start` in the actor's own task. Raise ActorStartError if it fails."""
         if not self._overrides("on_start"):
             self.state = LIVE
             return
@@ -454,16 +471,16 @@ class Cell(TreeNode["Cell"]):
         try:
             await self.actor.on_start()
             if task.cancelling():
-                await asyncio.sleep(0)  # raises a cancellation that came while no `await` could raise it
+                await asyncio.sleep(0)  # deliver any pending cancellation
         except BaseException as error:
-            exc = explained(safe_exception(error), self.actor.on_start)
+            exc = explain_hook_error(safe_exception(error), self.actor.on_start)
             if is_torn_down(exc, task):
                 if not self.host.loop.is_closed():
                     self.close(drain=False)
                     self._mark_stopped(was_started=False)
                 raise
             if is_cancelled(exc):
-                self._note_cancelled("on_start")
+                self._record_cancellation("on_start")
                 self.close(drain=False)
                 await self._finish(was_started=False)
                 raise
@@ -479,7 +496,7 @@ class Cell(TreeNode["Cell"]):
         self.task = None
         if self.state is STARTING:
             self.state = LIVE
-        if self._queue or self._notices or self.state is CLOSING:
+        if self._queue or self._pending_hooks or self.state is CLOSING:
             self._launch_soon()
         else:
             self.inbox = self._queue = None
@@ -495,7 +512,7 @@ class Cell(TreeNode["Cell"]):
         return self._stop_report
 
     def close(self, *, drain: bool) -> None:
-        """Refuses new messages. With `drain`, the actor handles the queued ones before it stops."""
+        """Begin stopping the actor and refuse new messages. With `drain`, handle the queued ones first."""
         self._drains = self._drains and drain
         if self.is_open:
             is_idle = self._queue is None
@@ -522,14 +539,14 @@ class Cell(TreeNode["Cell"]):
             self._mark_stopped()
 
     def kill(self) -> None:
-        """Stops the actor and its descendants without waiting: a running `receive` is cancelled."""
+        """Stop the actor and its descendants immediately, cancelling any running `receive`."""
         for cell in self.subtree():
             cell.close(drain=False)
             if cell.task is not None and cell.state is CLOSING:
                 cell.task.cancel()
 
     async def _finish(self, *, was_started: bool = True) -> None:
-        """Stops the children, calls `on_stop` and marks the actor as stopped, even if one of them fails."""
+        """Stop the children, call `on_stop`, and mark the actor as stopped even if those steps fail."""
         if self.state is STOPPED:
             return
         self.state = FINISHING
@@ -545,10 +562,10 @@ class Cell(TreeNode["Cell"]):
         fatal: BaseException | None = None
         try:
             try:
-                await stop_in_order(self.children)
+                await stop_gracefully(self.children)
             except CancelledError:
                 # Cancelled while the children drained: cancel them too. The hooks still run.
-                self._note_cancelled("the wait for its children")
+                self._record_cancellation("the wait for its children")
                 for child in self.children:
                     child.kill()
                 await self._finish(was_started=was_started)
@@ -563,26 +580,27 @@ class Cell(TreeNode["Cell"]):
             self.host.exit_with(fatal)
 
     async def _call_on_stop(self) -> BaseException | None:
-        """Calls `on_stop`, once. Returns a KeyboardInterrupt or SystemExit that it raised, else None."""
-        actor, self.actor = self.actor, ENDED
+        """Call `on_stop` at most once. Return the KeyboardInterrupt or SystemExit that it raised, if any."""
+        actor = self.actor
+        self.actor = NO_INSTANCE
         try:
             await call_on_stop(actor)
         except BaseException as exc:
             if is_torn_down(exc, self.task):
                 raise
             if is_cancelled(exc):
-                self._note_cancelled("on_stop")
+                self._record_cancellation("on_stop")
                 raise
             self._report().add_fault(Fault(exc, "on_stop"))
             return exc if isinstance(exc, EXIT_EXCEPTIONS) else None
         return None
 
     def _log_slow_stop(self) -> None:
-        """Logs the failure now, because the final log line waits for the children and for `on_stop`."""
+        """Log an actor's failure early, because slow children or `on_stop` are delaying the final report."""
         left = [str(child.ref) for child in self.children]
         what = f"its children {', '.join(left[:10])}" if left else "its on_stop"
         logger.warning(
-            "actor %s failed (%s) and has not ended after %g s: it waits for %s",
+            "actor %s failed (%s) and has not stopped after %g s: waiting for %s",
             self.ref,
             self._report().faults_text(),
             SLOW_STOP_SECONDS,
@@ -590,7 +608,7 @@ class Cell(TreeNode["Cell"]):
         )
 
     def _mark_stopped(self, *, was_started: bool = True) -> None:
-        """The last step of every stop: fails open asks, informs the parent and those who wait, and logs.
+        """Complete the stop: fail unanswered asks, notify the parent and any waiters, and log the outcome.
 
         The parent's `on_child_stopped` is not called for an actor that did not start: `spawn` raises instead.
         """
@@ -602,15 +620,15 @@ class Cell(TreeNode["Cell"]):
         for child in self.children:
             child.kill()
         self.host.forget(self)
-        report, self._stop_report = self._stop_report, None
+        report = self._stop_report
+        self._stop_report = None
+        cause = report.cause if report is not None else None
         if self.parent is not None:
-            self.parent._remove_stopped_child(
-                self, report.cause if report is not None else None, was_started=was_started
-            )
+            self.parent._remove_stopped_child(self, cause, was_started=was_started)
         if self._stopped is not None:
-            self._stopped.set_result(report.cause if report is not None else None)
-        self._queue = self._notices = self.task = None
-        # Refs may keep the cell alive for long. Free the actor's state, and what tracebacks hold of it.
+            self._stopped.set_result(cause)
+        self._queue = self._pending_hooks = self.task = None
+        # Refs can keep the cell alive indefinitely, so release the actor's state now.
         del self.actor
         if report is not None or logger.isEnabledFor(logging.DEBUG):
             report = report or StopReport()
@@ -618,13 +636,15 @@ class Cell(TreeNode["Cell"]):
             logger.log(report.level, "actor %s %s", self.ref, text, exc_info=for_log(report.traceback))
 
     def _fail_deferred(self, what: str) -> None:
-        """Fails the asks that were handled without a reply."""
-        for asker, kind in self._deferred.empty() if self._deferred is not None else ():
+        """Fail the asks that the actor received but never replied to."""
+        if self._deferred is None:
+            return
+        for asker, kind in self._deferred.empty():
             self._report().asks += 1
             asker.fail(ActorStoppedError(f"actor {self.ref} {what} before it replied to {kind}"))
 
     async def wait_stopped(self) -> Exception | None:
-        """Waits until the actor has stopped. Returns the exception that stopped it, if there was one."""
+        """Wait until the actor has stopped, and return the exception that stopped it, if any."""
         if self.state is STOPPED:
             return None
         if self._stopped is None:
@@ -642,20 +662,20 @@ class Cell(TreeNode["Cell"]):
             self.notify(self.actor.on_child_stopped, child.ref, cause)
 
     def notify(self, hook: Callable[..., Awaitable[None]], *args: object, is_strategy: bool = False) -> None:
-        """Calls a hook in the actor's task, before its next message.
+        """Schedule a hook to run in the actor's task before its next message.
 
-        An actor that is stopping gets only the steps of a strategy, and only while it has messages left.
+        A stopping actor runs only supervision steps (`is_strategy`), and only while it has messages left.
         """
-        if self._notices is None:
-            self._notices = deque()
-        self._notices.append(partial(self._call_hook, hook, *args, is_strategy=is_strategy))
+        if self._pending_hooks is None:
+            self._pending_hooks = deque()
+        self._pending_hooks.append(partial(self._call_hook, hook, *args, is_strategy=is_strategy))
         if self._queue is None:
             self._open()
             self._launch_soon()
 
 
-async def stop_in_order(cells: Iterable[Cell]) -> None:
-    """Stops the actors one after the other, the youngest first, each after its queued messages."""
+async def stop_gracefully(cells: Iterable[Cell]) -> None:
+    """Stop the actors one at a time, newest first, letting each drain its mailbox."""
     for cell in reversed(tuple(cells)):
         cell.close(drain=True)
         await cell.wait_stopped()

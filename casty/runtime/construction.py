@@ -1,4 +1,4 @@
-"""Creates actor objects for `spawn`, and checks that their class can work as an actor."""
+"""Instantiates actors for `spawn`, and validates their classes."""
 
 from __future__ import annotations
 
@@ -11,32 +11,31 @@ from casty.actor import Actor, Receiver
 from casty.base.arguments import checked_timeout
 from casty.base.exceptions import line_of, text_of
 from casty.errors import ActorStartError
-from casty.runtime.hooks import HOOKS, form_of
+from casty.runtime.hooks import HOOKS, hook_signature
 
 CHECKED_MAX = 1024
-"""How many checked classes are remembered."""
+"""Maximum number of entries in the cache of validated actor classes."""
 
 _checked: dict[type, bool] = {}
-"""The classes that can work as an actor, and whether a call of them always makes a new object."""
+"""Maps each validated actor class to whether calling it always creates a new instance."""
 
-# Writes the slot directly, past frozen dataclasses and past any `__setattr__` or `__getattr__` of the class.
+# Use the slot descriptor directly, to bypass frozen dataclasses and custom `__setattr__` or `__getattr__`.
 _slot = cast("MemberDescriptorType", Actor.__dict__["context"])
-give_context = _slot.__set__
-"""Sets the actor's own context."""
+set_context = _slot.__set__
 
 
 def construct(actor: Callable[..., Actor[Any]], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Actor[Any]:
-    """Calls the class or function and returns the actor.
+    """Call an actor class or factory and return the validated instance.
 
-    Raises ActorStartError if the call raises, TypeError if the result is not an actor or its class cannot work,
-    and ValueError if the object has a context: it was spawned before, or sets its own.
+    Raise ActorStartError if the call fails, TypeError if the result is not a valid actor, and ValueError if
+    the instance already has a context.
     """
     # Most callers pass a class, and `isinstance` with an ABC costs as much as the rest of this function.
     given = cast(object, actor)
     if not isinstance(given, type) and (isinstance(given, Actor) or not callable(given)):
         raise TypeError(
             f"spawn takes an Actor class or a function that returns one, not {line_of(actor)}; "
-            "an object that exists already is spawned by `spawn(lambda: actor)`"
+            "to spawn an existing instance, use `spawn(lambda: actor)`"
         )
     try:
         instance = actor(*args, **kwargs)
@@ -52,10 +51,12 @@ def construct(actor: Callable[..., Actor[Any]], args: tuple[Any, ...], kwargs: d
     is_new = _checked.get(kind)
     if is_new is None:
         _check(kind)
-    # A look at an empty slot takes a tenth of the time of a spawn, so a class that makes new objects is trusted
-    # after its first one.
+    # Probing an empty slot costs a tenth of a spawn, so skip it for classes known to create new instances.
     if not (is_new and kind is actor) and _has_context(instance):
-        raise ValueError(f"{line_of(instance)} has a `context` already: it was spawned before, or sets its own")
+        raise ValueError(
+            f"{line_of(instance)} already has a `context`; spawn each instance only once, "
+            "and do not assign `self.context` yourself"
+        )
     if is_new is None:
         if len(_checked) >= CHECKED_MAX:
             _checked.clear()
@@ -66,12 +67,12 @@ def construct(actor: Callable[..., Actor[Any]], args: tuple[Any, ...], kwargs: d
 
 
 def _makes_new(kind: Any) -> bool:
-    """Whether a call of the class always makes a new object."""
+    """Return whether calling the class always creates a new instance."""
     return kind.__new__ is object.__new__ and type(kind).__call__ is type.__call__
 
 
 def _has_context(instance: Actor[Any]) -> bool:
-    """Whether the slot is set. Not `hasattr`, because a class may have a `__getattr__`."""
+    """Return whether `context` is set. `hasattr` would be fooled by a custom `__getattr__`."""
     try:
         _slot.__get__(instance, type(instance))
     except AttributeError:
@@ -80,10 +81,10 @@ def _has_context(instance: Actor[Any]) -> bool:
 
 
 def _check(kind: type[Actor[Any]]) -> None:
-    """Raises TypeError if a hook of the class cannot be called as it will be, or if it hides `context`."""
+    """Raise TypeError if an actor class has a hook with the wrong signature, or shadows `context`."""
     if inspect.getattr_static(kind, "context") is not _slot:
         raise TypeError(
-            f"{kind.__qualname__} defines `context`, which is the actor's own; give it another name"
+            f"{kind.__qualname__} defines `context`, which is reserved by Actor; give it another name"
         )
     for name, parameters in HOOKS.items():
         found: object = inspect.getattr_static(kind, name)
@@ -92,9 +93,11 @@ def _check(kind: type[Actor[Any]]) -> None:
         where = f"{kind.__qualname__}.{name}"
         hook: object = getattr(kind, name)
         if not callable(hook):
-            raise TypeError(f"{where} must be a method, not {line_of(hook)}; write `{form_of(name)}`")
+            raise TypeError(f"{where} must be a method, not {line_of(hook)}; write `{hook_signature(name)}`")
         if _has_yield(hook):
-            raise TypeError(f"{where} contains `yield`, so it cannot be awaited; write `{form_of(name)}`")
+            raise TypeError(
+                f"{where} contains `yield`, so it cannot be awaited; write `{hook_signature(name)}`"
+            )
         is_bound = hasattr(type(found), "__get__") and not isinstance(found, (staticmethod, classmethod))
         try:
             signature = inspect.signature(hook)
@@ -104,14 +107,17 @@ def _check(kind: type[Actor[Any]]) -> None:
             signature.bind(*(("self",) if is_bound else ()), *parameters)
         except TypeError as error:
             raise TypeError(
-                f"{where} cannot be called with ({', '.join(parameters)}): {error}; write `{form_of(name)}`"
+                f"{where} cannot be called with ({', '.join(parameters)}): {error}; "
+                f"write `{hook_signature(name)}`"
             ) from None
 
 
 def _has_yield(hook: object) -> bool:
     if inspect.isasyncgenfunction(hook):
         return True
-    code = getattr(inspect.unwrap(hook), "__code__", None) if inspect.isgeneratorfunction(hook) else None
+    if not inspect.isgeneratorfunction(hook):
+        return False
+    code = getattr(inspect.unwrap(hook), "__code__", None)
     return code is not None and not code.co_flags & inspect.CO_ITERABLE_COROUTINE
 
 
@@ -121,12 +127,12 @@ def _no_actor(actor: object, instance: object) -> str:
         return f"{type(instance).__qualname__} is a replicated actor: declare it with replicate(), not spawn()"
     if inspect.iscoroutine(instance):
         instance.close()
-        return f"{what} is async: do what it awaits in `on_start`, or before the spawn"
-    return f"{what} gave {line_of(instance)}, whose class does not inherit from Actor"
+        return f"{what} is async: do asynchronous setup in `on_start`, or before the spawn"
+    return f"{what} returned {line_of(instance)}, whose class does not inherit from Actor"
 
 
 def _hint(exc: Exception) -> str:
-    """Advice for the most common mistake in a constructor."""
+    """Return advice if a constructor failed by using `self.context` too early, or else an empty string."""
     if isinstance(exc, AttributeError) and exc.name == "context" and isinstance(exc.obj, Actor):
-        return ": `self.context` is there from `on_start` on, not in the constructor"
+        return ": `self.context` is not available in the constructor; use it in `on_start`"
     return ""

@@ -1,4 +1,4 @@
-"""`MessageContext`: the `Context` that `receive` gets. It replies to the asker and reaches the actor's cell."""
+"""`MessageContext`, the implementation of `Context` for in-memory actors."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ class Owner(Protocol):
 
 
 class MessageContext(Context[Any]):
-    """Belongs to one asker, so that a late reply or one from another task reaches the right asker.
+    """A context tied to one ask, so that a deferred reply still reaches the right caller.
 
-    All messages that were sent, not asked, share the actor's own context.
+    Messages from `send` have no caller, and share the actor's own context.
     """
 
     __slots__ = ("_asker", "_cell", "has_replied")
@@ -49,7 +49,7 @@ class MessageContext(Context[Any]):
 
     @property
     def is_awaited(self) -> bool:
-        """Whether an asker still waits for the reply."""
+        """Whether a caller is still waiting for the reply."""
         return self._asker is not None and not self._asker.done()
 
     @property
@@ -69,10 +69,10 @@ class MessageContext(Context[Any]):
             asker.reply(value)
         else:
             cell = self._cell
-            cell.host.note_unwanted_reply(cell.ref, cell.kind, is_second=self.has_replied)
+            cell.host.record_unwanted_reply(cell.ref, cell.kind, is_second=self.has_replied)
 
     def fail(self, error: CastyError) -> None:
-        """Answers the ask with an error, without a failure of the actor."""
+        """Answer the ask with an error, without treating the actor as failed."""
         if self._asker is not None and not self._asker.done():
             self._asker.fail(error)
 

@@ -1,9 +1,10 @@
-"""Finds deadlocks: follows a waiting task to the actor that it asks or sends to, and on.
+"""Detects deadlocks between actors by following a wait-for graph of tasks.
 
-A task records its wait with `note_wait`, just before it suspends: in `ask`, for room in a full mailbox, and for
-the start or the end of an actor. An ask that is answered at once records nothing.
+A task calls `record_wait` just before it suspends to wait for a reply, for space in a mailbox, or for an actor
+to start or stop. An ask that is answered immediately records nothing.
 
-Any of these waits may be the one that closes a circle. So each looks for one, and ends a wait for room in it.
+Any new wait may complete a cycle. If the cycle includes a sender that is blocked on a full mailbox, we break
+it by letting that sender exceed the limit.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Worker(Protocol):
 
 @dataclass(slots=True)
 class Subtask:
-    """A task that does a part of the caller's work."""
+    """Wraps a helper task so that it can appear in the wait-for graph like an actor."""
 
     task: AnyTask | None
 
@@ -41,75 +42,77 @@ class Wait(asyncio.Future[Any]):
 
     @property
     def is_blocked(self) -> bool:
-        """Whether it still depends on the task of the actor."""
+        """Whether this future is still waiting on the actor's task."""
         return not self.done()
 
 
-class Room(Wait):
-    """The wait of a sender for room in a mailbox. The result names the actors of a circle, or is empty."""
+class SpaceWait(Wait):
+    """A sender's wait for mailbox space. If it is cut short by a deadlock, the result lists the actors."""
 
     __slots__ = ()
 
     async def wait(self, owner: Worker) -> list[str]:
-        _rooms.add(id(self))
+        _space_waits.add(id(self))
         try:
-            note_wait(self, owner)
-            circle: list[str] = await self
-            return circle
+            record_wait(self, owner)
+            cycle: list[str] = await self
+            return cycle
         finally:
-            _rooms.discard(id(self))
+            _space_waits.discard(id(self))
 
 
-_rooms: set[int] = set()
-"""The `id` of each wait for room. While there is none, no wait looks for a circle."""
+_space_waits: set[int] = set()
+"""The `id` of each pending wait for mailbox space. Cycle detection is skipped while this is empty."""
 
 _waits: WeakValueDictionary[int, Wait] = WeakValueDictionary()
 """The latest wait of each task, by the task's `id`. An entry keeps neither the task nor the future alive."""
 
 
-def note_wait(wait: Wait, actor: Worker) -> None:
-    """Records that the current task waits for the actor until `wait` is done."""
+def record_wait(wait: Wait, actor: Worker) -> None:
+    """Record that the current task is waiting for `actor` until `wait` is done."""
     wait.actor = actor
     task = asyncio.current_task()
     _waits[id(task)] = wait
-    if _rooms and task is not None:
-        _break_circle(task)
+    if _space_waits and task is not None:
+        _break_cycle(task)
 
 
 @contextmanager
 def waiting_for(actor: Worker) -> Generator[None]:
-    """Records that the current task waits for the actor until the end of the block."""
+    """Record that the current task is waiting for `actor` for the duration of the block."""
     wait = Wait()
-    note_wait(wait, actor)
+    record_wait(wait, actor)
     try:
         yield
     finally:
         wait.cancel()
 
 
-def _break_circle(task: AnyTask) -> None:
-    """If the task waits for itself through others, lets the first sender among them continue."""
-    circle = awaited_by(task)
-    if _next_of(circle[-1]) is not task:
+def _break_cycle(task: AnyTask) -> None:
+    """If `task` is part of a deadlock, release the first sender in it that is blocked on a full mailbox."""
+    cycle = awaited_by(task)
+    if _next_of(cycle[-1]) is not task:
         return
-    for after, sender in enumerate(circle, 1):
-        room = _waits.get(id(sender))
-        if isinstance(room, Room):
-            room.set_result(list(dict.fromkeys(each.get_name() for each in circle[after:] + circle[:after])))
+    for after, sender in enumerate(cycle, 1):
+        waiter = _waits.get(id(sender))
+        if isinstance(waiter, SpaceWait):
+            names = [each.get_name() for each in cycle[after:] + cycle[:after]]
+            waiter.set_result(list(dict.fromkeys(names)))
             return
 
 
 def _next_of(task: AnyTask) -> AnyTask | None:
     wait = _waits.get(id(task))
-    return wait.actor.task if wait is not None and wait.is_blocked else None
+    if wait is None or not wait.is_blocked:
+        return None
+    return wait.actor.task
 
 
 def awaited_by(task: AnyTask) -> list[AnyTask]:
-    """The task, then the task of the actor that it waits for, and so on.
+    """Return the chain of tasks that starts at `task`, in which each is waiting for the next.
 
-    An actor that is busy with another message counts, because its answer comes later. An actor that has handled
-    the message and will reply later does not count, because any task may send that reply. Waits through
-    `gather` or another task of the user are not found.
+    The chain includes an actor that is busy with another message. It excludes one that has deferred its reply,
+    since any task could send that. Waits through `gather` or user-created tasks are not detected.
     """
     found: dict[AnyTask, None] = {}
     waiting: AnyTask | None = task
@@ -119,11 +122,8 @@ def awaited_by(task: AnyTask) -> list[AnyTask]:
     return list(found)
 
 
-async def circle_to_caller(task: AnyTask) -> list[AnyTask]:
-    """The tasks from this one to the calling one, if each waits for the next. Otherwise an empty list.
-
-    The task then waits for something that only the calling task can give.
-    """
+async def wait_chain_to_caller(task: AnyTask) -> list[AnyTask]:
+    """Return the wait-for chain from `task` to the current task, or an empty list if there is none."""
     here = asyncio.current_task()
     while here is not None:
         found = awaited_by(task)
@@ -131,7 +131,7 @@ async def circle_to_caller(task: AnyTask) -> list[AnyTask]:
             return found[: found.index(here) + 1]
         if not _is_running(found[-1]):
             return []
-        # The last task is in the middle of a step that runs the caller. It records its wait in that step.
+        # The last task started us eagerly, and has not recorded its wait yet. Let it do so.
         await asyncio.sleep(0)
     return []
 

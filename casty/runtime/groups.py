@@ -1,6 +1,6 @@
-"""`Groups`: the groups of one system, and which of its actors have joined them.
+"""Actor groups and their local members.
 
-A node of a cluster adds the members on other nodes (`casty.remote.groups`).
+In a cluster, `casty.remote.groups` adds the members from other nodes.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from casty.runtime.host import Host
 from casty.runtime.local_ref import LocalRef
 
 MEMBERS_MAX: Final = GROUP_MEMBERS_MAX
-"""The most members of a group on one node (spec limit group_members_max)."""
+"""Maximum number of members of a group on one node (spec limit group_members_max)."""
 
 YIELD_EVERY: Final = 256
-"""After so many messages to a group, other tasks run."""
+"""Number of messages after which a broadcast yields to the event loop."""
 
 
 class GroupObserver(Protocol):
     def group_created(self, name: str) -> None: ...
 
     def group_used(self, group: SharedGroup) -> None:
-        """Code has asked for the group, or its members have changed."""
+        """Handle a group being looked up, or its membership changing."""
 
 
 class Groups:
-    """The groups of this system, by name. One lives as long as a member here or other code refers to it."""
+    """A system's actor groups by name, held weakly so that unused groups are freed."""
 
     def __init__(self, host: Host[Cell]) -> None:
         self.host = host
@@ -45,30 +45,30 @@ class Groups:
         self._observers: list[GroupObserver] = []
         self.numbers = numbers_from(1)
         self._changes: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
-        """Only those who wait for a change keep its event."""
+        """Membership-change events by group name, kept alive only by their waiters."""
 
     def group(self, name: str) -> SharedGroup:
-        """The group of that name. Its first use creates it."""
+        """Return the named group, creating it on first use."""
         group = self.found.get(name)
         if group is None:
             group = self.found[name] = SharedGroup(self, name)
             for observer in self._observers:
                 observer.group_created(name)
-        self.note_use(group)
+        self.record_use(group)
         return group
 
     def subscribe(self, observer: GroupObserver) -> None:
         self._observers.append(observer)
 
-    def note_use(self, group: SharedGroup) -> None:
+    def record_use(self, group: SharedGroup) -> None:
         for observer in self._observers:
             observer.group_used(group)
 
     def members_here(self, name: str) -> tuple[int, list[str]]:
-        """The addresses of this system's members, and a number that is another one after each change.
+        """Return a group's membership version and the addresses of its local members.
 
-        The number is 0 if there are none. A system that is shutting down has none, so that others use other
-        members while its actors end.
+        The version is 0 if there are no members. A system that is shutting down reports none, so that peers
+        route messages elsewhere while its actors stop.
         """
         group = self.found.get(name)
         if group is None or not group.here or self.host.is_closed:
@@ -76,26 +76,26 @@ class Groups:
         return group.number, list(group.here)
 
     async def changed(self, name: str) -> None:
-        """Waits for the next change of the members."""
+        """Wait for the group's next membership change."""
         event = self._changes.get(name)
         if event is None:
             event = self._changes[name] = asyncio.Event()
         await event.wait()
 
-    def tell(self, name: str) -> None:
-        """Wakes those who wait for a change."""
+    def notify_changed(self, name: str) -> None:
+        """Wake the tasks that are waiting for the group's membership to change."""
         event = self._changes.pop(name, None)
         if event is not None:
             event.set()
 
     def end(self) -> None:
-        """Wakes all who wait, because the system is shutting down."""
+        """Wake the waiters of every group, because the system is shutting down."""
         for name in list(self._changes):
-            self.tell(name)
+            self.notify_changed(name)
 
 
 class SharedGroup(Group[Any]):
-    """Knows its members in this system, and those on other nodes as far as they were reported."""
+    """A `Group` that combines local members with those reported by other nodes."""
 
     def __init__(self, groups: Groups, name: str) -> None:
         self.name = name
@@ -104,19 +104,20 @@ class SharedGroup(Group[Any]):
         self._groups = groups
         self._remote: dict[str, tuple[ActorRef[Any], ...]] = {}
         self._refs: tuple[ActorRef[Any], ...] | None = None
-        """All members, sorted; None if they must be sorted again."""
+        """Cache of all members in sorted order, or None after a change."""
         self._keys: tuple[bytes, ...] = ()
-        """What each member is sorted by."""
+        """The sort key of each member in `_refs`."""
         self._node_id: str | None = None
-        """This node's id in these keys. The node may get it only when it starts."""
-        self._turn = platform.current().random.getrandbits(32)  # so that not all nodes begin with the same one
+        """The local node id used in `_keys`. It may not be assigned until the node starts."""
+        # Start the round robin at random, so that nodes do not all pick the same member first.
+        self._turn = platform.current().random.getrandbits(32)
 
     def join(self, ref: ActorRef[Any]) -> None:
         cell = self._cell_of(ref)
         if not cell.is_open or ref.address in self.here:
             return
         if len(self.here) >= MEMBERS_MAX:
-            raise ValueError(f"group {self.name!r} has {MEMBERS_MAX:,} members on this node, and takes no more")
+            raise ValueError(f"group {self.name!r} has {MEMBERS_MAX:,} members on this node, the maximum")
         cell.groups = cell.groups or OrderedSet()
         cell.groups.add(self)
         self.here[ref.address] = cell.ref
@@ -131,11 +132,11 @@ class SharedGroup(Group[Any]):
 
     def _cell_of(self, ref: ActorRef[Any]) -> Cell:
         if not isinstance(cast("object", ref), ActorRef):
-            raise TypeError(f"a group takes the refs of actors, not {shown_value(ref)}")
+            raise TypeError(f"a group member must be an ActorRef, not {shown_value(ref)}")
         host = self._groups.host
         cell = ref.cell if isinstance(ref, LocalRef) else None
         if cell is None or cell.host is not host:
-            raise ValueError(f"{ref!r} does not live in this system; only its own can add it to a group")
+            raise ValueError(f"{ref!r} does not belong to this system; call join or leave on its own node")
         host.check_loop()
         return cell
 
@@ -148,7 +149,7 @@ class SharedGroup(Group[Any]):
         return bool(self.here or self._remote)
 
     def set_members_of(self, node_id: str, refs: tuple[ActorRef[Any], ...]) -> None:
-        """Replaces the members on another node."""
+        """Replace the list of this group's members on a remote node."""
         before = self._remote.pop(node_id, ())
         if refs:
             self._remote[node_id] = refs
@@ -157,8 +158,8 @@ class SharedGroup(Group[Any]):
 
     def _change(self) -> None:
         self._refs = None
-        self._groups.note_use(self)
-        self._groups.tell(self.name)
+        self._groups.record_use(self)
+        self._groups.notify_changed(self.name)
 
     @property
     def refs(self) -> tuple[ActorRef[Any], ...]:
@@ -177,21 +178,24 @@ class SharedGroup(Group[Any]):
         return refs[self._turn]
 
     def by_key(self, key: str | bytes | int) -> ActorRef[Any]:
-        data, refs = _bytes_of(key), self.refs or self._refuse()
+        data = _bytes_of(key)
+        refs = self.refs or self._refuse()
+        # Rendezvous hashing: the member with the highest hash for this key wins.
         return max(zip(self._keys, refs, strict=True), key=lambda member: sha256(member[0] + data).digest())[1]
 
     def _refuse(self) -> Any:
-        raise ActorNotFoundError(f"group {self.name!r} has no members, as far as is known here")
+        raise ActorNotFoundError(f"group {self.name!r} has no members known to this node; call wait() first")
 
     async def send_all(self, msg: Any) -> None:
-        """Sends in a task for each member, so that one with a full mailbox does not delay the others."""
-        loop, me = asyncio.get_running_loop(), asyncio.current_task()
+        """Send to all members concurrently, so that one full mailbox does not delay the others."""
+        loop = asyncio.get_running_loop()
+        me = asyncio.current_task()
         sending: list[asyncio.Task[None]] = []
         name = me.get_name() if me is not None else None
         try:
             for count, ref in enumerate(self.refs, 1):
                 if isinstance(ref, LocalRef) and ref.cell.task is me:
-                    await ref.send(msg)  # only in its own task, an actor does not wait for its own mailbox
+                    await ref.send(msg)  # from a subtask, this could block on the sender's own mailbox
                 else:
                     sending.append(asyncio.Task(ref.send(msg), loop=loop, name=name, eager_start=True))
                 if not count % YIELD_EVERY:
@@ -214,7 +218,9 @@ class SharedGroup(Group[Any]):
             async with asyncio.timeout(checked_timeout(timeout)):
                 while len(self.refs) < count:
                     if host.is_closed:
-                        raise SystemStoppedError(f"the system is shut down; no other actor joins {self.name!r}")
+                        raise SystemStoppedError(
+                            f"the system is shut down; no more actors can join {self.name!r}"
+                        )
                     await self._groups.changed(self.name)
         except TimeoutError:
             text = f"group {self.name!r} has {len(self.refs)} of {count} members after {timeout or 0:g} s"
@@ -223,12 +229,12 @@ class SharedGroup(Group[Any]):
 
 
 def _key_of(ref: ActorRef[Any]) -> bytes:
-    """What a member is sorted by, and hashed with a key (spec GROUP-2)."""
+    """Return the bytes that identify a group member for sorting and hashing (spec GROUP-2)."""
     return f"{ref.node_id or ''}\0{ref.address}\0".encode()
 
 
 def _bytes_of(key: object) -> bytes:
-    """The same bytes in every process, unlike `hash`."""
+    """Encode a routing key identically in every process, which `hash` would not do."""
     match key:
         case str():
             return key.encode(errors="surrogatepass")

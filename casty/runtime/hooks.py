@@ -22,56 +22,60 @@ HOOKS: dict[str, tuple[str, ...]] = {
 
 
 async def call_on_error(actor: Actor[Any], exc: BaseException) -> bool:
-    """Calls `on_error`, sync or async, and returns whether the actor continues. Raises what the hook raises."""
-    goes_on = actor.on_error(for_actor(exc))
-    return bool(await goes_on if inspect.isawaitable(goes_on) else goes_on)
+    """Call the actor's sync or async `on_error` hook, and return whether the actor should continue."""
+    decision = actor.on_error(for_actor(exc))
+    if inspect.isawaitable(decision):
+        return bool(await decision)
+    return bool(decision)
 
 
 async def call_on_stop(actor: Actor[Any]) -> None:
-    """Calls `on_stop`. Raises what it raises, and TimeoutError after `stop_timeout` seconds."""
+    """Call the actor's `on_stop` hook, raising TimeoutError if it exceeds `stop_timeout`."""
     limit = asyncio.timeout(actor.stop_timeout)
     try:
         async with limit:
             await actor.on_stop()
     except BaseException as raised:
         exc = safe_exception(raised)
-        error = explained(exc, actor.on_stop)
+        error = explain_hook_error(exc, actor.on_stop)
         if error is not raised:
             raise error from exc
         if not limit.expired() or is_cancelled(error) or isinstance(error, (GeneratorExit, *EXIT_EXCEPTIONS)):
             raise
-        raise _too_long(actor) from exc
+        raise _stop_timeout_error(actor) from exc
     if limit.expired():  # the hook suppressed the cancellation and returned
-        raise _too_long(actor)
+        raise _stop_timeout_error(actor)
 
 
-def _too_long(actor: Actor[Any]) -> TimeoutError:
-    return TimeoutError(f"it took more than {actor.stop_timeout:g} s")
+def _stop_timeout_error(actor: Actor[Any]) -> TimeoutError:
+    return TimeoutError(f"exceeded the stop_timeout of {actor.stop_timeout:g} s")
 
 
-def form_of(hook: str) -> str:
-    """The correct first line of the hook, for error texts."""
-    return f"{'' if hook == 'on_error' else 'async '}def {hook}({', '.join(('self', *HOOKS.get(hook, ())))})"
+def hook_signature(hook: str) -> str:
+    """Return the correct `def` line of a hook, for use in error messages."""
+    keyword = "def" if hook == "on_error" else "async def"
+    parameters = ", ".join(("self", *HOOKS.get(hook, ())))
+    return f"{keyword} {hook}({parameters})"
 
 
-def explained(exc: BaseException, hook: Callable[..., object]) -> BaseException:
-    """`exc`, or a clearer TypeError if the hook is not async and its result was awaited."""
+def explain_hook_error(exc: BaseException, hook: Callable[..., object]) -> BaseException:
+    """Return a clearer TypeError if `exc` came from awaiting a hook that is not async, or else `exc`."""
     trace = exc.__traceback__
     was_raised_here = trace is not None and trace.tb_next is None
     if not isinstance(exc, TypeError) or not was_raised_here or inspect.iscoroutinefunction(hook):
         return exc
     name = getattr(hook, "__name__", "receive")
-    better = TypeError(f"{text_of(exc)}: {line_of(hook)} is not async; write `{form_of(name)}`")
+    better = TypeError(f"{text_of(exc)}: {line_of(hook)} is not async; write `{hook_signature(name)}`")
     better.__cause__ = exc
     return better
 
 
-class _Ended(Actor[Any]):
+class _NoInstance(Actor[Any]):
     def __init__(self) -> None:
         self.context = cast("Context[Any]", None)  # it gets no message
 
     async def receive(self, msg: Any, ctx: Any) -> None: ...
 
 
-ENDED = _Ended()
-"""Stands for an actor's object that has ended, until another one takes its place."""
+NO_INSTANCE = _NoInstance()
+"""Placeholder for a cell's actor instance after it has stopped, or during a restart."""

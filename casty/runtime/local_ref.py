@@ -1,4 +1,4 @@
-"""The refs of actors in this process: `LocalRef`, and `CheckedRef` with copies and bounded mailboxes."""
+"""Refs to actors in this process: the fast `LocalRef`, and subclasses that add checks and tracing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from casty.errors import (
     SerializationError,
 )
 from casty.runtime.cell import STOPPED, Cell
-from casty.runtime.deadlocks import Wait, note_wait
+from casty.runtime.deadlocks import Wait, record_wait
 from casty.runtime.host import Host
 from casty.runtime.mailbox import ASKS_MAX, YIELD_SIZE, BoundedMailbox
 
@@ -27,7 +27,7 @@ logger = logger_of(__name__)
 
 
 class LocalRef[M](ActorRef[M], Subject):
-    """`send` appends to the actor's mailbox; `ask` runs an idle actor at once."""
+    """A ref to an actor in this process, which appends messages directly to its mailbox."""
 
     __slots__ = ("_cell",)
 
@@ -68,7 +68,7 @@ class LocalRef[M](ActorRef[M], Subject):
             await asyncio.sleep(0)
 
     def _post(self, envelope: Envelope) -> None:
-        """Sends to an actor in any state; a stopped one makes the message a dead letter."""
+        """Deliver a message, waking the actor if it is idle. If it has stopped, record a dead letter."""
         cell = self.cell
         cell.host.check_loop()
         try:
@@ -87,7 +87,7 @@ class LocalRef[M](ActorRef[M], Subject):
         try:
             cell.ask(envelope)
         except ActorStoppedError:
-            await asyncio.sleep(0)  # so that a loop of retries does not block the event loop
+            await asyncio.sleep(0)  # so that a retry loop cannot starve the event loop
             raise
         if ask.done():
             host.asks_until_pause -= 1
@@ -95,8 +95,10 @@ class LocalRef[M](ActorRef[M], Subject):
                 host.asks_until_pause = ASKS_MAX
                 await asyncio.sleep(0)
             return ask.result()
-        note_wait(ask, cell)
-        timer = None if timeout is None else host.loop.call_later(timeout, self._give_up, ask, msg, timeout)
+        record_wait(ask, cell)
+        timer = None
+        if timeout is not None:
+            timer = host.loop.call_later(timeout, self._time_out, ask, msg, timeout)
         try:
             return await ask
         finally:
@@ -112,16 +114,18 @@ class LocalRef[M](ActorRef[M], Subject):
             await asyncio.sleep(0)  # so that a loop of calls does not block the event loop
             return Terminated(self, "unknown", f"there is no actor {self}")
         cause = await cell.wait_stopped()
-        return Terminated(self, "stopped") if cause is None else Terminated(self, "failed", line_of(cause))
+        if cause is None:
+            return Terminated(self, "stopped")
+        return Terminated(self, "failed", line_of(cause))
 
-    def _give_up(self, ask: LocalAsk, msg: M, timeout: float) -> None:
+    def _time_out(self, ask: LocalAsk, msg: M, timeout: float) -> None:
         if not ask.done():
-            text = f"actor {self} gave no answer to {type(msg).__qualname__} in {timeout:g} s: {ask.progress}"
+            text = f"actor {self} did not reply to {type(msg).__qualname__} in {timeout:g} s: {ask.progress}"
             ask.fail(AskTimeoutError(text))
 
 
 class CheckedRef[M](LocalRef[M]):
-    """A ref that also checks the event loop, copies messages, and makes senders wait for a full mailbox."""
+    """A local ref that also checks the event loop, copies messages, and enforces mailbox limits."""
 
     __slots__ = ()
 
@@ -132,16 +136,16 @@ class CheckedRef[M](LocalRef[M]):
             self._post(envelope)  # an actor that waits for its own mailbox would never continue
             return
         try:
-            make_room(cell, can_wait=True)
+            apply_overflow_policy(cell, can_wait=True)
             self._post(envelope)
         except MailboxFullError as error:
             cell.host.refuse(self.address, envelope, error)
         inbox = cell.inbox
         if isinstance(inbox, BoundedMailbox):
             if inbox.when_full == "wait":
-                circle = await inbox.wait_for_room(envelope, cell)
-                if circle:
-                    cell.host.note_circle(cell.kind, circle)
+                cycle = await inbox.wait_for_space(envelope, cell)
+                if cycle:
+                    cell.host.warn_of_deadlock(cell.kind, cycle)
             elif inbox.is_full:
                 await asyncio.sleep(0)
         elif inbox is not None and len(inbox) > YIELD_SIZE:
@@ -152,9 +156,9 @@ class CheckedRef[M](LocalRef[M]):
         cell = self.cell
         if cell.task is not asyncio.current_task():
             try:
-                make_room(cell, can_wait=True)
+                apply_overflow_policy(cell, can_wait=True)
             except MailboxFullError:
-                await asyncio.sleep(0)  # so that a loop of retries does not block the event loop
+                await asyncio.sleep(0)  # so that a retry loop cannot starve the event loop
                 raise
         return await super()._ask(msg, timeout)
 
@@ -166,7 +170,7 @@ class CheckedRef[M](LocalRef[M]):
 
 
 class TracedRef[M](CheckedRef[M]):
-    """A ref that sends and asks inside the interceptor."""
+    """A local ref that wraps each `send` and `ask` in the system's interceptor."""
 
     __slots__ = ()
 
@@ -179,27 +183,27 @@ class TracedRef[M](CheckedRef[M]):
             return await super()._ask(msg, timeout)
 
 
-def make_room(cell: Cell, *, can_wait: bool) -> None:
-    """Does what the actor's mailbox says before a message is added to it, if it is full.
+def apply_overflow_policy(cell: Cell, *, can_wait: bool) -> None:
+    """Apply the `when_full` policy of the actor's mailbox before adding a message.
 
-    Raises MailboxFullError if the message must not be added. `can_wait`: the sender waits for room afterwards.
+    Raise MailboxFullError if the message is rejected. `can_wait` says whether the sender can wait for space.
     """
     inbox = cell.inbox
     if not isinstance(inbox, BoundedMailbox) or not inbox.is_full:
         return
-    if (inbox.when_full == "wait" and can_wait) or inbox.has_room():
+    if (inbox.when_full == "wait" and can_wait) or inbox.has_space():
         return
     text = f"the mailbox of actor {cell.ref.address} is full: {inbox.size:,} messages{cell.host.on_node()}"
     cell.host.refused["mailbox_full"] += 1
     if inbox.when_full == "drop_oldest":
-        error = MailboxFullError(f"{text}; this was the oldest one")
+        error = MailboxFullError(f"{text}; dropped the oldest message")
         cell.host.refuse(cell.ref.address, inbox.popleft(), error)
     else:
         raise MailboxFullError(text)
 
 
 class LocalAsk(Wait):
-    """An asker in this process: the future that `ask` awaits, with the progress of the message."""
+    """The future that a local `ask` awaits. It also tracks how far the message has progressed."""
 
     __slots__ = ("progress",)
 
@@ -215,7 +219,7 @@ class LocalAsk(Wait):
 
 
 class CheckedAsk(LocalAsk):
-    """An asker that also checks the replier's event loop, and copies the reply if messages are copied."""
+    """A `LocalAsk` that checks the replier's event loop, and copies the reply if copying is enabled."""
 
     __slots__ = ("_actor", "_message_type", "_registry")
 
@@ -231,7 +235,8 @@ class CheckedAsk(LocalAsk):
             copied = self._registry.copy(value)
         except BaseException as error:
             # As with a remote asker, a reply that cannot be sent fails the ask, not the actor that replied.
-            asked, kind = self._message_type.__qualname__, type(value).__qualname__
+            asked = self._message_type.__qualname__
+            kind = type(value).__qualname__
             text = "actor %s replied to %s with a %s that cannot be copied: %s"
             logger.error(text, self._actor, asked, kind, text_of(error), exc_info=for_log(error))
             why = text_of(error) if isinstance(error, SerializationError) else text_of(error, repr)

@@ -1,4 +1,4 @@
-"""`BoundedMailbox`: a mailbox that has a size. Other mailboxes are plain deques."""
+"""Mailboxes with a size limit. Unbounded mailboxes are plain deques."""
 
 from __future__ import annotations
 
@@ -9,45 +9,45 @@ from collections.abc import Callable
 
 from casty.actor import Envelope, Mailbox, WhenFull
 from casty.base.futures import resolve
-from casty.runtime.deadlocks import Room, Worker
+from casty.runtime.deadlocks import SpaceWait, Worker
 
 BATCH_SIZE = 128
-"""How many messages an actor handles before it lets other tasks run. With half as many, small messages are
-handled a tenth slower."""
+"""Number of messages that an actor handles before yielding to the event loop. Halving it costs about 10% of
+the throughput for small messages."""
 
 ASKS_MAX = 256
-"""How many asks may be answered at once before other tasks must run: about one millisecond of work."""
+"""Number of asks that may complete without yielding to the event loop: about one millisecond of work."""
 
 YIELD_SIZE = 1024
-"""If more messages are queued, `send` lets other tasks run: a fast sender must not starve its receiver."""
+"""Mailbox length above which `send` yields, so that a fast sender cannot starve its receiver."""
 
 SWEEP_SIZE = 128
-"""On average, `has_room` looks at no more messages than this."""
+"""Amortized number of messages that one call of `has_space` scans for expired asks."""
 
 
 class BoundedMailbox(OrderedDict[int, Envelope]):
-    """Has room for `size` messages. They are stored by `id`, because equal ones may come from two senders.
+    """A FIFO mailbox for `size` messages, keyed by `id` because different senders may send equal messages.
 
-    Further messages are in the queue, too, so that all keep the order of the calls. They are *beyond* the limit
-    until fewer than `size` are before them, and their senders wait so long. Later messages never delay them.
+    Messages over the limit are queued too, to preserve their order. Their senders block until fewer than
+    `size` messages are ahead of theirs, so later messages never delay them.
     """
 
-    __slots__ = ("_beyond", "_sweep_in", "size", "when_full")
+    __slots__ = ("_overflow", "_sweep_in", "size", "when_full")
 
     def __init__(self, size: int | None, when_full: WhenFull) -> None:
         super().__init__()
         self.size = size
         self.when_full = when_full
-        self._beyond: OrderedDict[int, Room | None] = OrderedDict()
-        """The messages beyond the limit, each with the wait of its sender if there is one."""
+        self._overflow: OrderedDict[int, SpaceWait | None] = OrderedDict()
+        """The messages over the limit, each with the future on which its sender is blocked, if any."""
         self._sweep_in = 0
 
     @property
     def is_full(self) -> bool:
         return self.size is not None and len(self) >= self.size
 
-    def has_room(self) -> bool:
-        """Whether there is room after the expired asks are removed. Other nodes do not withdraw theirs."""
+    def has_space(self) -> bool:
+        """Return whether there is space, periodically purging expired asks that remote callers left behind."""
         self._sweep_in -= SWEEP_SIZE
         if self._sweep_in <= 0:
             remove_all(self, lambda envelope: envelope[1] is not None and envelope[1].done())
@@ -56,7 +56,7 @@ class BoundedMailbox(OrderedDict[int, Envelope]):
 
     def append(self, envelope: Envelope) -> None:
         if self.size is not None and len(self) >= self.size:  # `is_full`, without the call
-            self._beyond[id(envelope)] = None
+            self._overflow[id(envelope)] = None
         self[id(envelope)] = envelope
 
     def popleft(self) -> Envelope:
@@ -65,27 +65,29 @@ class BoundedMailbox(OrderedDict[int, Envelope]):
         return envelope
 
     def withdraw(self, envelope: Envelope) -> None:
-        """Removes the message, if it is still here. The first one beyond the limit gets its room."""
+        """Remove a message if it is still queued, and give its slot to the first blocked sender."""
         key = id(envelope)
-        if self.pop(key, None) is not None and self._beyond:
-            room = self._beyond.pop(key) if key in self._beyond else self._beyond.popitem(last=False)[1]
-            if room is not None:
-                resolve(room, [])
+        if self.pop(key, None) is not None and self._overflow:
+            if key in self._overflow:
+                waiter = self._overflow.pop(key)
+            else:
+                _, waiter = self._overflow.popitem(last=False)
+            if waiter is not None:
+                resolve(waiter, [])
 
-    async def wait_for_room(self, envelope: Envelope, owner: Worker) -> list[str]:
-        """Waits until `envelope`, which is in the queue already, is within the limit.
+    async def wait_for_space(self, envelope: Envelope, owner: Worker) -> list[str]:
+        """Wait until the already queued `envelope` is within the size limit, and return an empty list.
 
-        If the sender is cancelled while it waits, removes the envelope, unless the actor has just taken it.
-        The wait ends if the actor waits for the sender, because there would never be room. Then it returns the
-        names of the actors, each of which waits for the next.
+        If waiting would deadlock, return the names of the actors in the cycle instead. Cancellation withdraws
+        the message, unless the actor has just taken it.
         """
-        if id(envelope) not in self._beyond:
+        if id(envelope) not in self._overflow:
             return []
-        room = self._beyond[id(envelope)] = Room()
+        waiter = self._overflow[id(envelope)] = SpaceWait()
         try:
-            return await room.wait(owner)
+            return await waiter.wait(owner)
         except asyncio.CancelledError:
-            if room.cancelled():
+            if waiter.cancelled():
                 self.withdraw(envelope)
             raise
 
@@ -94,7 +96,7 @@ type Queue = deque[Envelope] | BoundedMailbox
 
 
 def remove_all(queue: Queue, is_unwanted: Callable[[Envelope], bool]) -> None:
-    """Removes some messages. The others keep their order."""
+    """Remove the messages that match `is_unwanted`, preserving the order of the rest."""
     if isinstance(queue, BoundedMailbox):
         for envelope in list(filter(is_unwanted, queue.values())):
             queue.withdraw(envelope)
@@ -105,6 +107,8 @@ def remove_all(queue: Queue, is_unwanted: Callable[[Envelope], bool]) -> None:
 
 
 @functools.lru_cache
-def maker_of(mailbox: Mailbox) -> Callable[[], Queue]:
-    """Makes mailboxes as described. Actors with equal descriptions share the function."""
-    return deque if mailbox.size is None else functools.partial(BoundedMailbox, mailbox.size, mailbox.when_full)
+def mailbox_factory(mailbox: Mailbox) -> Callable[[], Queue]:
+    """Return a factory for mailboxes with these settings, shared between actors to save memory."""
+    if mailbox.size is None:
+        return deque
+    return functools.partial(BoundedMailbox, mailbox.size, mailbox.when_full)

@@ -16,9 +16,9 @@ type Types = tuple[type, ...]
 
 @functools.lru_cache(maxsize=1024)
 def message_types(actor_class: Any) -> Types | None:
-    """The classes of M for an actor class or an alias such as `Box[int]`; None if M accepts any message.
+    """Return the message classes that an actor class (or alias such as `Box[int]`) accepts, or None for any.
 
-    A type that is unknown at run time, such as a name that only type checkers import, counts as any.
+    A type that cannot be resolved at run time, such as one imported under TYPE_CHECKING, counts as `Any`.
     """
     try:
         found = _flatten(_message_argument(actor_class), actor_class)
@@ -28,7 +28,7 @@ def message_types(actor_class: Any) -> Types | None:
 
 
 def message_hint(actor_class: Any) -> object:
-    """M as a type hint, with its type arguments; `Any` if it is unknown at run time."""
+    """Return an actor class's message type as a type hint, or `Any` if it cannot be resolved."""
     try:
         hint = _message_argument(actor_class)
         return _evaluate(hint, actor_class) if isinstance(hint, (str, ForwardRef)) else hint
@@ -37,7 +37,7 @@ def message_hint(actor_class: Any) -> object:
 
 
 def type_arguments(actor_class: Any, generic: type) -> Types | None:
-    """The classes T of each `generic[T]` in M; None if any class fits."""
+    """Return each class T for which the actor accepts `generic[T]` messages, or None if it accepts any."""
     try:
         members = _members(_message_argument(actor_class), actor_class, ())
         fitting = [member for member in members if issubclass(generic, _of_class(member))]
@@ -49,7 +49,7 @@ def type_arguments(actor_class: Any, generic: type) -> Types | None:
 
 @functools.lru_cache(maxsize=1024)
 def requires_reply(message_class: Any) -> bool:
-    """Whether a message class is a `Request[R]` whose R excludes None.
+    """Return whether a message class is a `Request[R]` whose R excludes None.
 
     An R that cannot be resolved at run time might include None, so it requires no reply.
     """
@@ -61,21 +61,21 @@ def requires_reply(message_class: Any) -> bool:
 
 
 def class_name(actor_class: type) -> str:
-    """The name of the class on the wire, without type arguments: `module:qualname`, as for messages."""
+    """Return an actor class's wire name, `module:qualname`, without type arguments."""
     return wire_name(actor_class)
 
 
 class _AnythingError(Exception):
-    """M, or one member of the union M, accepts every message."""
+    """Signals that a type annotation accepts any value, or cannot be checked at run time."""
 
 
 def _message_argument(actor_class: Any) -> Any:
-    """The type argument of `Actor` among the bases of `actor_class`, with type parameters replaced."""
+    """Return the M of the class's `Actor[M]` base, with type parameters substituted."""
     return _base_argument(actor_class, Receiver)
 
 
 def _base_argument(subclass: Any, generic: type) -> Any:
-    """The type argument that `subclass` passes to its direct or indirect base class `generic`."""
+    """Return the type argument that `subclass` passes to its direct or indirect base class `generic`."""
     origin = typing.get_origin(subclass) or subclass
     if origin is generic or origin is Actor:
         return (typing.get_args(subclass) or (Any,))[0]
@@ -92,7 +92,7 @@ def _parameters(generic: Any) -> tuple[Any, ...]:
 
 
 def _fill(annotation: Any, filled: dict[Any, Any]) -> Any:
-    """`annotation` with the type variables in `filled` replaced."""
+    """Substitute the type variables in `filled` into `annotation`."""
     free = getattr(annotation, "__parameters__", ())
     if isinstance(annotation, TypeVar):
         return filled.get(annotation, annotation)
@@ -102,18 +102,19 @@ def _fill(annotation: Any, filled: dict[Any, Any]) -> Any:
 
 
 def _flatten(annotation: Any, owner: Any) -> Types:
-    """The classes of one annotation."""
+    """Convert an annotation into a tuple of classes for `isinstance`."""
     return tuple(kind for member in _members(annotation, owner, ()) for kind in _of_class(member))
 
 
 def _members(annotation: Any, owner: Any, seen: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The members of a union, with their arguments. `seen` stops the recursion for aliases that contain
-    themselves."""
+    """Expand an annotation into the members of its union. `seen` guards against recursive aliases."""
     origin = typing.get_origin(annotation)
     if annotation is None:
         return (types.NoneType,)
     if isinstance(annotation, TypeAliasType) or isinstance(origin, TypeAliasType):
-        return () if annotation in seen else _members(_alias_value(annotation), owner, (*seen, annotation))
+        if annotation in seen:
+            return ()
+        return _members(_alias_value(annotation), owner, (*seen, annotation))
     if isinstance(annotation, (str, ForwardRef)):
         return _members(_evaluate(annotation, owner), owner, seen)
     if isinstance(annotation, TypeVar):
@@ -142,7 +143,7 @@ def _of_class(member: Any) -> Types:
 
 
 def _can_be_checked(kind: Any) -> bool:
-    """False for `Any`, for most protocols, and for anything that is not a class."""
+    """Return whether `isinstance` accepts `kind`. It rejects `Any`, most protocols, and non-classes."""
     try:
         isinstance(None, kind)
     except TypeError:
@@ -151,7 +152,7 @@ def _can_be_checked(kind: Any) -> bool:
 
 
 def _alias_value(alias: Any) -> Any:
-    """The right side of a `type` statement, with its parameters replaced. Its evaluation may fail."""
+    """Evaluate a `type` alias and substitute its parameters."""
     origin: TypeAliasType = typing.get_origin(alias) or alias
     try:
         value = origin.__value__
@@ -161,7 +162,7 @@ def _alias_value(alias: Any) -> Any:
 
 
 def _evaluate(annotation: str | ForwardRef, owner: Any) -> Any:
-    """Evaluates an annotation in quotes in the module of the actor class."""
+    """Evaluate a string annotation in the module that defines `owner`."""
     text = annotation if isinstance(annotation, str) else annotation.__forward_arg__
     module = sys.modules.get((typing.get_origin(owner) or owner).__module__)
     try:

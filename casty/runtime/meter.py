@@ -1,7 +1,7 @@
 """`Meter` counts the messages, failures and busy time of actors, for each class.
 
-A clock call for each message would cost a fifth of a local send. So a cell only reports when it begins and ends
-a batch of messages, and `Meter.read` adds the batches that are still open.
+Reading the clock for every message would add 20% to a local send. Instead, cells report the start and end of
+each batch of messages, and `Meter.read` adds the batches that are still in progress.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from casty.runtime.mailbox import BATCH_SIZE
 
 @dataclass(slots=True)
 class Totals:
-    """What the actors of one class have done."""
+    """Cumulative statistics for all actors of one class."""
 
     messages: int = 0
     failures: int = 0
@@ -27,37 +27,40 @@ class Totals:
 
 
 class Metered(Protocol):
-    """What a `Meter` needs of a cell."""
+    """The attributes of an actor's cell that `Meter` uses."""
 
     @property
     def kind(self) -> type: ...
 
     left: int
-    """How many more messages its batch may have."""
+    """The number of messages remaining in the current batch."""
     mark: tuple[float, int] | None
-    """The time and `left` up to which its batch is counted; None without a batch."""
+    """The time and the value of `left` at the last measurement, or None between batches."""
 
 
 class Meter:
-    """The totals of one system, from the moment at which a collector asks for them."""
+    """Accumulates a system's actor statistics by class, once metrics have been enabled."""
 
     def __init__(self) -> None:
         self.totals: defaultdict[type, Totals] = defaultdict(Totals)
 
     def begin(self, cell: Metered) -> None:
-        """Notes that the cell begins a batch."""
+        """Start timing a batch of messages."""
         cell.left = BATCH_SIZE
         cell.mark = perf_counter(), BATCH_SIZE
 
     def end(self, cell: Metered) -> None:
-        """Counts the cell's batch, if it has one."""
-        if (mark := cell.mark) is not None:
-            totals, cell.mark = self.totals[cell.kind], None
-            totals.seconds += perf_counter() - mark[0]
-            totals.messages += mark[1] - cell.left
+        """Add the cell's current batch of messages, if any, to the totals."""
+        if cell.mark is None:
+            return
+        started_at, left_at_start = cell.mark
+        cell.mark = None
+        totals = self.totals[cell.kind]
+        totals.seconds += perf_counter() - started_at
+        totals.messages += left_at_start - cell.left
 
     def read(self, busy: Iterable[Metered]) -> dict[type, Totals]:
-        """The totals, with all that these cells have done so far."""
+        """Return the totals by actor class, including the unfinished batches of the `busy` cells."""
         for cell in busy:
             if cell.mark is not None:
                 self.end(cell)

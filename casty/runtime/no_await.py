@@ -1,5 +1,4 @@
-"""`run_without_await` runs a coroutine that must end without waiting, and refuses all that needs the event
-loop."""
+"""Runs a replicated actor's coroutine synchronously, rejecting any attempt to suspend or use the event loop."""
 
 from __future__ import annotations
 
@@ -9,13 +8,13 @@ from types import CoroutineType
 from typing import Final, NoReturn, cast
 
 WAITS: Final = (
-    "a replicated actor must not wait: its `receive` can use neither sleep, tasks nor the rest of asyncio. It "
-    "asks other replicated actors through ctx.ref(name), and leaves all else to a job"
+    "a replicated actor must not wait: its `receive` cannot sleep, create tasks or otherwise use asyncio. "
+    "Use ctx.ref(name) to ask other replicated actors, and a job for any other asynchronous work"
 )
 
 
 class _NoLoop:
-    """Stands where the running event loop is expected. Every use of it is an error."""
+    """A stand-in for the running event loop that raises RuntimeError on any use."""
 
     def __getattr__(self, name: str) -> NoReturn:
         raise RuntimeError(WAITS)
@@ -25,25 +24,25 @@ _NO_LOOP: Final = cast("asyncio.AbstractEventLoop", _NoLoop())
 
 
 def run_without_await(awaitable: Awaitable[object]) -> None:
-    """Runs a coroutine to its end, or raises what it raises.
+    """Run a coroutine to completion synchronously.
 
-    If it awaits something that is not done, it is closed. Then, and if it uses the event loop, it ends with the
-    same RuntimeError, whatever the state of the loop is.
+    Raise RuntimeError if it suspends or uses the event loop. The real loop is hidden meanwhile, so that the
+    outcome does not depend on the loop's state.
     """
     if not isinstance(awaitable, CoroutineType):
-        msg = f"`receive` must be async, and returned {type(awaitable).__qualname__}"
+        msg = f"`receive` must be async, but returned {type(awaitable).__qualname__}; use `async def`"
         raise TypeError(msg)
     loop = asyncio.get_running_loop()
     asyncio._set_running_loop(_NO_LOOP)
     try:
         for _ in awaitable.__await__():
-            awaitable.close()  # its own code for cleaning up finds no loop either
+            awaitable.close()  # close it here, so that its cleanup code cannot reach the loop either
             raise RuntimeError(WAITS)
     finally:
         asyncio._set_running_loop(loop)
 
 
 def refuse_await(loop: asyncio.AbstractEventLoop | None) -> None:
-    """Raises the error of `run_without_await` if this is what its coroutine finds instead of a loop."""
+    """Raise RuntimeError if `loop` is the stand-in installed by `run_without_await`."""
     if loop is _NO_LOOP:
         raise RuntimeError(WAITS)

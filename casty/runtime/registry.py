@@ -28,13 +28,13 @@ from casty.errors import (
     NameTakenError,
     SystemStoppedError,
 )
-from casty.runtime.cell import LIVE, NESTED_MAX, Cell, stop_in_order
-from casty.runtime.construction import construct, give_context
+from casty.runtime.cell import LIVE, NESTED_MAX, Cell, stop_gracefully
+from casty.runtime.construction import construct, set_context
 from casty.runtime.context import MessageContext
 from casty.runtime.groups import Groups
 from casty.runtime.host import Host
-from casty.runtime.local_ref import CheckedRef, LocalRef, TracedRef, make_room
-from casty.runtime.mailbox import BoundedMailbox, maker_of
+from casty.runtime.local_ref import CheckedRef, LocalRef, TracedRef, apply_overflow_policy
+from casty.runtime.mailbox import BoundedMailbox, mailbox_factory
 from casty.runtime.meter import Meter
 from casty.runtime.supervised_cell import SupervisedCell
 from casty.runtime.tracing import Tracing
@@ -42,14 +42,14 @@ from casty.runtime.tracing import Tracing
 logger = logger_of(__name__)
 
 NAME_BYTES_MAX = 255
-"""Also limits how much text a peer can make this node log."""
+"""Maximum length of an actor name in UTF-8. It also bounds how much text a peer can make this node log."""
 
 NAMED_MAX = 10
-"""How many actors one log line names."""
+"""Maximum number of actors listed in one log line."""
 
 
 class Registry(Host["Cell"]):
-    """The cells of one system, by address."""
+    """Holds a system's running actors, indexed by address."""
 
     def __init__(
         self,
@@ -65,11 +65,11 @@ class Registry(Host["Cell"]):
         super().__init__(system, mailbox=mailbox, copy=copy, dead_letters=dead_letters, tracing=tracing)
         self._admitted = admitted
         self._supervision = supervision
-        """For actors that have no strategy of their own."""
+        """The default supervision strategy, for actors that define none."""
         self._cells: dict[str, Cell] = {}
         self.groups = Groups(self)
         self._fallback: Callable[[str, Envelope], bool] = lambda address, envelope: False
-        """Takes messages from other nodes for actors that are not here, and returns whether it did."""
+        """Handler for remote messages to unknown addresses. It returns whether it accepted the message."""
 
     # Spawn and stop.
 
@@ -98,12 +98,12 @@ class Registry(Host["Cell"]):
         kwargs: dict[str, Any],
         parent: Cell | None,
     ) -> Cell:
-        """Checks, constructs and registers an actor. Without an `await`, so that no name is used twice.
+        """Validate, construct and register an actor, which the caller must then start immediately.
 
-        The caller must start it at once.
+        This is synchronous so that concurrent spawns cannot claim the same name.
         """
         if self.is_closed and (parent is None or not parent.may_spawn):
-            raise SystemStoppedError("the actor system has been shut down and spawns no more actors")
+            raise SystemStoppedError("the actor system has been shut down and cannot spawn actors")
         if parent is not None and not parent.may_spawn:
             raise parent.stopped_error()
         if name is not None:
@@ -118,17 +118,17 @@ class Registry(Host["Cell"]):
         address = name if name is not None else f"@{next(self.uids)}"
         mailbox = instance.mailbox
         if mailbox is not None:
-            cell.new_mailbox = maker_of(checked_mailbox(mailbox))
+            cell.new_mailbox = mailbox_factory(checked_mailbox(mailbox))
         if self.tracing is not None:
             cell.ref = TracedRef(cell, address)
             cell.actor = self.tracing.traced(instance, cell.ref)
             cell.variables = self.tracing.context_of(cell.variables)
-            cell.new_mailbox = self.tracing.maker_of(mailbox or self.mailbox)
+            cell.new_mailbox = self.tracing.mailbox_factory(mailbox or self.mailbox)
         elif self.is_checked or mailbox is not None:
             cell.ref = CheckedRef(cell, address)
         else:
             cell.ref = LocalRef(cell, address)
-        give_context(instance, MessageContext(cell, None))
+        set_context(instance, MessageContext(cell, None))
         if self._admitted is not None:
             self._admitted(cell.generic_kind)
         self._cells[address] = cell
@@ -139,23 +139,24 @@ class Registry(Host["Cell"]):
     def _check_name(self, name: str) -> None:
         check_name(name)
         if name in self._cells:
-            raise NameTakenError(f"an actor named {name!r} lives on this node already")
+            raise NameTakenError(
+                f"an actor named {name!r} already exists on this node; stop it first or choose another name"
+            )
 
     def forget(self, cell: Cell) -> None:
         del self._cells[cell.ref.address]
 
     async def stop_all(self, timeout: float | None) -> None:
-        """Stops all actors, the youngest first, but Casty's own after all others. After `timeout` seconds,
-        cancels those that are left."""
+        """Stop all actors, newest first and internal actors last. Cancel any left after `timeout` seconds."""
         roots = [cell for cell in self._cells.values() if cell.parent is None]
         roots.sort(key=lambda cell: not cell.ref.address.startswith("$"))
         try:
             async with asyncio.timeout(timeout):
-                await stop_in_order(roots)
+                await stop_gracefully(roots)
         except TimeoutError:
             busy = sorted(cell.ref.address for cell in self._cells.values() if cell.task is not None)
             logger.warning(
-                "%d actors%s had not stopped in %g s and are cancelled; busy: %s",
+                "%d actors%s did not stop within %g s and will be cancelled; busy: %s",
                 len(self._cells),
                 self.on_node(),
                 timeout,
@@ -167,7 +168,7 @@ class Registry(Host["Cell"]):
                 await cell.wait_stopped()
 
     def is_called_by_actor(self) -> bool:
-        """Whether the caller runs in the task of an actor."""
+        """Return whether the current task belongs to an actor."""
         here = asyncio.current_task()
         return any(cell.task is here for cell in self._cells.values())
 
@@ -180,24 +181,25 @@ class Registry(Host["Cell"]):
         return self._cells.values()
 
     def find_live(self, name: str) -> Cell | None:
-        """The actor for `lookup`: it has started, is not stopping, and has a name; else None."""
+        """Return the cell of a named actor that has started and is not stopping, or None."""
         cell = self._cells.get(name)
-        return None if cell is None or cell.state is not LIVE or name.startswith("@") else cell
+        if cell is None or cell.state is not LIVE or name.startswith("@"):
+            return None
+        return cell
 
     def measure(self) -> None:
-        """Begins to fill `meter`, which costs time."""
+        """Enable actor statistics, which are off by default because of their overhead."""
         self.meter = self.meter or Meter()
 
     def set_fallback(self, take: Callable[[str, Envelope], bool]) -> None:
-        """Sets the function that gets the messages for which there is no actor. It returns whether it takes
-        one."""
+        """Set the handler for remote messages to unknown addresses. It returns whether it accepted one."""
         self._fallback = take
 
     def deliver(self, address: str, envelope: Envelope, *, eager: bool = True) -> None:
-        """Delivers a message from another node, without waiting. With `eager`, an ask runs an idle actor at
-        once.
+        """Deliver a message from another node without blocking.
 
-        If delivery fails, the ask fails; a message without an asker becomes a dead letter.
+        With `eager`, an ask runs an idle actor immediately. An undeliverable ask fails, and an undeliverable
+        send becomes a dead letter.
         """
         try:
             cell = self._cells.get(address)
@@ -212,7 +214,7 @@ class Registry(Host["Cell"]):
                 text = f"actor {address} takes {_list(accepted)}, not {kind}"
                 raise ActorFailedError("UnhandledMessage", text, self.system.node_id, address, kind)
             if isinstance(cell.inbox, BoundedMailbox):
-                make_room(cell, can_wait=False)
+                apply_overflow_policy(cell, can_wait=False)
             if asker is None or not eager:
                 cell.post(envelope)
             else:
@@ -222,14 +224,14 @@ class Registry(Host["Cell"]):
 
 
 def check_name(name: str, of: str = "actor") -> None:
-    """Raises ValueError unless `name` is a valid actor name, and TypeError unless it is a str."""
+    """Raise TypeError or ValueError unless `name` is a valid actor or group name."""
     size = len(checked_text("an actor's name", name).encode(errors="replace"))
     if not 1 <= size <= NAME_BYTES_MAX:
         raise ValueError(f"the {of} name {name[:40]!r} has {size} bytes; 1 to {NAME_BYTES_MAX} are allowed")
     if name.startswith("@"):
-        raise ValueError(f"the {of} name {name!r} starts with '@', which marks actors without a name")
+        raise ValueError(f"the {of} name {name!r} starts with '@', which is reserved for anonymous actors")
     if not name.isprintable() and any(unicodedata.category(char) in ("Cc", "Cs") for char in name):
-        raise ValueError(f"the {of} name {name!r} contains a control character or half a surrogate pair")
+        raise ValueError(f"the {of} name {name!r} contains a control character or an unpaired surrogate")
 
 
 def _list(kinds: tuple[type, ...]) -> str:

@@ -1,4 +1,4 @@
-"""`StopReport`: why an actor stopped and what was lost, for its parent and for one log line."""
+"""Records why an actor stopped and how many messages were lost, for its parent and the log."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from casty.base.exceptions import for_actor, line_of
 
 
 class Fault(NamedTuple):
-    """An exception and the hook that raised it; for `receive`, with the class of the message."""
+    """An exception from actor code and where it was raised, such as "on_stop" or "receive of Deposit"."""
 
     error: BaseException
     where: str
@@ -22,9 +22,9 @@ class StopReport:
 
     def __init__(self) -> None:
         self.messages = 0
-        """Queued messages without an asker that were not handled."""
+        """The number of queued sends that were discarded."""
         self.asks = 0
-        """Asks that got no reply: still queued, or handled without a reply."""
+        """The number of asks that never got a reply."""
         self.cause: Exception | None = None
         """The exception that stopped the actor, for its parent; None after a requested stop."""
         self.interrupted: str | None = None
@@ -32,13 +32,13 @@ class StopReport:
         self._faults: list[Fault] = []
 
     def add_cause(self, fault: Fault) -> None:
-        """Records the fault that made the actor stop."""
+        """Record the exception that caused the actor to stop."""
         if self.cause is None:
             self.cause = for_actor(fault.error)
         self.add_fault(fault)
 
     def add_fault(self, fault: Fault) -> None:
-        """Records a fault that did not cause the stop."""
+        """Record an exception for the log, without making it the cause of the stop."""
         if all(fault.error is not known.error for known in self._faults):
             self._faults.append(fault)
 
@@ -50,8 +50,8 @@ class StopReport:
         return logging.DEBUG if self.interrupted is None else logging.WARNING
 
     def text(self, *, was_started: bool) -> str:
-        """The log line, without the actor's name."""
-        what = "ended" if was_started else "did not start"
+        """Format the report as a log message, to follow the actor's name."""
+        what = "stopped" if was_started else "did not start"
         if self._faults:
             what += ": " + self.faults_text()
         elif self.interrupted is not None:
@@ -59,7 +59,7 @@ class StopReport:
         return f"{what}; messages discarded: {self.messages}, asks refused: {self.asks}"
 
     def faults_text(self) -> str:
-        """The faults in one line."""
+        """Summarize the recorded exceptions in one line."""
         return ", then ".join(f"{line_of(error)} in {where}" for error, where in self._faults)
 
     @property

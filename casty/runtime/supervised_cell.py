@@ -1,14 +1,14 @@
-"""`SupervisedCell`: the cell of an actor with a strategy for its failures. It can restart the actor.
+"""Supervision: restarts, resumes or stops a failed actor, or escalates the failure to its parent.
 
-How a restart goes, in the actor's own task, so between two messages:
+A restart runs in the actor's own task, between two messages:
 
-1. The open asks that the failed object has not answered fail, and its timers and watches end.
-2. Its children stop, the youngest first, or are cancelled after `stop_timeout`. Then its `on_stop` is called.
-3. After the pause a new object is made, with the arguments of `spawn`, and its `on_start` is called. If this
-   fails, it counts as one more failure. This step is a notice, which comes before every message.
+1. The failed instance's timers and watches are cancelled, and its unanswered asks fail.
+2. Its children stop, newest first, or are cancelled after `stop_timeout`. Then its `on_stop` is called.
+3. After the backoff delay, a new instance is built from the `spawn` arguments and its `on_start` is called,
+   ahead of any queued message. An exception here counts as another failure.
 
-The messages wait meanwhile. The one that failed is not repeated. An actor that is stopping is restarted only if
-it has messages left.
+Messages stay queued meanwhile, but the one that failed is not retried. An actor that is already stopping is
+restarted only if it has messages left.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from casty.actor import Actor, Escalate, Restart, Resume, Stop, Supervision
 from casty.base import platform
 from casty.base.exceptions import EXIT_EXCEPTIONS, for_log, is_cancelled, is_torn_down, line_of, safe_exception
 from casty.base.logs import logger_of
-from casty.runtime.cell import Cell, stop_in_order
-from casty.runtime.construction import give_context
+from casty.runtime.cell import Cell, stop_gracefully
+from casty.runtime.construction import set_context
 from casty.runtime.context import MessageContext
-from casty.runtime.hooks import ENDED, call_on_stop
+from casty.runtime.hooks import NO_INSTANCE, call_on_stop
 from casty.runtime.host import Host
 from casty.runtime.mailbox import remove_all
 from casty.runtime.stop_report import Fault
@@ -35,7 +35,7 @@ logger = logger_of(__name__)
 
 
 class SupervisedCell(Cell):
-    """Does what the strategy says when the actor fails and its `on_error` does not keep it."""
+    """A cell that applies a supervision strategy to failures that the actor's `on_error` does not handle."""
 
     __slots__ = ("_failures", "_make", "_strategy", "_values", "_wakeup")
 
@@ -47,31 +47,32 @@ class SupervisedCell(Cell):
         strategy: Supervision,
         make: Callable[[], Actor[Any]],
     ) -> None:
-        """`make` constructs another object like `actor`."""
+        """Supervise `actor`, calling `make` to build its replacement on each restart."""
         super().__init__(host, actor, parent)
         self._strategy = strategy
         self._make = make
         self._values = host.tracing.values() if host.tracing is not None else ()
-        """The spawner's values of the context variables that travel."""
+        """The spawner's values of the propagated context variables."""
         self._failures: deque[float] | None = None
-        """When the actor failed within the last `within` seconds."""
+        """The times of the failures within the strategy's `within` window."""
         self._wakeup: asyncio.Future[None] | None = None
-        """Ends a pause early."""
+        """A future that is resolved to cut the restart delay short."""
 
     def close(self, *, drain: bool) -> None:
         super().close(drain=drain)
-        self._end_pause()
+        self._end_backoff()
 
-    async def _is_kept(self, fault: Fault) -> bool:
+    async def _supervise(self, fault: Fault) -> bool:
         match self._strategy:
             case Resume():
-                self._log(fault, "goes on")
+                self._log(fault, "will continue")
                 self._stop_report = None
                 return True
             case Restart(siblings=siblings):
-                for sibling in self.parent.children if siblings and self.parent is not None else ():
-                    if isinstance(sibling, SupervisedCell) and sibling is not self:
-                        sibling.restart_with(fault)
+                if siblings and self.parent is not None:
+                    for sibling in self.parent.children:
+                        if isinstance(sibling, SupervisedCell) and sibling is not self:
+                            sibling.restart_with(fault)
                 return await self._restart(fault)
             case Escalate():
                 if self.parent is not None and self.parent.has_work:
@@ -85,7 +86,7 @@ class SupervisedCell(Cell):
         logger.error(text, self.ref, fault.where, outcome, line_of(fault.error), exc_info=for_log(fault.error))
 
     def restart_with(self, fault: Fault) -> None:
-        """Restarts the actor after its current message, because a sibling has failed."""
+        """Restart the actor after its current message, because a sibling has failed."""
         if self.has_work and isinstance(self._strategy, Restart):
             self.notify(self._restart_or_stop, fault, is_strategy=True)
 
@@ -95,61 +96,62 @@ class SupervisedCell(Cell):
             self.close(drain=False)
 
     async def _restart(self, fault: Fault) -> bool:
-        """Ends the actor's object, and lets a new one start before the next message.
+        """Stop the current actor instance, and schedule a new one to start before the next message.
 
-        Returns False if the actor must stop: it failed too often, or is stopping and has no message left.
+        Return False if the actor must stop instead: it failed too often, or is stopping with an empty mailbox.
         """
-        pause = self._next_pause(self.host.loop.time()) if self.has_work else None
-        if pause is None:
+        delay = self._next_delay(self.host.loop.time()) if self.has_work else None
+        if delay is None:
             return False
         if self.host.meter is not None:
             self.host.meter.totals[self.kind].restarts += 1
-        has_started = self.actor is not ENDED
+        has_started = self.actor is not NO_INSTANCE
         if has_started and not self.is_open:
-            pause = 0.0  # the time for its messages is short
-        self._log(fault, f"is restarted in {pause:.2g} s" if pause else "is restarted")
+            delay = 0.0  # a stopping actor has little time to drain its mailbox
+        self._log(fault, f"will restart in {delay:.2g} s" if delay else "will restart")
         was_open = self.is_open
-        await self._end_object()
-        if pause and self.has_work and self.is_open == was_open:
-            await self._pause(pause)
+        await self._stop_instance()
+        if delay and self.has_work and self.is_open == was_open:
+            await self._back_off(delay)
         elif not has_started:
             await asyncio.sleep(0)  # so that starts that always fail do not block the event loop
-        self._notices = None  # they were for the old object
+        self._pending_hooks = None  # pending hook calls were meant for the old instance
         if self.has_work:
-            self.notify(self._start_object, is_strategy=True)
+            self.notify(self._start_instance, is_strategy=True)
         return True
 
-    async def _start_object(self) -> None:
+    async def _start_instance(self) -> None:
         tracing = self.host.tracing
         if tracing is not None:
             tracing.set_values(self._values)
         try:
             actor = self._make()
-            give_context(actor, MessageContext(self, None))
+            set_context(actor, MessageContext(self, None))
             self.actor = actor if tracing is None else tracing.traced(actor, self.ref)
             await actor.on_start()
         except BaseException as raised:
             error = safe_exception(raised)
-            self.actor = ENDED  # an object that did not start has no `on_stop`
+            self.actor = NO_INSTANCE  # an object that did not start has no `on_stop`
             if self._ends_task(error):
-                self._note_interruption(error, "on_start")
+                self._record_interruption(error, "on_start")
                 raise
             await self._restart_or_stop(Fault(error, "on_start"))
         else:
             self._stop_report = None
 
-    async def _end_object(self) -> None:
-        """Ends the actor's object: its timers, watches, open asks, children and `on_stop`."""
+    async def _stop_instance(self) -> None:
+        """Clean up the actor instance's timers, watches, unanswered asks and children, and call `on_stop`."""
         self._end_timers_and_watches()
         self._fail_deferred("was restarted")
         await self._stop_children()
-        actor, self.actor = self.actor, ENDED
+        actor = self.actor
+        self.actor = NO_INSTANCE
         try:
             await call_on_stop(actor)
         except BaseException as error:
             if self._ends_task(error):
                 raise
-            self._log(Fault(error, "on_stop"), "its restart goes on")
+            self._log(Fault(error, "on_stop"), "will still restart")
         self._end_timers_and_watches()  # `on_stop` may have made new ones
         await self._stop_children()
 
@@ -162,25 +164,25 @@ class SupervisedCell(Cell):
                 remove_all(self._queue, lambda envelope: isinstance(envelope, Tick))
 
     async def _stop_children(self) -> None:
-        """The time is limited, because a child may wait for an answer that only the new object can give."""
+        """Stop the children, with a timeout because one may be waiting for the restarting parent to reply."""
         if not self.children:
             return
         try:
             async with asyncio.timeout(self.actor.stop_timeout):
-                await stop_in_order(self.children)
+                await stop_gracefully(self.children)
         except TimeoutError:
             left = ", ".join(str(child.ref) for child in self.children[::-1][:10])
-            text = "actor %s is restarted; its children had not stopped in %g s and are cancelled: %s"
+            text = "actor %s is restarting; its children did not stop within %g s and will be cancelled: %s"
             logger.warning(text, self.ref, self.actor.stop_timeout, left)
             for child in self.children:
                 child.kill()
-            await stop_in_order(self.children)
+            await stop_gracefully(self.children)
 
     def _ends_task(self, error: BaseException) -> bool:
         return is_torn_down(error, self.task) or is_cancelled(error) or isinstance(error, EXIT_EXCEPTIONS)
 
-    def _next_pause(self, now: float) -> float | None:
-        """Seconds until the next restart; None if there have been too many."""
+    def _next_delay(self, now: float) -> float | None:
+        """Count a failure and return the backoff in seconds, or None if the restart limit is exceeded."""
         strategy = self._strategy
         assert isinstance(strategy, Restart), "no other strategy restarts an actor"
         failures = self._failures = self._failures or deque()
@@ -194,16 +196,16 @@ class SupervisedCell(Cell):
         longest = min(strategy.delay * 2.0 ** min(len(failures) - 2, 64), strategy.max_delay)
         return longest * platform.current().random.uniform(0.5, 1.0)
 
-    async def _pause(self, seconds: float) -> None:
+    async def _back_off(self, seconds: float) -> None:
         self._wakeup = self.host.loop.create_future()
-        timer = self.host.loop.call_later(seconds, self._end_pause)
+        timer = self.host.loop.call_later(seconds, self._end_backoff)
         try:
             await self._wakeup
         finally:
             timer.cancel()
             self._wakeup = None
 
-    def _end_pause(self) -> None:
+    def _end_backoff(self) -> None:
         if self._wakeup is not None and not self._wakeup.done():
             self._wakeup.set_result(None)
 

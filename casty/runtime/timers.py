@@ -1,4 +1,4 @@
-"""`Timers`: the messages that an actor sends to itself later."""
+"""Timers with which an in-memory actor schedules messages to itself."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Owner(Protocol):
 
 
 class Tick(NamedTuple):
-    """The envelope of a timer's message."""
+    """A mailbox entry from a timer. It has its own type so that a restart can find and discard it."""
 
     message: Any
     asker: None = None
@@ -35,7 +35,7 @@ class Tick(NamedTuple):
 
 @reject_old_attributes(is_over="is_done")
 class Timer:
-    """A message that is sent once, or again and again."""
+    """A one-shot timer that sends a message to its actor, and the base class of repeating timers."""
 
     def __init__(self, owner: Owner, message: Any) -> None:
         self._owner = owner
@@ -43,18 +43,17 @@ class Timer:
         self._handle: asyncio.TimerHandle | None = None
 
     def at(self, when: float) -> None:
-        """Sends the message at that time of the loop's clock."""
+        """Schedule the message for `when` on the event loop's clock."""
         self._handle = self._owner.host.loop.call_at(when, self._fire)
 
     def cancel(self) -> None:
-        """The message is not sent any more."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
 
     @property
     def is_done(self) -> bool:
-        """Whether no further message will come: the timer was cancelled, or has sent its only one."""
+        """Whether the timer has been cancelled or has sent its last message."""
         return self._handle is None
 
     def _fire(self) -> None:
@@ -65,14 +64,14 @@ class Timer:
         inbox = self._owner.inbox
         if isinstance(inbox, BoundedMailbox) and id(self._tick) in inbox:
             if inbox.size is not None:
-                return  # a timer cannot wait for room, so it takes at most one place
+                return  # a timer cannot block on a full mailbox, so it queues at most one tick
             self._tick = Tick(self._tick.message)
         if self._owner.is_open:
             self._owner.post(self._tick)
 
 
 class Interval(Timer):
-    """Sends its message at a fixed rate. Times that have passed while the loop was blocked are left out."""
+    """A timer that fires at a fixed rate, skipping ticks missed while the event loop was blocked."""
 
     def __init__(self, owner: Owner, message: Any, seconds: float) -> None:
         super().__init__(owner, message)
@@ -89,8 +88,7 @@ class Interval(Timer):
 
 
 class IdleTimer(Timer):
-    """Sends its message when the actor has handled none for some time, and again after each further such
-    time."""
+    """A timer that fires whenever its actor has been idle for `seconds`."""
 
     def __init__(self, owner: Owner, timers: Timers, message: Any, seconds: float) -> None:
         super().__init__(owner, message)
@@ -110,7 +108,7 @@ class IdleTimer(Timer):
 
 
 class Timers:
-    """The timers of one actor. They end with it."""
+    """Tracks an actor's timers, so that they can be cancelled when it stops."""
 
     __slots__ = ("_owner", "_timers", "idle_since")
 
@@ -121,21 +119,20 @@ class Timers:
         self._timers = PendingSet[Timer](lambda timer: timer.is_done)
 
     def after(self, delay: float, message: Any) -> Timer:
-        """Sends `message` once. Raises TypeError or ValueError for a wrong delay."""
+        """Send `message` once, after `delay` seconds."""
         timer = Timer(self._owner, message)
         timer.at(self._owner.host.loop.time() + checked_seconds("delay", delay))
         return self._added(timer)
 
     def every(self, interval: float, message: Any) -> Timer:
-        """Sends `message` again and again. Raises TypeError or ValueError for a wrong interval."""
+        """Send `message` every `interval` seconds."""
         if checked_seconds("interval", interval) == 0:
             msg = "interval must be more than 0 seconds"
             raise ValueError(msg)
         return self._added(Interval(self._owner, message, interval))
 
     def when_idle(self, seconds: float, message: Any) -> Timer:
-        """Sends `message` when the actor was idle for so long. Raises TypeError or ValueError for a wrong
-        time."""
+        """Send `message` whenever the actor has been idle for `seconds`."""
         if checked_seconds("seconds", seconds) == 0:
             msg = "seconds must be more than 0"
             raise ValueError(msg)
@@ -149,6 +146,6 @@ class Timers:
         return timer
 
     def end(self) -> None:
-        """Cancels all timers."""
+        """Cancel all of the actor's timers."""
         for timer in self._timers.empty():
             timer.cancel()

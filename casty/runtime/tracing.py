@@ -1,13 +1,11 @@
-"""`Tracing`: the context variables that travel with messages, and the interceptor.
+"""Propagates context variables with messages, and runs the interceptor.
 
-A system without either uses nothing of this module. With them, each mailbox keeps the values that the sender of
-a message had (`TracedMailbox`), and the actor's object in its cell is replaced by a `TracedActor`, which sets
-these values before it calls the real `receive`. The actor's ref is a `TracedRef`.
+A system that uses neither feature bypasses this module. Otherwise, a `TracedMailbox` saves the sender's values
+with each message, and a `TracedActor` restores them before calling the real `receive`. The values remain set
+until the next message, so that `on_error` and failure logs see them too.
 
-The values stay until the next message, so that `on_error` and the log lines about a failure have them, too.
-
-Python can unset a variable only with the token of the call that has set it. So if the actor's own code sets a
-variable that had no value, the actor continues in a new task with a new context (`Cell._renew_context`).
+Python can unset a variable only with the token returned when it was set. If actor code sets a variable that had
+no value, the actor therefore moves to a new task with a clean context (`Cell._renew_context`).
 """
 
 from __future__ import annotations
@@ -21,51 +19,56 @@ from typing import Any, Final, cast
 from casty.actor import Actor, ActorRef, Envelope, Interceptor, Mailbox, Operation
 from casty.base.arguments import checked_callable, shown_value
 from casty.base.logs import current_node
-from casty.runtime.hooks import explained
+from casty.runtime.hooks import explain_hook_error
 from casty.runtime.mailbox import BoundedMailbox
 
 type Values = tuple[object, ...]
-"""One for each variable; `_UNSET` if it has none."""
+"""The value of each propagated context variable, or `_UNSET` where it has none."""
 
 _UNSET: Final = object()
 
 _tokens: ContextVar[tuple[Token[Any], ...]] = ContextVar("casty.tokens", default=())
-"""What the current actor needs to take back the values of its last message."""
+"""Tokens for resetting the context variables that were set for the actor's previous message."""
 
 
 class Instrumentation(ABC):
-    """An interceptor of Casty's own. It brings its variables with it."""
+    """Base class for built-in interceptors, which declare their own context variables to propagate."""
 
     variables: tuple[ContextVar[Any], ...]
-    """They travel with each message, like those of the option `context`. Not for users."""
+    """Context variables to propagate in addition to those in the `context` option.
+
+    :meta private:
+    """
 
     @abstractmethod
     def __call__(self, operation: Operation, ref: ActorRef[Any], message: Any) -> AbstractContextManager[None]:
-        """See `Interceptor`."""
+        """Return a context manager to wrap the operation in."""
 
     @abstractmethod
     def failed(self, address: str, kind: str, text: str, *, is_declared: bool) -> None:
-        """Hears that a message for a replicated actor has failed, with the type and the text of the error.
+        """Report that a replicated actor's message failed with error type `kind` and message `text`.
 
-        Without `is_declared`, no class has the name, so a client may have chosen it. Not for users.
+        If `is_declared` is false, the address matches no actor type and may be arbitrary client input.
+
+        :meta private:
         """
 
 
 class Tracing:
-    """What one system knows about it."""
+    """An actor system's propagated context variables and its interceptor."""
 
     def __init__(self, variables: tuple[ContextVar[Any], ...], interceptor: Interceptor | None) -> None:
         self.variables = variables
         self._interceptor = interceptor
         self.sender: Values = ()
-        """The values of the message that was taken from a mailbox last. Valid until its `receive` begins."""
+        """The context values of the most recently dequeued message, valid until its `receive` starts."""
 
     def values(self) -> Values:
-        """The caller's values."""
+        """Return the current values of the propagated context variables."""
         return tuple([variable.get(_UNSET) for variable in self.variables])
 
     def headers(self) -> dict[str, object]:
-        """The caller's values by name, for another node."""
+        """Return the propagated context variables that are set, by name, for sending to another node."""
         return {
             variable.name: value
             for variable, value in zip(self.variables, self.values(), strict=True)
@@ -73,7 +76,7 @@ class Tracing:
         }
 
     def run_with(self, headers: Mapping[object, object], deliver: Callable[[], None]) -> None:
-        """Delivers a message that came with these headers from another node."""
+        """Call `deliver` in a fresh context that holds the variables received from another node."""
         context = Context()
         context.run(current_node.set, current_node.get())
         for variable in self.variables:
@@ -82,41 +85,42 @@ class Tracing:
         context.run(deliver)
 
     def set_values(self, values: Values) -> None:
-        """Gives the current context these values, and takes back those that this method has set before."""
+        """Set the propagated context variables, first undoing the previous call."""
         for token in _tokens.get():
             token.var.reset(token)
         pairs = zip(self.variables, values, strict=True)
         _tokens.set(tuple([variable.set(value) for variable, value in pairs if value is not _UNSET]))
 
     def has_leftovers(self) -> bool:
-        """Whether the current context has a value that `set_values` cannot take back."""
+        """Return whether actor code has set a propagated variable that `set_values` cannot reset."""
         count = 0
         for variable in self.variables:
-            count += variable.get(_UNSET) is not _UNSET
+            if variable.get(_UNSET) is not _UNSET:
+                count += 1
         return count > len(_tokens.get())
 
     def around(self, operation: Operation, ref: ActorRef[Any], message: Any) -> AbstractContextManager[object]:
-        """What the interceptor does before and after the operation. It does not see Casty's own actors."""
+        """Return the interceptor's context manager for an operation. Internal actors are not intercepted."""
         if self._interceptor is None or ref.address.startswith("$"):
             return nullcontext()
         return self._interceptor(operation, ref, message)
 
     def failed(self, address: str, kind: str, text: str, *, is_declared: bool) -> None:
-        """See `Instrumentation.failed`."""
+        """Report a replicated actor's failure to the interceptor, if it is an `Instrumentation`."""
         if isinstance(self._interceptor, Instrumentation):
             self._interceptor.failed(address, kind, text, is_declared=is_declared)
 
     def traced(self, actor: Actor[Any], ref: ActorRef[Any]) -> Actor[Any]:
-        """Stands for the actor in its cell."""
+        """Wrap an actor so that its `receive` is traced."""
         return cast("Actor[Any]", TracedActor(self, actor, ref))
 
-    def maker_of(self, mailbox: Mailbox) -> Callable[[], TracedMailbox]:
-        """Makes mailboxes as described."""
+    def mailbox_factory(self, mailbox: Mailbox) -> Callable[[], TracedMailbox]:
+        """Return a factory for traced mailboxes with these settings."""
         return lambda: TracedMailbox(self, mailbox)
 
     def context_of(self, caller: Context) -> Context:
-        """A context for an actor: a copy of the caller's, in which `set_values` can take back all values."""
-        # A variable can be taken back only where it was set. So the context begins without these variables.
+        """Copy the caller's context for an actor, such that `set_values` can unset the propagated variables."""
+        # A variable can be reset only in the context where it was set, so start from an empty one.
         context = Context()
         for variable, value in caller.items():
             if variable not in self.variables and variable is not _tokens:
@@ -126,7 +130,7 @@ class Tracing:
 
 
 class TracedMailbox(BoundedMailbox):
-    """Also keeps the sender's values of each message."""
+    """A mailbox that saves the sender's context variables with each message."""
 
     __slots__ = ("_senders", "_tracing")
 
@@ -167,27 +171,30 @@ class TracedActor:
             try:
                 await self._actor.receive(msg, ctx)
             except TypeError as exc:
-                better = explained(exc, self._actor.receive)
+                better = explain_hook_error(exc, self._actor.receive)
                 if better is exc:
                     raise
                 raise better from exc
 
 
-def tracing_of(context: Iterable[ContextVar[Any]], interceptor: Interceptor | None) -> Tracing | None:
-    """None if a system needs no tracing.
+def create_tracing(context: Iterable[ContextVar[Any]], interceptor: Interceptor | None) -> Tracing | None:
+    """Build a `Tracing` from the `context` and `interceptor` options, or return None if neither is used.
 
-    Raises TypeError if `context` contains anything but ContextVars or `interceptor` cannot be called, and
-    ValueError if two variables have the same name.
+    Raise TypeError if an option has the wrong type, and ValueError if two variables have the same name.
     """
-    variables = (*context, *(interceptor.variables if isinstance(interceptor, Instrumentation) else ()))
+    variables = tuple(context)
+    if isinstance(interceptor, Instrumentation):
+        variables += interceptor.variables
     for variable in cast("tuple[object, ...]", variables):
         if not isinstance(variable, ContextVar):
             msg = f"context must contain ContextVar objects, not {shown_value(variable)}"
             raise TypeError(msg)
     names = [variable.name for variable in variables]
     if len(set(names)) < len(names):
-        msg = f"the variables in context need different names, because they travel by name: {names}"
+        msg = f"the variables in context need different names, because they are propagated by name: {names}"
         raise ValueError(msg)
     if interceptor is not None:
         checked_callable("interceptor", interceptor)
-    return Tracing(variables, interceptor) if variables or interceptor is not None else None
+    if not variables and interceptor is None:
+        return None
+    return Tracing(variables, interceptor)

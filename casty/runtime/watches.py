@@ -1,4 +1,4 @@
-"""`Watches`: the actors whose end one actor wants to know."""
+"""Implements `Context.watch`, which notifies an actor when another one terminates."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Owner(Protocol):
 
 
 class _Watch:
-    """One call of `watch` that was not reported yet."""
+    """A call to `watch` whose termination event has not been delivered yet."""
 
     __slots__ = ("incarnation", "reported", "task")
 
@@ -34,21 +34,22 @@ class _Watch:
     def __init__(self, incarnation: object) -> None:
         self.incarnation = incarnation
         self.reported: Terminated | None = None
-        """The last event of an earlier watch of the same ref that was reported since this one began."""
+        """The latest event delivered for an earlier watch of the same ref since this watch began."""
 
-    def is_repeat(self, event: Terminated) -> bool:
-        """Whether its event tells nothing new. One end on another node is one object."""
+    def is_duplicate(self, event: Terminated) -> bool:
+        """Return whether `event` duplicates one that was delivered for an earlier watch."""
         before = self.reported
         if before is None:
             return False
+        # All watches of one remote termination share the same event object.
         return event is before or event.reason == "unknown" or event.reason == before.reason == "unreachable"
 
 
 class Watches:
-    """Waits for the end of each watched actor in a task of its own, and reports it once.
+    """Waits for each watched actor in a separate task, and reports its termination exactly once.
 
-    A ref is an address, so two watches of it may be of two actors. If the ref cannot tell, both watches begin,
-    and their events show whether the second one only repeats the first.
+    Two watches of one ref may refer to successive actors with the same name. A remote ref cannot distinguish
+    them, so both watches run, and duplicate events are filtered out afterwards.
     """
 
     __slots__ = ("__weakref__", "_open", "_owner")
@@ -58,15 +59,15 @@ class Watches:
         self._open: dict[ActorRef[Any], OrderedSet[_Watch]] = {}
 
     def add(self, ref: ActorRef[Any]) -> None:
-        """Begins to watch an actor, unless it is watched already. Raises TypeError for anything but a ref."""
+        """Start watching an actor, unless it is already being watched."""
         if not isinstance(cast("object", ref), ActorRef):
-            raise TypeError(f"watch takes the ref of an actor, not {shown_value(ref)}")
+            raise TypeError(f"watch expects an ActorRef, not {shown_value(ref)}")
         watch = _Watch(ref._incarnation)  # pyright: ignore[reportPrivateUsage] (it is not for users)
         watches = self._open.setdefault(ref, OrderedSet())
         earlier = next(reversed(watches), None)
         if earlier is None or earlier.incarnation != watch.incarnation:
             watches.add(watch)
-            # It begins at once, so that what is sent to the actor after this call cannot end it unnoticed.
+            # Start eagerly, so that the watch is in place before a later message can stop the actor.
             work = self._watch(ref, watch, None if earlier is None else earlier.task)
             watch.task = asyncio.Task(work, loop=self._owner.host.loop, eager_start=True)
 
@@ -81,14 +82,14 @@ class Watches:
             self._owner.notify(self.on_terminated, watch, event)
 
     async def on_terminated(self, watch: _Watch, event: Terminated) -> None:
-        """Calls the actor's hook, unless the watch has ended meanwhile."""
-        if self._forget(event.ref, watch) and not watch.is_repeat(event):
+        """Call the watcher's `on_terminated`, unless the watch was cancelled or the event is a duplicate."""
+        if self._forget(event.ref, watch) and not watch.is_duplicate(event):
             for later in self._open.get(event.ref, ()):
                 later.reported = event
             await self._owner.actor.on_terminated(event)
 
     def _forget(self, ref: ActorRef[Any], watch: _Watch) -> bool:
-        """Returns whether the watch was open."""
+        """Remove a watch, and return whether it was still active."""
         watches = self._open.get(ref)
         if watches is None or watch not in watches:
             return False
@@ -98,11 +99,11 @@ class Watches:
         return True
 
     def remove(self, ref: ActorRef[Any]) -> None:
-        """Ends the watches of this ref, if there are any."""
+        """Cancel any watches of `ref`."""
         for watch in self._open.pop(ref, ()):
             watch.task.cancel()
 
     def end(self) -> None:
-        """Ends all watches."""
+        """Cancel all of the actor's watches."""
         for ref in list(self._open):
             self.remove(ref)

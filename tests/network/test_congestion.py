@@ -181,14 +181,14 @@ async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection()
         ref = a.ref("x", node="peer")
         waiting = [asyncio.create_task(ref.send(number)) for number in range(3)]
         await until(lambda: len(messaging_of(a).reach_waiters) == 3)
-        look_again = messaging_of(a)._look_again
+        wake_senders = messaging_of(a)._wake_senders
 
         def newcomer() -> None:
-            look_again()
+            wake_senders()
             waiting.append(asyncio.Task(ref.send(3), loop=node_of(a).loop, eager_start=True))
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(type(messaging_of(a)), "_look_again", lambda self: newcomer())
+            patch.setattr(type(messaging_of(a)), "_wake_senders", lambda self: newcomer())
             peer = await listener.greeted()
             await until(lambda: len(waiting) > 3)
         assert [(await peer.next()).payload for _ in range(4)] == list(range(4))

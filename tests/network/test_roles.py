@@ -300,7 +300,7 @@ async def test_calls_by_role_and_their_log(ca: Authority, caplog: pytest.LogCapt
         with pytest.raises(casty.ActorFailedError, match="no actor @jobs"):
             await web.ref("replier", node="n1").ask([web.ref(QUEUE, node="n1"), ["take", 1]])
         await web.spawn(Echo, name="$cluster")
-        with pytest.raises(casty.ActorNotFoundError, match="which is no member"):
+        with pytest.raises(casty.ActorNotFoundError, match="a non-member node"):
             await n1.ref("$cluster", node="web").ask({"op": "status"})
         for each in (first, second):
             await until(lambda: "n1" in each.peers)  # noqa: B023

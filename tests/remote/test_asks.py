@@ -88,7 +88,7 @@ async def test_an_ask_ends_at_its_timeout_and_a_late_answer_is_ignored() -> None
         ref = b.ref("mute", node="a")
         with pytest.raises(
             AskTimeoutError,
-            match=r"^actor mute on node a gave no answer to int in 0\.5 s: sent; node a was last",
+            match=r"^actor mute on node a did not reply to int in 0\.5 s: sent; node a was last",
         ):
             await ref.ask(1, timeout=0.5)  # the ask must not expire before the actor gets it
         assert len(messaging_of(b).asks) == 0

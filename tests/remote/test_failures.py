@@ -58,7 +58,7 @@ def test_askers_get_an_answer_when_an_actor_ends_the_program(fatal: type[BaseExc
     running = loop.create_task(main())
     with pytest.raises(fatal):
         loop.run_until_complete(running)
-    with pytest.raises(ActorStoppedError, match="actor fatal on node a was stopped while it handled str"):
+    with pytest.raises(ActorStoppedError, match="actor fatal on node a was stopped while handling str"):
         loop.run_until_complete(asyncio.wait_for(asking[0], 20))
     end.set()
     loop.run_until_complete(running)

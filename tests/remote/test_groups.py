@@ -166,7 +166,7 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
             await until(lambda: messaging_of(b).reaches(identity_of(a).node_id))
             await ask(b, 110)
             request = {"op": "group", "group": "one more", "known": 0, "node": "b"}
-            with pytest.raises(ActorFailedError, match="100 asks of \\$actors wait for an answer on node a"):
+            with pytest.raises(ActorFailedError, match="100 asks of \\$actors are already pending on node a"):
                 await b.ref(ACTOR, node="a").ask(request, timeout=BOUND)
             await a.spawn(Member, name="member")
             member = b.ref("member", node="a")  # the other ops have limits of their own
@@ -186,7 +186,7 @@ async def test_an_actor_of_another_node_is_added_there() -> None:
     """[ACTOR-55]."""
     async with pair() as (a, b):
         await b.spawn(Probe[str], name="probe")
-        with pytest.raises(ValueError, match="probe on node b> does not live in this system"):
+        with pytest.raises(ValueError, match="probe on node b> does not belong to this system"):
             a.group("members").join(await a.lookup("probe", timeout=BOUND))
 
 

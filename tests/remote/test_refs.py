@@ -145,7 +145,7 @@ async def test_a_ref_to_this_node_finds_an_actor_spawned_later() -> None:
     async with client(node_id="a", on_dead_letter=letters.append) as a:
         ref = a.ref("late", node="a")
         await ref.send(Add(1))
-        with pytest.raises(ActorNotFoundError, match="no actor late on node a, which is this one"):
+        with pytest.raises(ActorNotFoundError, match="no actor late on node a, the local node"):
             await ref.ask(Total())
         await a.spawn(Counter, name="late")
         await ref.send(Add(2))

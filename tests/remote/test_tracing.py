@@ -78,9 +78,9 @@ async def test_values_that_cannot_travel_are_left_out_and_logged(caplog: pytest.
         dialled(b, "a").send(node_of(b).wire.encode(SenderContext(b"\xc1")))
         assert await told(teller) == ("unset", "unset")
     variables, first, second = logged(caplog)
-    assert variables.startswith("the context variable other of a message to node a was left out: ")
-    assert first.startswith("the context of a message to node a was left out: ")
-    assert second.startswith("the context of a message from node b was left out: ")
+    assert variables.startswith("the context variable other of a message to node a was dropped: ")
+    assert first.startswith("the context of a message to node a was dropped: ")
+    assert second.startswith("the context of a message from node b was dropped: ")
 
 
 class Tracer:

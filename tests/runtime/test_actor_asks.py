@@ -55,7 +55,7 @@ async def test_when_an_actor_stops_all_it_has_not_answered_fails_at_once(system:
     await system.stop(ref, timeout=0)
     with pytest.raises(ActorStoppedError, match="actor server stopped before it replied"):
         await handled
-    with pytest.raises(ActorStoppedError, match="actor server was stopped while it handled Pause"):
+    with pytest.raises(ActorStoppedError, match="actor server was stopped while handling Pause"):
         await running
     with pytest.raises(ActorStoppedError, match="actor server has stopped"):
         await queued

@@ -71,8 +71,8 @@ async def test_the_on_stop_of_a_cancelled_actor_is_like_any_other(caplog: pytest
         await settle()
         await system.stop(ref, timeout=0)
     assert logged(caplog) == [
-        "actor a had not stopped in 0 s and is cancelled",
-        "actor a ended: CancelledError() in on_stop; messages discarded: 0, asks refused: 0",
+        "actor a did not stop within 0 s and will be cancelled",
+        "actor a stopped: CancelledError() in on_stop; messages discarded: 0, asks refused: 0",
     ]
 
 

@@ -183,7 +183,7 @@ async def test_a_class_may_be_written_in_many_ways(system: ActorSystem, kind: An
     assert await ref.ask(1) == name
     assert made[0].context.self_ref == ref
     await made[0].context.spawn(kind, name="child")
-    with pytest.raises(ValueError, match="has a `context` already"):
+    with pytest.raises(ValueError, match="already has a `context`"):
         await system.spawn(lambda: made[0])
     await system.stop(ref)
     assert await (await system.spawn(kind)).ask(1) == name
@@ -295,14 +295,14 @@ FORM = r"write `async def receive\(self, msg, ctx\)`"
         (Yielding, TypeError, rf"Yielding\.receive contains `yield`, so it cannot be awaited; {FORM}"),
         (Generating, TypeError, r"Generating\.on_start contains `yield`, so it cannot be awaited"),
         (NotCallable, TypeError, r"NotCallable\.on_start must be a method, not None"),
-        (HasContext, TypeError, "HasContext defines `context`, which is the actor's own"),
-        (FieldContext, TypeError, "FieldContext defines `context`, which is the actor's own"),
-        (TooEarly, ActorStartError, "`self.context` is there from `on_start` on, not in the constructor"),
-        (Duck, TypeError, "gave <.*Duck object.*>, whose class does not inherit from Actor"),
+        (HasContext, TypeError, "HasContext defines `context`, which is reserved by Actor"),
+        (FieldContext, TypeError, "FieldContext defines `context`, which is reserved by Actor"),
+        (TooEarly, ActorStartError, "`self.context` is not available in the constructor; use it in `on_start`"),
+        (Duck, TypeError, "returned <.*Duck object.*>, whose class does not inherit from Actor"),
         (Registered, TypeError, "whose class does not inherit from Actor"),
-        (lambda: None, TypeError, "returns one; .* gave None, whose class does not inherit from Actor"),
-        (make, TypeError, "is async: do what it awaits in `on_start`"),
-        (Answering(), TypeError, r"an object that exists already is spawned by `spawn\(lambda: actor\)`"),
+        (lambda: None, TypeError, "returns one; .* returned None, whose class does not inherit from Actor"),
+        (make, TypeError, "is async: do asynchronous setup in `on_start`"),
+        (Answering(), TypeError, r"to spawn an existing instance, use `spawn\(lambda: actor\)`"),
         ("Answering", TypeError, "spawn takes an Actor class or a function that returns one, not 'Answering'"),
     ],
 )

@@ -32,7 +32,7 @@ def ends(caplog: pytest.LogCaptureFixture) -> list[tuple[str, str]]:
     """The level and text of each line about an end. No other line is an error."""
     records = [record for record in caplog.records if record.name.startswith("casty")]
     found = [
-        record for record in records if re.search(r"^actor \S+ (ended|did not start)", record.getMessage())
+        record for record in records if re.search(r"^actor \S+ (stopped|did not start)", record.getMessage())
     ]
     assert [record.getMessage() for record in records if record.levelno >= logging.ERROR] == [
         record.getMessage() for record in found if record.levelno >= logging.ERROR
@@ -72,7 +72,8 @@ async def test_a_failed_receive_ends_the_actor_with_one_line(caplog: pytest.LogC
     assert ends(caplog) == [
         (
             "ERROR",
-            "actor a ended: ValueError('oh') in receive of ValueError; messages discarded: 2, asks refused: 1",
+            "actor a stopped: ValueError('oh') in receive of ValueError; "
+            "messages discarded: 2, asks refused: 1",
         )
     ]
     (record,) = [record for record in caplog.records if record.levelno == logging.ERROR]
@@ -119,7 +120,9 @@ async def test_what_on_error_does_is_in_the_same_line(
         ref = await system.spawn(Deciding, name="a", notes=[], decide=decide)
         with pytest.raises(ActorFailedError):
             await ref.ask(ValueError())
-    assert ends(caplog) == [("ERROR", f"actor a ended: ValueError() in receive of ValueError{more}; {NOTHING}")]
+    assert ends(caplog) == [
+        ("ERROR", f"actor a stopped: ValueError() in receive of ValueError{more}; {NOTHING}")
+    ]
 
 
 @pytest.mark.parametrize("name", EXCEPTIONS)
@@ -147,8 +150,8 @@ async def test_a_line_and_its_traceback_can_be_written_whatever_was_raised(
         file.close()
     assert not failed
     text = (tmp_path / "log").read_text()
-    assert text.startswith("actor a ended: ")
-    assert text.count("actor a ended") == 1
+    assert text.startswith("actor a stopped: ")
+    assert text.count("actor a stopped") == 1
     assert "do_raise" in text
 
 
@@ -158,10 +161,10 @@ async def test_a_failure_that_is_survived_is_no_end(caplog: pytest.LogCaptureFix
         ref = await system.spawn(Deciding, name="a", notes=[], decide=lambda exc: True)
         with pytest.raises(ActorFailedError):
             await ref.ask(ValueError("oh"))
-        assert logged(caplog) == ["actor a failed in receive of ValueError and goes on: ValueError('oh')"]
+        assert logged(caplog) == ["actor a failed in receive of ValueError and will continue: ValueError('oh')"]
         assert caplog.records[-1].exc_info is not None
         caplog.clear()
-    assert ends(caplog) == [("DEBUG", f"actor a ended; {NOTHING}")]
+    assert ends(caplog) == [("DEBUG", f"actor a stopped; {NOTHING}")]
 
 
 async def test_an_actor_that_does_not_start_says_so(caplog: pytest.LogCaptureFixture) -> None:
@@ -201,8 +204,8 @@ async def test_a_failing_on_stop_is_in_the_line_of_the_end(caplog: pytest.LogCap
         await ref.send(ValueError("oh"))
     huff = "KeyError('in a huff') in on_stop"
     assert ends(caplog) == [
-        ("ERROR", f"actor a ended: {huff}; {NOTHING}"),
-        ("ERROR", f"actor b ended: ValueError('oh') in receive of ValueError, then {huff}; {NOTHING}"),
+        ("ERROR", f"actor a stopped: {huff}; {NOTHING}"),
+        ("ERROR", f"actor b stopped: ValueError('oh') in receive of ValueError, then {huff}; {NOTHING}"),
     ]
     text = caplog.records[-1].exc_text or ""
     assert "ValueError: oh" in text
@@ -225,11 +228,11 @@ async def test_a_stop_that_was_asked_for_is_no_error(caplog: pytest.LogCaptureFi
         await system.stop(parent)
         await system.spawn(Noted, name="e", notes=notes)
     assert ends(caplog) == [
-        ("DEBUG", f"actor a ended; {NOTHING}"),
-        ("DEBUG", "actor b ended; messages discarded: 2, asks refused: 1"),
-        ("DEBUG", f"actor d ended; {NOTHING}"),
-        ("DEBUG", f"actor c ended; {NOTHING}"),
-        ("DEBUG", f"actor e ended; {NOTHING}"),
+        ("DEBUG", f"actor a stopped; {NOTHING}"),
+        ("DEBUG", "actor b stopped; messages discarded: 2, asks refused: 1"),
+        ("DEBUG", f"actor d stopped; {NOTHING}"),
+        ("DEBUG", f"actor c stopped; {NOTHING}"),
+        ("DEBUG", f"actor e stopped; {NOTHING}"),
     ]
 
 
@@ -253,7 +256,7 @@ async def test_asks_that_were_handled_without_a_reply_count_as_refused(
         with pytest.raises(ActorStoppedError, match="actor a stopped before it replied to str"):
             await waiting
     assert ends(caplog) == [
-        ("ERROR", "actor a ended: ValueError('oh') in receive of str; messages discarded: 0, asks refused: 1")
+        ("ERROR", "actor a stopped: ValueError('oh') in receive of str; messages discarded: 0, asks refused: 1")
     ]
 
 
@@ -272,7 +275,8 @@ async def test_a_cancelled_actor_is_a_warning(notes: list[str], caplog: pytest.L
     assert ends(caplog) == [
         (
             "WARNING",
-            "actor a ended: its task was cancelled in receive of Event; messages discarded: 2, asks refused: 1",
+            "actor a stopped: its task was cancelled in receive of Event; "
+            "messages discarded: 2, asks refused: 1",
         ),
         ("WARNING", f"actor b did not start: its task was cancelled in on_start; {NOTHING}"),
     ]
@@ -292,7 +296,8 @@ async def test_a_fault_while_the_actor_drains_is_a_fault(caplog: pytest.LogCaptu
     assert ends(caplog) == [
         (
             "ERROR",
-            "actor a ended: ValueError('oh') in receive of ValueError; messages discarded: 2, asks refused: 1",
+            "actor a stopped: ValueError('oh') in receive of ValueError; "
+            "messages discarded: 2, asks refused: 1",
         )
     ]
 
@@ -311,7 +316,7 @@ async def test_a_failing_on_child_stopped_is_named(caplog: pytest.LogCaptureFixt
         await settle()
     assert ends(caplog)[1] == (
         "ERROR",
-        f"actor parent ended: LookupError('child is gone') in on_child_stopped; {NOTHING}",
+        f"actor parent stopped: LookupError('child is gone') in on_child_stopped; {NOTHING}",
     )
 
 
@@ -350,8 +355,8 @@ async def test_a_fault_is_logged_although_the_end_takes_long(
     while not logged(caplog):
         await asyncio.sleep(0.001)
     assert logged(caplog) == [
-        "actor parent failed (ValueError('oh') in receive of ValueError) and has not ended after 0.001 s: "
-        "it waits for its children child"
+        "actor parent failed (ValueError('oh') in receive of ValueError) and has not stopped after 0.001 s: "
+        "waiting for its children child"
     ]
     go.set()
     await settle()
@@ -363,7 +368,7 @@ async def test_a_line_names_the_node(caplog: pytest.LogCaptureFixture) -> None:
     async with Node() as system:
         ref = await system.spawn(Noted, name="a", notes=[])
         await ref.send(ValueError("oh"))
-    text = "actor a on node node-1 ended: ValueError('oh') in receive of ValueError"
+    text = "actor a on node node-1 stopped: ValueError('oh') in receive of ValueError"
     assert logged(caplog) == [f"{text}; {NOTHING}"]
 
 

@@ -165,7 +165,7 @@ async def test_a_full_mailbox_can_drop_its_oldest_message() -> None:
         await asyncio.sleep(0)
         for number in range(4):
             await recorder.send(number)
-        text = "the mailbox of actor recorder is full: 2 messages; this was the oldest one"
+        text = "the mailbox of actor recorder is full: 2 messages; dropped the oldest message"
         assert [(letter.message, letter.reason) for letter in letters] == [(0, text), (1, text)]
         with pytest.raises(MailboxFullError, match=text):
             await oldest
@@ -254,7 +254,7 @@ async def test_actors_that_wait_for_each_other_s_mailboxes_go_on(
         assert sum(await run_circle(system, size)) == 2**8 - 1
         assert system.dead_letter_count == 0
     (line,) = logged(caplog)
-    assert "is full, and the actors wait for each other: a" in line
+    assert "is full, and the actors are deadlocked: a" in line
 
 
 class Asking(Actor[str]):

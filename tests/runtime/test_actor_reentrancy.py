@@ -37,7 +37,7 @@ async def test_an_actor_that_asks_itself_fails_at_once(system: ActorSystem) -> N
     await selfish.send("name")
     busy = await selfish.ask("own task", timeout=None)
     for error in (idle, busy):
-        text = "actor selfish asked itself from its own task, which would never answer"
+        text = "actor selfish asked itself from its own task, which would deadlock; use send() instead"
         assert (type(error), str(error)) == (ReentrancyError, text)
 
 
@@ -77,6 +77,6 @@ async def test_a_circle_of_asks_ends_with_a_timeout_that_names_the_busy_actor(sy
     first, second = Circle(timeout=None), Circle(timeout=0.001)
     second.next = await system.spawn(lambda: first, name="first")
     first.next = await system.spawn(lambda: second, name="second")
-    text = "AskTimeoutError: actor first gave no answer to str in 0.001 s: still queued"
+    text = "AskTimeoutError: actor first did not reply to str in 0.001 s: still queued"
     with pytest.raises(ActorFailedError, match=text):
         await second.next.ask("round")

@@ -39,8 +39,8 @@ async def test_the_first_reply_counts_and_a_second_is_a_warning_once(caplog: pyt
                 assert await ref.ask(5) == 5
             assert system.late_reply_count == 0
     (line,) = logged(caplog)
-    assert line.startswith("actor @1 replied twice to one message; the first reply counts, for all actors of")
-    assert line.endswith(".Twice")
+    assert line.startswith("actor @1 replied twice to one message; ignoring the second reply (logged once")
+    assert line.endswith(".Twice)")
 
 
 async def test_a_late_reply_is_dropped_and_counted(system: ActorSystem) -> None:

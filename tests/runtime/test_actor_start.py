@@ -141,7 +141,7 @@ async def test_a_class_that_returns_the_same_object_is_spawned_once(system: Acto
         only.clear()
         await system.spawn(kind, notes=[])
         for _ in range(2):
-            with pytest.raises(ValueError, match="has a `context` already"):
+            with pytest.raises(ValueError, match="already has a `context`"):
                 await system.spawn(kind, notes=[])
 
 
@@ -154,7 +154,7 @@ async def test_a_class_that_sets_its_own_context_never_starts(system: ActorSyste
             setattr(self, "context", "mine")  # noqa: B010 (type checkers forbid the assignment)
 
     for _ in range(2):
-        with pytest.raises(ValueError, match="has a `context` already"):
+        with pytest.raises(ValueError, match="already has a `context`"):
             await system.spawn(Own)
 
 

@@ -76,7 +76,7 @@ async def test_stop_cancels_what_takes_too_long(notes: list[str], caplog: pytest
         await system.stop(ref, timeout=0.001)
         assert system.dead_letter_count == 1
     assert notes == ["starts", "waits", "stops"]
-    assert "actor a had not stopped in 0.001 s and is cancelled" in logged(caplog)
+    assert "actor a did not stop within 0.001 s and will be cancelled" in logged(caplog)
 
 
 async def test_stopping_twice_is_stopping_once(notes: list[str]) -> None:
@@ -108,7 +108,7 @@ async def test_only_refs_of_this_system_can_be_stopped() -> None:
     """[ACTOR-22]"""
     async with ActorSystem() as here, ActorSystem() as there:
         ref = await there.spawn(Noted, name="a", notes=[])
-        with pytest.raises(ValueError, match="<ActorRef a> does not live in this system"):
+        with pytest.raises(ValueError, match="<ActorRef a> does not belong to this system"):
             await here.stop(ref)
 
 
@@ -129,8 +129,8 @@ async def test_an_on_stop_that_takes_too_long_is_cancelled(
     async with ActorSystem() as system:
         ref = await system.spawn(Lingering, name="a", notes=[])
         await system.stop(ref, timeout=None)
-    what = "CancelledError()" if leak else "TimeoutError('it took more than 0.001 s')"
-    assert logged(caplog) == [f"actor a ended: {what} in on_stop; messages discarded: 0, asks refused: 0"]
+    what = "CancelledError()" if leak else "TimeoutError('exceeded the stop_timeout of 0.001 s')"
+    assert logged(caplog) == [f"actor a stopped: {what} in on_stop; messages discarded: 0, asks refused: 0"]
 
 
 def test_on_stop_may_take_five_seconds() -> None:
@@ -149,7 +149,7 @@ async def test_the_name_of_an_actor_is_taken_until_on_stop_has_returned(system: 
     ref = await system.spawn(Slow, name="a", notes=[])
     stopping = asyncio.create_task(system.stop(ref))
     await settle()
-    with pytest.raises(NameTakenError, match="an actor named 'a' lives on this node already"):
+    with pytest.raises(NameTakenError, match="an actor named 'a' already exists on this node"):
         await system.spawn(Noted, name="a", notes=[])
     with pytest.raises(ActorNotFoundError):
         await system.lookup("a")

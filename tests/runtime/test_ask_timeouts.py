@@ -31,14 +31,14 @@ async def test_an_ask_waits_five_seconds_by_default(virtual_time: None) -> None:
 async def test_a_timeout_says_how_far_the_message_has_come(system: ActorSystem) -> None:
     """[ACTOR-10]"""
     _, ref = await spawn_server(system)
-    text = "actor server gave no answer to Keep in 0.001 s: handled without a reply"
+    text = "actor server did not reply to Keep in 0.001 s: handled without a reply"
     with pytest.raises(AskTimeoutError, match=text):
         await ref.ask(Keep(), timeout=0.001)
     pause = Pause.new()
-    text = "actor server gave no answer to Pause in 0.001 s: still being handled"
+    text = "actor server did not reply to Pause in 0.001 s: still being handled"
     with pytest.raises(AskTimeoutError, match=text):
         await ref.ask(pause, timeout=0.001)
-    text = "actor server gave no answer to Say in 0.001 s: still queued"
+    text = "actor server did not reply to Say in 0.001 s: still queued"
     with pytest.raises(AskTimeoutError, match=text):
         await ref.ask(Say("hello"), timeout=0.001)
     pause.go.set()

@@ -138,10 +138,10 @@ async def test_only_actors_of_this_system_join() -> None:
     """[ACTOR-55]."""
     async with ActorSystem() as system, ActorSystem() as other:
         workers = system.group("workers")
-        with pytest.raises(ValueError, match="does not live in this system"):
+        with pytest.raises(ValueError, match="does not belong to this system"):
             workers.join(await other.spawn(Worker))
         wrong: Any = "w1"
-        with pytest.raises(TypeError, match="a group takes the refs of actors, not 'w1'"):
+        with pytest.raises(TypeError, match="a group member must be an ActorRef, not 'w1'"):
             workers.join(wrong)
         names: tuple[tuple[Any, type[Exception]], ...] = (("", ValueError), ("@1", ValueError), (5, TypeError))
         for name, error in names:
@@ -159,7 +159,7 @@ async def test_a_group_has_a_limited_size(system: ActorSystem, monkeypatch: pyte
     listeners = system.group("listeners")
     listeners.join(probes[0])
     listeners.join(probes[1])
-    with pytest.raises(ValueError, match="has 2 members on this node, and takes no more"):
+    with pytest.raises(ValueError, match="has 2 members on this node, the maximum"):
         listeners.join(probes[2])
     listeners.leave(probes[0])
     listeners.join(probes[2])

@@ -190,7 +190,7 @@ async def test_a_child_greets_its_parent_at_its_start(delay: float, caplog: pyte
         parent = await system.spawn(Parent, name="parent")
         assert await parent.ask("list") == ["hello"] * 3
     (line,) = logged(caplog)
-    assert "parent is full, and the actors wait for each other: parent for child for parent" in line
+    assert "parent is full, and the actors are deadlocked: parent -> child -> parent" in line
 
 
 async def test_a_cancelled_send_to_all_withdraws_the_messages_that_wait() -> None:

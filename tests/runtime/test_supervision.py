@@ -127,8 +127,10 @@ async def test_the_end_after_restarts_is_like_any_other(
         await system.stop(server)
     gc.collect()
     assert failures == []
-    (end,) = [line for line in logged(caplog) if " ended: " in line]
-    assert end == "actor @1 ended: ValueError('fail') in receive of str; messages discarded: 0, asks refused: 0"
+    (end,) = [line for line in logged(caplog) if " stopped: " in line]
+    assert (
+        end == "actor @1 stopped: ValueError('fail') in receive of str; messages discarded: 0, asks refused: 0"
+    )
 
 
 async def test_a_start_that_fails_is_tried_again(system: ActorSystem) -> None:
@@ -334,9 +336,9 @@ async def test_a_restart_cancels_a_child_that_waits_for_its_parent(
         await parent.send(ValueError())
         await child.send(lambda ctx: parent.ask("more work?", timeout=None))
         await asyncio.sleep(1)
-        assert logged(caplog) == ["actor parent failed in receive of ValueError and is restarted: ValueError()"]
+        assert logged(caplog) == ["actor parent failed in receive of ValueError and will restart: ValueError()"]
         assert await parent.ask("ping") == "ping"
-        assert logged(caplog)[1].endswith("its children had not stopped in 5 s and are cancelled: child")
+        assert logged(caplog)[1].endswith("its children did not stop within 5 s and will be cancelled: child")
 
 
 @pytest.mark.parametrize("size", [None, 2])
@@ -364,4 +366,4 @@ async def test_no_tick_of_the_old_object_reaches_the_new_one(
         await ref.send("queued")
         await asyncio.sleep(10)
         assert notes == ["starts", "starts", "handles queued"]
-        assert logged(caplog)[-1] == "actor @1 failed in on_stop and its restart goes on: OSError()"
+        assert logged(caplog)[-1] == "actor @1 failed in on_stop and will still restart: OSError()"

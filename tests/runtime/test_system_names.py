@@ -48,7 +48,7 @@ async def test_a_name_is_given_once() -> None:
     """[ACTOR-30]"""
     async with ActorSystem() as system:
         first = await system.spawn(Echo, name="a")
-        with pytest.raises(NameTakenError, match="an actor named 'a' lives on this node already"):
+        with pytest.raises(NameTakenError, match="an actor named 'a' already exists on this node"):
             await system.spawn(Echo, name="a")
         assert await first.ask("still here") == "still here"
         await system.stop(first)
@@ -90,10 +90,10 @@ async def test_a_valid_name_is_accepted(system: ActorSystem, name: str) -> None:
         ("", "has 0 bytes; 1 to 255 are allowed"),
         ("x" * 256, "has 256 bytes; 1 to 255 are allowed"),
         ("é" * 128, "has 256 bytes; 1 to 255 are allowed"),
-        ("@1", "the actor name '@1' starts with '@', which marks actors without a name"),
+        ("@1", "the actor name '@1' starts with '@', which is reserved for anonymous actors"),
         ("a\nb", "contains a control character"),
         ("a\x7f", "contains a control character"),
-        ("\ud800", "half a surrogate pair"),
+        ("\ud800", "an unpaired surrogate"),
     ],
 )
 async def test_an_invalid_name_is_refused(system: ActorSystem, name: str, text: str) -> None:

@@ -86,9 +86,9 @@ async def test_actors_that_take_too_long_are_cancelled_all_at_once(caplog: pytes
         await asyncio.sleep(0)
     assert sorted(notes) == ["first stops", "second stops"]
     assert logged(caplog) == [
-        "2 actors had not stopped in 0.001 s and are cancelled; busy: @1, @2",
-        "actor @1 ended: its task was cancelled in receive of Event; messages discarded: 1, asks refused: 0",
-        "actor @2 ended: its task was cancelled in receive of Event; messages discarded: 1, asks refused: 0",
+        "2 actors did not stop within 0.001 s and will be cancelled; busy: @1, @2",
+        "actor @1 stopped: its task was cancelled in receive of Event; messages discarded: 1, asks refused: 0",
+        "actor @2 stopped: its task was cancelled in receive of Event; messages discarded: 1, asks refused: 0",
     ]
 
 
@@ -107,9 +107,9 @@ async def test_after_shutdown_nothing_can_be_spawned_or_entered() -> None:
     """[ACTOR-26]"""
     async with ActorSystem() as system:
         worker = await system.spawn(Worker, notes=[])
-    with pytest.raises(SystemStoppedError, match="spawns no more actors"):
+    with pytest.raises(SystemStoppedError, match="cannot spawn actors"):
         await system.spawn(Worker, notes=[])
-    with pytest.raises(SystemStoppedError, match="make a new one"):
+    with pytest.raises(SystemStoppedError, match="create a new one"):
         await system.__aenter__()
     with pytest.raises(ActorStoppedError):
         await worker.ask("a")

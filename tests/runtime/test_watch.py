@@ -57,7 +57,7 @@ async def test_only_refs_are_watched(system: ActorSystem) -> None:
     """[ACTOR-47]: a name would be watched in vain."""
     ref = await system.spawn(Watcher)
     name: Any = "fragile"
-    with pytest.raises(ActorFailedError, match="TypeError: watch takes the ref of an actor, not 'fragile'"):
+    with pytest.raises(ActorFailedError, match="TypeError: watch expects an ActorRef, not 'fragile'"):
         await ref.ask(name)
 
 
@@ -145,7 +145,7 @@ async def test_a_watcher_learns_that_a_node_is_gone(virtual_time: None) -> None:
             event = await within(end)
             assert (event.reason, event.text) == (
                 "unreachable",
-                "the connection with node b was lost, or there was none",
+                "the connection with node b was lost or never established",
             )
 
 

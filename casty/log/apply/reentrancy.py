@@ -10,7 +10,7 @@ from typing import Any
 
 from casty.base.exceptions import is_cancelled, is_torn_down
 from casty.errors import ReentrancyError
-from casty.runtime.deadlocks import awaited_by, circle_to_caller
+from casty.runtime.deadlocks import awaited_by, wait_chain_to_caller
 
 CALLBACK_SECONDS = 1.0
 """How long an append from a task spawned by a callback waits for that callback to return."""
@@ -73,7 +73,7 @@ class ReentrancyGuard:
         if self._task is None or self._is_idle:
             return
         self.check_not_in_callback(call)
-        if await circle_to_caller(self._task):
+        if await wait_chain_to_caller(self._task):
             msg = f"deadlock: an actor awaited by a callback calls {call}, which waits for the callback"
             raise ReentrancyError(msg)
 
