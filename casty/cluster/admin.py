@@ -67,7 +67,8 @@ class Member(NamedTuple):
     seconds_since_contact: float | None = None
     """Seconds since the member last answered the leader. `None` on followers, and for the leader itself."""
 
-    if not TYPE_CHECKING:  # Type checkers would take `__getattr__` to mean that any attribute exists.
+    # Type checkers would take `__getattr__` to mean that any attribute exists.
+    if not TYPE_CHECKING:  # type: ignore[misc]  # mypy allows no conditionals in a NamedTuple
 
         def __getattr__(self, name: str) -> object:
             if name in _RENAMED_FIELDS:

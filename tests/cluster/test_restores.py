@@ -70,7 +70,7 @@ async def test_sessions_and_tokens_of_a_new_cluster_are_new(
                 await note(system, line)
             tokens.append(await token(n1))
             assert await notes(n1) == ["first", "second", "b1", "b2", "a"]
-    assert "switched to cluster" in caplog.text
+    assert "follows the cluster" in caplog.text
     await recover(tmp_path / "newer")
     async with member(port, tmp_path / "newer") as n1:
         assert tokens[0] < tokens[1] < await token(n1)
