@@ -88,7 +88,7 @@ class ClientLeader(LeaderRoute):
 
     def take(self, connection: Connection, message: Responses | AskResponse) -> None:
         if isinstance(message, Responses):
-            self.sender.take(connection, message)
+            self.sender.receive(connection, message)
         elif (answer := self._asks.close(connection, message.id)) is None:
             return
         elif message.code is not None:

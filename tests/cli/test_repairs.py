@@ -204,7 +204,7 @@ async def test_set_refuses_a_wrong_value(cluster: Cluster, system: DistributedAc
         ("it/a value \"'2'\"", ChangeRefusedError, "value is 1, and '2' has another type"),
         ("it/a value True", ChangeRefusedError, "another type"),
         ("it/a value ann", ValueError, "Quote strings twice"),
-        ("'$lease/a' token 1", SerializationError, "not the name of replicated actors"),
+        ("'$lease/a' token 1", SerializationError, "does not name one of the application"),
     ):
         with pytest.raises(error, match=text):
             await casty(system, f"casty actors set {line}")

@@ -1,14 +1,15 @@
-"""`Erasure`: on the leader, it removes from the store what may repeat deleted data (spec ERASE-1).
+"""Purges the remaining copies of deleted data from the store, on the leader (spec ERASE-1).
 
-How it works.
+Deleting an actor leaves traces in stored replies, idempotency records and tombstones. To remove them:
 
-1. It copies the applied store, and waits a moment. Clients get their replies, and readers their deletions.
-2. It erases the leftovers that the copy has, a leaf of keys at a time. Newer ones stay.
-3. It writes the `ErasureWatermark`, which has the index of a state without these leftovers.
-4. Each member sees the mark, and removes its files from before that index (`file_erasure.py`).
+1. The leader copies the applied store, then waits briefly so that clients can receive their replies and
+   change feeds their tombstones.
+2. It erases the traces found in the copy, a few keys at a time. Anything written since is kept.
+3. It writes an `ErasureWatermark` with the log index from which the store is clean.
+4. Each member sees the watermark and deletes its older files (`file_erasure.py`).
 
-What must never happen: a message runs again because its reply was erased. So a session keeps its serials, and
-an idempotency key keeps its record.
+Erasing a reply must never let a message run twice, so sessions keep their sequence numbers and idempotency
+keys keep an emptied record.
 """
 
 from __future__ import annotations
@@ -52,15 +53,15 @@ from casty.values.packing import pack, unpack
 logger = logger_of(__name__)
 
 GRACE_SECONDS: Final = 2.0
-"""A client or a reader that is connected has got its answers after this time."""
+"""How long connected clients have to receive their replies and tombstones before these are erased."""
 
 
 class ErasureWatermark(NamedTuple):
-    """The last erasure."""
+    """The stored record of the most recent erasure."""
 
     began: Millis
     clean_index: Index
-    """From this entry on, the state has nothing that was deleted before the erasure began."""
+    """The log index from which the store holds nothing that was deleted before the erasure began."""
 
     @classmethod
     def find(cls, data: SortedMap) -> ErasureWatermark | None:
@@ -69,11 +70,11 @@ class ErasureWatermark(NamedTuple):
 
 
 type Erase = Callable[[bytes, bytes], Writes | None]
-"""Gets a key and its value. Returns the writes that erase it; None if it stays."""
+"""Given a key and its value, returns the writes that erase it, or None to keep it."""
 
 
 class Erasure:
-    """Runs one erasure at a time, for an operator or by `erase_every`."""
+    """Runs one erasure at a time, on an operator's request or on the `erase_every` schedule."""
 
     def __init__(
         self, node: Node, pipeline: Pipeline, store: Store, executor: Executor, now: Callable[[], int]
@@ -86,7 +87,7 @@ class Erasure:
         self._log = LimitedLogger(logger, node.log_limiter)
         self._running = asyncio.Lock()
         self._retained = Counter[str]()
-        """What the present erasure must keep of deleted actors."""
+        """The number of items, by kind, that belong to deleted actors but cannot be erased yet."""
         node.on_tick(self._tick)
 
     def _tick(self) -> None:
@@ -100,12 +101,14 @@ class Erasure:
         try:
             await self.run()
         except CastyError as error:
-            self._log.warning(f"an erasure has not ended, and the leader repeats it: {error}", key=("erase",))
+            self._log.warning(f"a scheduled erasure failed and will be retried: {error}", key=("erase",))
 
     async def run(self) -> dict[str, int]:
-        """Erases what was deleted before the call. Returns the index of the mark, and counts what is left.
+        """Erase everything deleted before this call. Return the watermark's index and counts of what remains.
 
-        Raises NotExecutedError if the disks are full or the leader changes, and CommitUncertainError.
+        Raises:
+            NotExecutedError: The disks are full, or this member is no longer the leader.
+            CommitUncertainError: The leader changed while a step was in flight.
         """
         async with self._running:
             began = await self._pipeline.change(lambda pending: pending.now)
@@ -126,7 +129,7 @@ class Erasure:
             return {"index": await self._pipeline.change(partial(_write_watermark, began)), **self._retained}
 
     async def _sweep(self, data: SortedMap, prefix: bytes, erase: Erase) -> None:
-        """Passes the keys with this prefix to the function, unless they have changed since the copy."""
+        """Apply `erase` to each key under `prefix` that has not changed since `data` was copied."""
         for keys, values in data.parts(prefix, end_of(prefix)):
             reason = await self._pipeline.change(partial(self._erase_all, erase, keys, values))
             if reason is not None:
@@ -135,7 +138,7 @@ class Erasure:
     def _erase_all(
         self, erase: Erase, keys: list[bytes], values: list[bytes], pending: PendingState
     ) -> str | None:
-        """Returns why the disks do not take the writes; None if they do."""
+        """Erase a group of keys. Return None on success, or the reason why the writes were refused."""
         pipeline = self._pipeline
         for key, value in zip(keys, values, strict=True):
             if pending.data.get(key) == value and (writes := erase(key, value)):
@@ -153,11 +156,11 @@ class Erasure:
     # ------------------------------------------------------------------------------- the kinds of leftovers
 
     def _erase_replies(self, key: bytes, value: bytes) -> Writes:
-        """The session deletes the key once more when it forgets them, which does no harm."""
+        """Delete stored replies. Their session will delete the key again later, which is harmless."""
         return _deletion(key)
 
     def _erase_record(self, key: bytes, value: bytes) -> Writes | None:
-        """Also those of actors that exist, because a message or a reply may hold data of any actor."""
+        """Empty an idempotency record, even a live actor's: it may contain data about a deleted one."""
         self._retained["keys"] += self._is_deleted(store_keys.address_in(key))
         first = IdempotencyRecord.decode(value)
         if first.is_erased:
@@ -167,8 +170,9 @@ class Erasure:
         return writes
 
     def _erase_expiry(self, key: bytes, value: bytes) -> Writes | None:
-        """Those of deletions in a feed, and those that `retire` has left."""
-        data, expiring = self._pipeline.pending.data, key[len(EXPIRY) + TIME_BYTES :]
+        """Delete a change feed's tombstone, or an expiry entry that `retire` has orphaned."""
+        data = self._pipeline.pending.data
+        expiring = key[len(EXPIRY) + TIME_BYTES :]
         if expiring.startswith(CHANGES):
             writes = _deletion(key, expiring)
             change_index.on_tombstone_expired(data, expiring, writes)
@@ -176,20 +180,23 @@ class Erasure:
         return _deletion(key) if data.get(expiring) is None else None
 
     def _erase_due_key(self, key: bytes, value: bytes) -> Writes | None:
-        return _deletion(key) if self._pipeline.pending.data.get(store_keys.timer_key(key)) is None else None
+        if self._pipeline.pending.data.get(store_keys.timer_key(key)) is None:
+            return _deletion(key)
+        return None
 
     def _erase_job(self, address: str, key: bytes, value: bytes) -> Writes | None:
-        """A job that has ended no longer waits for a late report."""
+        """Remove a finished job that is only kept in case a worker reports late."""
         pending = self._pipeline.pending
         queue = StoredQueue.at(pending.data, address)
         revision = queue.revision_in(value)
-        if (job := queue.find(revision)) is not None:
+        job = queue.find(revision)
+        if job is not None:
             self._retained["jobs"] += self._is_deleted(job.entry.actor)
             return None
         return self._executor.run(pending, address, job_messages.due(revision), None).writes
 
     def _count_message(self, began: Millis, key: bytes, value: bytes) -> None:
-        """A stored message never disappears, so it is only counted."""
+        """Count an outbox message that involves a deleted actor. Undelivered messages are never erased."""
         receiver, sender = Channel.of(key)
         if sender.startswith(job_messages.PREFIX):
             self._retained["messages"] += self._is_deleted(receiver)
@@ -207,6 +214,6 @@ def _deletion(*keys: bytes) -> Writes:
 
 
 def _write_watermark(began: Millis, pending: PendingState) -> Index:
-    """All batches of the erasure are applied, so the commit index is beyond them."""
+    # Every batch of the erasure has been applied by now, so the commit index covers them all.
     pending.set(ERASURE, pack(ErasureWatermark(began, pending.commit_index)))
     return pending.commit_index

@@ -1,9 +1,9 @@
-"""`FileErasure`: on each member, it removes the files from before the last erasure (spec ERASE-1).
+"""Deletes a member's log segments and snapshots that predate the last erasure (spec ERASE-1).
 
-It keeps nothing on the disk. Once a second it looks at the directory, and does the next step. So it goes on
-after a restart, and a member that was away does it when it has caught up.
+No progress is persisted. Once a second, the member inspects its data directory and takes the next step, so
+the work resumes after a restart, and a member that was offline does it after catching up.
 
-What must never happen: it reports an index while an older file exists. So only the directory decides that.
+An index is reported as erased only when a directory listing shows that no older file exists.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from casty.storage.files import FileStorage
 logger = logger_of(__name__)
 
 RETRY_SECONDS: Final = 10.0
-"""The pause after a failure, because a snapshot that fails may cost much."""
+"""The delay after a failure. It is long because even a failed snapshot can be expensive."""
 
 WARN_STEPS: Final = 60
-"""An erasure that has taken so many steps is logged."""
+"""Log a warning if an erasure is still incomplete after this many steps."""
 
 
 class FileErasure:
-    """Follows the mark in the store."""
+    """Watches the erasure watermark and deletes the files that predate it."""
 
     def __init__(self, node: Node, host: RaftHost, store: Store) -> None:
         self._node = node
         self._host = host
         self._store = store
         self._erased = Index(0)
-        """No file is from before this index."""
+        """All files older than this log index have been deleted."""
         self._blocked_reason = ""
         self._steps = 0
         self._is_busy = False
@@ -48,11 +48,12 @@ class FileErasure:
         node.on_tick(self._tick)
 
     def status(self) -> dict[str, Any]:
-        """The key "erasure" of a node's status."""
+        """Return the "erasure" section of the node's status."""
         return {"index": self._erased, "obstacle": self._blocked_reason}
 
     def _tick(self) -> None:
-        watermark, storage = ErasureWatermark.find(self._store.data), self._host.log_storage.storage
+        watermark = ErasureWatermark.find(self._store.data)
+        storage = self._host.log_storage.storage
         if watermark is None or watermark.clean_index <= self._erased or self._is_busy or storage is None:
             return
         if isinstance(storage, FileStorage):
@@ -80,7 +81,11 @@ class FileErasure:
         self._log.warning(text, key=("erasure",))
 
     async def _step(self, storage: FileStorage, index: Index) -> None:
-        """A busy member needs two snapshots: one to end its segment, and one for the last entries in there."""
+        """Take the next step towards deleting the files older than `index`.
+
+        A busy member needs two snapshots: one to close its current log segment, and another to cover the
+        last entries in that segment.
+        """
         host = self._host
         names, last_entry = await run_in_thread(storage.begin_erasure, index)
         if not names:
@@ -91,7 +96,8 @@ class FileErasure:
         self._blocked_reason = f"it still has {', '.join(names[:3])}{' and more' if names[3:] else ''}"
         if host.snapshots.backups:
             self._blocked_reason += "; a backup is being copied"
-        if (raft := host.raft) is None:
+        raft = host.raft
+        if raft is None:
             return
         needed = min(last_entry, raft.log.last_index)
         if raft.snapshot is None or raft.snapshot.last_included_index < needed:

@@ -181,7 +181,8 @@ def _letter_item(key: bytes, value: bytes) -> Item:
 def message_item(key: bytes, stored: OutboxMessage | DeadLetterRecord) -> Item:
     fields: Item = {"id": store_keys.id_of(key), "time": stored.time, "message": value_or_size(stored.message)}
     channel = Channel.of(key)
-    if (enqueued := job_messages.enqueue_in(channel.receiver, stored.message)) is not None:
+    enqueued = job_messages.enqueue_in(channel.receiver, stored.message)
+    if enqueued is not None:
         _, entry = enqueued
         fields |= {"message": value_or_size(entry.job), "job_id": ids.text_of(entry.id)}
     return fields | channel._asdict()
@@ -216,8 +217,7 @@ def value_or_size(value: bytes, limit: int = VALUE_BYTES_MAX) -> bytes | int:
 
 
 def outbox_status(data: SortedMap, now: Millis) -> Report:
-    """How many messages, timers and dead letters are stored, and the seconds since the oldest message was
-    sent that is not held."""
+    """Count outbox messages, timers and dead letters, and report the oldest unpaused message's age."""
     parts = chain.from_iterable(starmap(data.parts, Pauses.of(data).free_ranges(OUTBOX)))
     oldest = min((min(values) for _, values in parts if values), default=None)
     return {
@@ -309,16 +309,17 @@ def job_report(data: SortedMap, name: str | None, now: Millis) -> Report:
 
 
 def _blocked_timers(data: SortedMap, problems: Mapping[bytes, str]) -> list[Item]:
-    """The timers that cannot run."""
+    """List the timers that cannot be delivered, each with the reason."""
     first = islice(problems.items(), ITEMS_MAX)
     found = [(TimerRecord.find(key, data.get), problem) for key, problem in first]
     return [timer_item(each) | {"timer": True, "size": 1, "problem": why} for each, why in found if each]
 
 
 def _channels(data: SortedMap, problems: Mapping[bytes, str]) -> list[Item]:
-    """The first message of each channel. Those with a problem come first, then the oldest."""
+    """List the first message of each outbox channel: blocked channels first, then oldest first."""
     pauses = Pauses.of(data)
-    prefixes, start = dict.fromkeys(islice(problems, ITEMS_MAX)), OUTBOX
+    prefixes = dict.fromkeys(islice(problems, ITEMS_MAX))
+    start = OUTBOX
     while len(prefixes) < CHANNELS_MAX and (key := data.first(OUTBOX, start)) is not None:
         prefixes[key if key in problems else key[:-REVISION_BYTES]] = None
         start = end_of(key[:-REVISION_BYTES])

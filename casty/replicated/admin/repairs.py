@@ -1,8 +1,8 @@
-"""`Repairs`: the changes that an operator makes on the leader (spec REPLICA-12, REPAIR-1 to REPAIR-5).
+"""Operator repairs, such as deleting actors or retrying dead letters (spec REPLICA-12, REPAIR-1 to REPAIR-5).
 
-Each is a `Pipeline.change`, so it works with full disks. None runs code of the user, so it also works for a
-state that cannot be read. A repair of many keys is a series of short steps. Each waits for its commit, and
-other work runs in between.
+Repairs run on the leader through `Pipeline.change`, so they work when the disks are full. They never call
+application code, so they also work on unreadable state. A bulk repair is split into short steps, each of
+which waits for its commit while other work continues.
 """
 
 from __future__ import annotations
@@ -48,26 +48,30 @@ logger = logger_of(__name__)
 
 STEP_KEYS = 128
 STEP_BYTES: Final = 64 << 10
-"""A step ends after so many actors or dead letters, or bytes of writes. It then takes a few milliseconds."""
+"""The maximum number of keys and bytes that one step changes, which keeps it to a few milliseconds."""
 
 REQUEST_STEPS = 64
-"""A request ends after so many steps, so that the command can show its progress."""
+"""The maximum number of steps per request, so that the command line can show progress."""
 
 type Ranges = Sequence[tuple[bytes, bytes]]
 type KeyRepair = Callable[[bytes, PendingState], bool]
-"""Changes what has this key. Returns whether it has done so."""
+"""Repairs the item stored under a key, and returns whether it changed anything."""
 
 
 class Progress(NamedTuple):
-    """What some steps have done."""
+    """How many items a bulk repair has changed, and where it continues."""
 
     done: int
     next: bytes | None
-    """The key at which the next step begins; None at the end."""
+    """The key at which the next step starts, or None if the repair is complete."""
 
 
 class Repairs(PipelineObserver):
-    """A method that takes the pending state is a job for `Pipeline.change`. The others raise like that."""
+    """The repairs that an operator can request.
+
+    Methods that take the pending state must be run through `Pipeline.change`. The async methods call it
+    themselves and propagate its errors.
+    """
 
     def __init__(
         self,
@@ -83,7 +87,7 @@ class Repairs(PipelineObserver):
         self._registry = registry
         self._stored = stored
         self._written = 0
-        """The bytes of the present step."""
+        """The number of bytes written by the current step."""
         pipeline.subscribe(self)
 
     def _write(self, writes: Writes, *sent: Channel) -> None:
@@ -94,8 +98,9 @@ class Repairs(PipelineObserver):
     async def change_all(
         self, change: KeyRepair, ranges: Ranges, start: bytes, until: bytes | None
     ) -> Progress:
-        """Changes the keys of these ranges from `start` on, but none that ends with a stamp above `until`."""
-        total, at = 0, cast("bytes | None", start)
+        """Apply `change` to the keys in `ranges` from `start` on, skipping revisions later than `until`."""
+        total = 0
+        at: bytes | None = start
         for _ in range(REQUEST_STEPS):
             if at is None:
                 break
@@ -104,9 +109,10 @@ class Repairs(PipelineObserver):
             except NotExecutedError:
                 if at == start:
                     raise
-                break  # the next request reports the error, because this one has had an effect
+                break  # earlier steps took effect, so report them and let the next request fail
             assert isinstance(step, Progress), "the future raises an error that the step returns"
-            total, at = total + step.done, step.next
+            total += step.done
+            at = step.next
         return Progress(total, at)
 
     def _step(
@@ -129,13 +135,14 @@ class Repairs(PipelineObserver):
     # ---------------------------------------------------------------------------------------------- actors
 
     def delete(self, key: bytes, pending: PendingState) -> bool:
-        """Does what `ctx.stop()` does."""
-        store_keys.delete_actor(writes := Writes(), key[len(ACTORS) :].decode(), pending.data)
+        """Delete an actor, as if it had called `ctx.stop()`."""
+        writes = Writes()
+        store_keys.delete_actor(writes, key[len(ACTORS) :].decode(), pending.data)
         self._write(writes)
         return True
 
     async def set(self, address: str, name: str, value: bytes, *, force: bool) -> dict[str, Any]:
-        """Replaces one attribute. Returns the answer of spec REPAIR-4."""
+        """Replace one attribute of an actor, and return the reply defined by spec REPAIR-4."""
         try:
             check_msgpack(value)
             kind = _kind_of(value)
@@ -146,10 +153,13 @@ class Repairs(PipelineObserver):
     def _set(
         self, address: str, name: str, value: bytes, kind: object, pending: PendingState
     ) -> dict[str, Any]:
-        """`kind` is the type that the old value must have; None for any."""
-        if (record := pending.data.get(key := store_keys.actor_key(address))) is None:
+        """Write an attribute, provided that its old value has the type `kind`. None allows any type."""
+        key = store_keys.actor_key(address)
+        record = pending.data.get(key)
+        if record is None:
             return {"refusal": "actor"}
-        head, (attributes, notes) = actor_type_of(address), store_keys.split_record(record)
+        head = actor_type_of(address)
+        attributes, notes = store_keys.split_record(record)
         known = self._registry.classes[head].types if head in self._registry.classes else {}
         stored_name = name + UNKNOWN_SUFFIX if name + UNKNOWN_SUFFIX in attributes else name
         old = attributes.get(stored_name)
@@ -180,8 +190,9 @@ class Repairs(PipelineObserver):
     # -------------------------------------------------------------------------------------- stored messages
 
     def drop(self, key: bytes, pending: PendingState) -> bool:
-        """Deletes a dead letter, a waiting message or a timer."""
-        if (value := pending.data.get(key)) is None:
+        """Delete a dead letter, an outbox message or a timer. Return whether it existed."""
+        value = pending.data.get(key)
+        if value is None:
             return False
         writes = Writes()
         if key.startswith(TIMERS):
@@ -191,7 +202,8 @@ class Repairs(PipelineObserver):
             store_keys.bump_revision(writes, timer.address, record, pending.new_revision())
         else:
             writes.keys[key] = None
-            if (job_key := _job_key_of(key, value)) is not None:
+            job_key = _job_key_of(key, value)
+            if job_key is not None:
                 writes.keys[job_key] = None
                 address = store_keys.address_in(job_key)
                 record = pending.data.get(store_keys.actor_key(address))
@@ -200,10 +212,12 @@ class Repairs(PipelineObserver):
         return True
 
     def send_again(self, key: bytes, pending: PendingState) -> bool:
-        """Puts a dead letter at the end of its channel."""
-        if (value := pending.data.get(key)) is None:
+        """Requeue a dead letter at the end of its outbox channel. Return whether it existed."""
+        value = pending.data.get(key)
+        if value is None:
             return False
-        letter, channel = DeadLetterRecord.decode(value), Channel.of(key)
+        letter = DeadLetterRecord.decode(value)
+        channel = Channel.of(key)
         sent = OutboxMessage(pending.now, letter.message, letter.context, letter.causation_id)
         writes = Writes()
         writes.keys[key] = None
@@ -212,11 +226,13 @@ class Repairs(PipelineObserver):
         return True
 
     def cancel(self, name: str, pending: PendingState) -> bool:
-        """Sends the queue what `JobHandle.cancel` would."""
+        """Cancel the job with the id `name`, like `JobHandle.cancel`. Return whether it was found."""
         revision = store_keys.revision_of(name) or b""
         for queue in StoredQueue.all_in(pending.data):
-            if (job := queue.find(revision)) is not None:
-                channel, writes = Channel(queue.address, job.entry.actor), Writes()
+            job = queue.find(revision)
+            if job is not None:
+                channel = Channel(queue.address, job.entry.actor)
+                writes = Writes()
                 sent = OutboxMessage(pending.now, job_messages.cancel(revision), None, job.entry.id)
                 writes.keys[channel.prefix() + pending.new_revision()] = sent.encode()
                 self._write(writes, channel)
@@ -232,11 +248,11 @@ class Repairs(PipelineObserver):
         why = ", because the cluster was restored from a backup" if pauses.get(ALL) == BY_RESTORE else ""
         command = "casty actors resume" if ALL in pauses else "casty actors resume NAME"
         if self._node.log_limiter.allow(("paused", what), "", self._node.loop.time()) is not None:
-            text = "the timers, sent messages and jobs of %s are paused%s; `%s` lets them run"
+            text = "the timers, sent messages and jobs of %s are paused%s; run `%s` to resume them"
             logger.warning(text, what, why, command, extra={"node": self._node.known_as})
 
     def pause(self, name: str, pending: PendingState, *, is_paused: bool) -> dict[str, Any]:
-        """Begins or ends a pause. Returns the answer of spec REPAIR-2."""
+        """Pause or resume an actor type, and return the reply defined by spec REPAIR-2."""
         is_known = name == ALL or name in self._registry.classes or _has_actors(name, pending)
         is_changed = is_paused != (name in pending.pauses) and (is_known or not is_paused)
         if is_changed:
@@ -255,8 +271,9 @@ class Repairs(PipelineObserver):
     # ---------------------------------------------------------------------------------------------- leases
 
     def break_lease(self, name: str, token: int, pending: PendingState) -> bool:
-        """Frees the lease if it has this token. The last token of all leases stays, so the next is higher."""
-        record = pending.data.get(key := store_keys.actor_key(LEASES + name))
+        """Revoke a lease if it is held with `token`. The next holder still gets a higher token."""
+        key = store_keys.actor_key(LEASES + name)
+        record = pending.data.get(key)
         if record is None or unpack(cast("bytes", store_keys.attributes_of(record)["token"])) != token:
             return False
         return self.delete(key, pending)
@@ -268,7 +285,7 @@ def _has_actors(name: str, pending: PendingState) -> bool:
 
 
 def _kind_of(value: bytes) -> object:
-    """The type of an encoded value, as far as it shows without its class."""
+    """Return the built-in type or msgpack extension code of an encoded value."""
     plain = unpack(value)
     if not isinstance(plain, tuple):
         return type(plain)
@@ -277,7 +294,7 @@ def _kind_of(value: bytes) -> object:
 
 
 def _job_key_of(key: bytes, value: bytes) -> bytes | None:
-    """The key by which an actor waits for this message or dead letter; None if it is not about a job."""
+    """Return the store key of the job that a message or dead letter belongs to, or None if there is none."""
     receiver, sender = Channel.of(key)
     if key.startswith(DEAD):
         return (

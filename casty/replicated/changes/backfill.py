@@ -1,4 +1,4 @@
-"""`IndexBackfill`: on the leader, it switches on the indexes that its program has declared (spec CHANGES-1)."""
+"""Builds the index of a newly declared change feed from the existing actors (spec CHANGES-1)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from casty.replicated.store import change_index
 
 
 class IndexBackfill(PipelineObserver):
-    """It also completes an index that another leader has begun."""
+    """Builds change feed indexes in the background, including any that a previous leader left unfinished."""
 
     def __init__(self, node: Node, pipeline: Pipeline, scheduler: Scheduler) -> None:
         self.declared: set[str] = set()
@@ -25,7 +25,8 @@ class IndexBackfill(PipelineObserver):
             self._scheduler.add(Kind.BACKGROUND, self._build_next)
 
     def _build_next(self) -> bool:
-        pipeline, pending = self._pipeline, self._pipeline.pending
+        pipeline = self._pipeline
+        pending = self._pipeline.pending
         for name in sorted(self.declared | {each.decode() for each in pending.indexed}):
             if writes := change_index.build(pending.data, name, pending.revisions):
                 try:

@@ -1,4 +1,4 @@
-"""`read_changes`: the side of a node or a light client. It asks for one page after the other."""
+"""The client side of a change feed, which fetches one page at a time."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from casty.values.packing import unpack
 def read_changes(
     client: ActorClient, name: str, query: object, after: str | None
 ) -> AsyncGenerator[Change[Any]]:
-    """See `Client.changes`. It checks the arguments at once."""
+    """Implement `Client.changes`, validating the arguments before iteration starts."""
     if not is_query(query):
-        raise TypeError(f"changes() takes a Query, not a {type(query).__qualname__}, because it repeats it")
+        raise TypeError(f"changes() takes a Query, not a {type(query).__qualname__}; subclass casty.Query")
     try:
         cursor = None if after is None else bytes.fromhex(checked_text("after", after))
     except ValueError:
@@ -45,8 +45,8 @@ async def _items(
         if response.status != OK:
             client.reply_in(response, name, query)
         items, end, is_up_to_date = cast("list[Any]", unpack(response.data))
-        for place, key, status, answer in items:
-            yield await _item(client, name, query, key, Response(status, answer), place.hex())
+        for item_cursor, key, status, answer in items:
+            yield await _item(client, name, query, key, Response(status, answer), item_cursor.hex())
         cursor = end
         if is_up_to_date:
             yield UpToDate(end.hex())

@@ -1,9 +1,9 @@
-"""`Feeds`: a member answers the readers of changes from its store, a page at a time (spec CHANGES-2).
+"""Serves change feeds from a member's store, one page at a time (spec CHANGES-2).
 
-A cursor holds all that is known of a reader. So one that is slow or absent costs nothing.
+All of a reader's state is in its cursor, so a slow or disconnected reader costs the cluster nothing.
 
-The store may change between two items. That is harmless: an actor that changes moves behind the cursor. When
-nothing is behind it, the reader's last answer of each actor is the present one.
+The store may change while a page is being built. This is harmless, because a changed actor moves to the end of
+the index. A reader that reaches the end has therefore seen the current state of every actor.
 """
 
 from __future__ import annotations
@@ -45,22 +45,22 @@ from casty.replicated.store.state_machine import REVISION_BYTES, Store
 from casty.values.packing import pack
 
 PAGE_STEPS: Final = 256
-"""So many keys of the index make a page, so the other reads of a client wait only for these."""
+"""The maximum number of index entries per page, which bounds the delay for a client's other reads."""
 
 _NO_REVISION: Final = bytes(REVISION_BYTES)
 _FEED_BYTES: Final = 8
 
 type Forward = Callable[[QueuedFrame, tuple[str, bytes, bytes | None], UnreadableError, OutcomeCallback], bool]
-"""Passes a query that has raised this error to a member that can run it. Returns False if there is none."""
+"""Forwards a query that this version cannot run to a member that can. Returns False if there is none."""
 
 
 class Cursor(NamedTuple):
-    """The place of a reader in an index."""
+    """A reader's position in a change feed."""
 
     feed: bytes
-    """It differs for each cluster, index and query."""
+    """A hash of the cluster, index and query, used to reject a cursor from another feed."""
     start: bytes
-    """The reader has begun after this change, so it needs no earlier deletion."""
+    """The latest revision when the reader started. Older tombstones are irrelevant to it."""
     position: bytes
 
     @classmethod
@@ -73,7 +73,7 @@ class Cursor(NamedTuple):
 
 @dataclass(slots=True)
 class _Page:
-    """The answer to one request, while it grows."""
+    """A page of changes under construction."""
 
     cursor: Cursor
     items: list[tuple[bytes, str, str, bytes]] = field(default_factory=list[tuple[bytes, str, str, bytes]])
@@ -81,7 +81,7 @@ class _Page:
     steps: int = 0
 
     def add(self, cursor: Cursor, key: str, response: Response) -> bool:
-        """Returns False if the item does not fit."""
+        """Append an item, or return False if the page is full."""
         self.size += 2 * ITEM_BYTES + 4 * len(key) + len(response.data)
         if self.items and self.size > FRAME_BYTES:
             return False
@@ -90,8 +90,10 @@ class _Page:
         return True
 
     def end_with(self, cursor: Cursor, key: str, done: OutcomeCallback, outcome: Response | CastyError) -> None:
-        """Takes the answer of another member, whose store may be ahead. So the next page needs a new
-        barrier."""
+        """Finish the page with the result of a forwarded query.
+
+        The other member's store may be ahead of ours, so any further item needs a new read barrier.
+        """
         if isinstance(outcome, Response):
             self.add(cursor, key, outcome)
             outcome = self.response(is_last=False)
@@ -102,7 +104,7 @@ class _Page:
 
 
 class Feeds:
-    """`declared` are the names for which this program wants an index. `home` returns the id of the cluster."""
+    """Answers change feed requests. `declared` lists the actor types replicated with `changes=True`."""
 
     def __init__(
         self,
@@ -112,7 +114,7 @@ class Feeds:
         telemetry: Telemetry,
         observers: Observers,
         declared: Collection[str],
-        home: Callable[[], bytes | None],
+        cluster_id: Callable[[], bytes | None],
         forward: Forward,
     ) -> None:
         self._store = store
@@ -121,11 +123,11 @@ class Feeds:
         self._telemetry = telemetry
         self._observers = observers
         self._declared = declared
-        self._home = home
+        self._cluster_id = cluster_id
         self._forward = forward
 
     def read(self, frame: QueuedFrame, request: FeedRequest) -> bool:
-        """Adds one item to the page of a request. See `callers.Run`."""
+        """Add one item to the page for `request`. Return False if the page needs more steps."""
         done = partial(frame.respond, request.id)
         page = frame.progress if isinstance(frame.progress, _Page) else self._begin(frame, request)
         frame.progress = None
@@ -138,27 +140,29 @@ class Feeds:
         return frame.progress is None
 
     def _begin(self, frame: QueuedFrame, request: FeedRequest) -> _Page | Response | CastyError | None:
-        """The page to fill, or the outcome. None if the request waits."""
+        """Return a new page to fill, an immediate outcome, or None if the request now waits for a change."""
         _, name, query, _, known, is_up_to_date = request
         if not store_keys.is_address(name) or has_key(name):
-            text = f"the changes are those of {shown(name)}; expected the name of actors"
+            text = f"cannot read the changes of {shown(name)}; expected the name of an actor type"
             frame.caller.share.refuse("name", text)
             return SerializationError(text)
-        data, keys = self._store.data, (feed_state_key(name), last_change_key(name))
+        data = self._store.data
+        keys = (feed_state_key(name), last_change_key(name))
         switch = FeedState.find(data, name)
         if switch is None and name not in self._declared:
-            return failure(NOT_FOUND, f"{name!r} has no changes: call replicate({name!r}, …, changes=True)")
+            return failure(NOT_FOUND, f"{name!r} has no change feed: call replicate({name!r}, …, changes=True)")
         if switch is None or switch.unindexed is not None:
             return self._wait(keys, frame, request)
         try:
             self._executor.check_query(self._view(), name, query)
         except UnreadableError as error:
             return failure(error.kind, str(error))
-        feed = ids.derive(self._home(), name, switch.revision, ids.fingerprint(query))[:_FEED_BYTES]
+        feed = ids.derive(self._cluster_id(), name, switch.revision, ids.fingerprint(query))[:_FEED_BYTES]
         last = data.get(last_change_key(name)) or _NO_REVISION
         cursor = Cursor(feed, last, _NO_REVISION) if known is None else Cursor.decode(known)
         if cursor.feed != feed or len(cursor.start) != REVISION_BYTES:
-            return failure(CURSOR_EXPIRED, "the cursor is one of another query, or from before a restore")
+            text = "the cursor belongs to another query or predates a restore"
+            return failure(CURSOR_EXPIRED, text)
         if is_up_to_date and frame.may_wait and self._next_key(name, cursor) is None:
             return self._wait(keys, frame, request)
         return _Page(cursor)
@@ -174,20 +178,25 @@ class Feeds:
         return self._store.data.first(prefix, prefix + cursor.position + b"\0")
 
     def _step(self, frame: QueuedFrame, page: _Page, request: FeedRequest, done: OutcomeCallback) -> bool:
-        """Returns whether the page needs another step. Otherwise `done` gets it."""
+        """Process one index entry. Return True if more steps are needed; otherwise `done` gets the page."""
         name = request.actor_type
         query = request.message
         context = request.context
-        data, switch = self._store.data, FeedState.find(self._store.data, name)
+        data = self._store.data
+        switch = FeedState.find(self._store.data, name)
         if switch is None or switch.forgotten > max(page.cursor.start, page.cursor.position):
-            expired = failure(CURSOR_EXPIRED, "an actor was deleted after the cursor, and that is forgotten")
+            text = "the cursor is too old: a later deletion is no longer recorded"
+            expired = failure(CURSOR_EXPIRED, text)
             done(self._telemetry.report_if_failed(name, expired, context))
             return False
-        if (place := self._next_key(name, page.cursor)) is None or page.steps == PAGE_STEPS:
-            done(page.response(is_last=place is None))
+        index_key = self._next_key(name, page.cursor)
+        if index_key is None or page.steps == PAGE_STEPS:
+            done(page.response(is_last=index_key is None))
             return False
-        value, cursor = data.get(place) or b"", page.cursor._replace(position=place[-REVISION_BYTES:])
-        address = store_keys.address_of(name, key := value[1:].decode())
+        value = data.get(index_key) or b""
+        cursor = page.cursor._replace(position=index_key[-REVISION_BYTES:])
+        key = value[1:].decode()
+        address = store_keys.address_of(name, key)
         response: Response | None
         if value.startswith(DELETED):
             is_news = cursor.position > cursor.start and data.get(store_keys.actor_key(address)) is None
@@ -212,7 +221,7 @@ class Feeds:
     def _answer(self, frame: QueuedFrame, address: str, query: bytes, context: bytes | None) -> Response:
         result = self._executor.run(self._view(), address, query, context, frame.caller.owner, may_ask=False)
         if len(result.data) > self._executor.bytes_max:
-            return failure(LOST, f"the answer has {len(result.data):,} bytes, which fit no frame")
+            return failure(LOST, f"the reply of {len(result.data):,} bytes is too large; return less data")
         return Response(result.status, result.data)
 
     def _view(self) -> View:

@@ -13,11 +13,14 @@ from casty.replicated.protocol.requests import ACTOR
 from casty.values.relocation import Groups
 
 ASK_SECONDS: Final = 5.0
-"""Several elections take less."""
+"""How long to wait for the leader's reply. This allows for several elections."""
 
 
 class NameCollisionCache:
-    """What the leader has told a client. A value with a moved class fails once, and is then decoded again."""
+    """Caches the name collisions reported by the leader.
+
+    Decoding is synchronous, so a cache miss makes it fail. The client then fetches the entry and retries.
+    """
 
     def __init__(self, leader: LeaderRoute) -> None:
         self._leader = leader
@@ -26,14 +29,17 @@ class NameCollisionCache:
         leader.on_leader(lambda _: self._reported.clear())  # it may be another version
 
     def groups_for(self, name: str) -> Groups:
-        """See `Relocations`."""
+        """Return the cached collisions for a type name. On a miss, remember it and raise UnknownTypeError."""
         if name not in self._reported:
             self._wanted = name
-            raise UnknownTypeError(f"the leader has not told whether the type {shown(name)} has moved")
+            raise UnknownTypeError(
+                f"the type {shown(name)} is unknown, and the leader has not confirmed whether it was "
+                "relocated; check that the cluster is reachable"
+            )
         return self._reported[name]
 
     async def decoded[T](self, decode: Callable[[], T]) -> T:
-        """Calls `decode` until it needs nothing more from the leader, or the leader does not answer."""
+        """Call `decode`, retrying after each cache miss for as long as the leader answers."""
         while True:
             self._wanted = None
             try:
@@ -43,8 +49,9 @@ class NameCollisionCache:
                     raise
 
     async def learn(self) -> bool:
-        """Asks for the name that the last decoding has missed. Returns whether it should be repeated."""
-        name, self._wanted = self._wanted, None
+        """Fetch the entry for the last cache miss. Return whether decoding should be retried."""
+        name = self._wanted
+        self._wanted = None
         if name is None:
             return False
 

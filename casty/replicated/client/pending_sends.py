@@ -1,4 +1,4 @@
-"""`PendingSends`: the messages that were sent to replicated actors, and whose outcome is not known yet."""
+"""Tracks fire-and-forget messages to replicated actors until their outcome is known."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from casty.replicated.protocol.shedding import SHED
 logger = logger_of(__name__)
 
 SEND_SECONDS = 30.0
-"""How long a message that was sent may take until it is a dead letter."""
+"""How long `send` keeps retrying before the message becomes a dead letter."""
 
 SENDS_MAX = 1024
-"""So many messages may be on their way. Further senders wait."""
+"""The maximum number of sends in flight. Further senders wait, which provides backpressure."""
 
 
 class PendingSends:
-    """Limits the messages on their way, and reports those that fail as dead letters."""
+    """Limits the number of sends in flight, and reports failed ones as dead letters."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
@@ -33,24 +33,27 @@ class PendingSends:
         self._watcher: asyncio.Task[None] | None = None
 
     async def begin(self, address: str, message: object) -> OutcomeCallback | None:
-        """Waits until there is room, in the order of the calls. Returns what takes the outcome, or None if the
-        message is a dead letter."""
+        """Wait for a free slot, in call order, and return the callback for the message's outcome.
+
+        If the endpoint is not running, record a dead letter and return None.
+        """
         if not self._endpoint.is_started or self._endpoint.is_ending:
-            why = "its sender has ended" if self._endpoint.is_ending else "this node has not started"
+            why = "the sender has shut down" if self._endpoint.is_ending else "this node has not started"
             self._report_lost(DeadLetter(message, address, None, why))
             return None
         await self._slots.acquire()
         self._watcher = self._watcher or self._endpoint.create_task(self._watch_loop(), eager=True)
-        self._in_flight[key := object()] = address, message
+        key = object()
+        self._in_flight[key] = address, message
         return partial(self._on_outcome, key)
 
     async def _watch_loop(self) -> None:
-        """`asyncio.run` cancels this task if the program ends without `close`, or does not wait for it."""
+        """Log the sends still in flight if `asyncio.run` cancels this task before a graceful shutdown."""
         try:
             await self._endpoint.loop.create_future()
         except asyncio.CancelledError:
             for address, message in self._in_flight.values():
-                self._warn(DeadLetter(message, address, None, "the event loop ends before its reply", True))
+                self._warn(DeadLetter(message, address, None, "the event loop stopped before the reply", True))
             raise
 
     def _on_outcome(self, key: object, outcome: Response | CastyError) -> None:
@@ -62,7 +65,7 @@ class PendingSends:
             )
         elif outcome == SHED:
             self._report_lost(DeadLetter(message, address, None, error_text(outcome)))
-        elif outcome.status != OK:  # the actor has got it, and the leader logs a failure
+        elif outcome.status != OK:  # it was delivered, so the leader logs any failure
             self._endpoint.dead_letters.add(DeadLetter(message, address, None, error_text(outcome)))
             observer = platform.current().failure_observer
             if observer is not None:
@@ -73,12 +76,13 @@ class PendingSends:
         self._endpoint.dead_letters.add(letter)
 
     def _warn(self, letter: DeadLetter) -> None:
-        """No member may know this message, so only this log can show it."""
-        kind, fate = type(letter.message).__qualname__, "may be" if letter.may_be_handled else "is"
+        """Log a lost message. It may never have reached the cluster, so this could be its only trace."""
+        kind = type(letter.message).__qualname__
+        fate = "may be" if letter.may_be_handled else "is"
         fields = {"actor": letter.address, "node": self._endpoint.known_as}
         logger.warning("a sent %s for %s %s lost: %s", kind, letter.address, fate, letter.reason, extra=fields)
 
     async def wait_for_senders(self) -> None:
-        """Waits until the senders that wait for room now have it."""
+        """Wait until every sender that is currently blocked has obtained a slot."""
         async with self._slots:
             pass

@@ -1,7 +1,7 @@
-"""`ActorClient`: takes the messages, asks and queries of this node to replicated actors.
+"""References to replicated actors, and the `ActorClient` that carries their calls.
 
-A ref to a replicated actor holds only its name. A message goes through the session of this node, so it takes
-effect exactly once. A read waits for the earlier messages, so all calls of one client have one order.
+A reference identifies its actor by address alone. Messages go through the client's session, so retries never
+apply them twice. Reads wait for earlier messages, so all calls from one client take effect in order.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ from casty.values.value_codec import CodecMode, ValueCodec
 
 
 class ClusterRef[M](ReplicatedRef[M]):
-    """A ref that reaches its actor through one node or light client."""
+    """A reference to a replicated actor, bound to the node or client that carries its calls."""
 
     __slots__ = ("_client",)
 
@@ -75,17 +75,17 @@ class ClusterRef[M](ReplicatedRef[M]):
 
     def observe(self, query: Any) -> AsyncGenerator[Any]:
         if not is_query(query):
-            raise TypeError(f"observe() takes a Query, not a {type(query).__qualname__}, because it repeats it")
+            raise TypeError(f"observe() takes a Query, not a {type(query).__qualname__}; subclass casty.Query")
         return self._client.observe(self.address, query)
 
     async def terminated(self) -> Terminated:
-        """Does not return, because a replicated actor does not end with any node."""
+        """Wait forever, because a replicated actor outlives any single node."""
         never: asyncio.Future[Terminated] = asyncio.get_running_loop().create_future()
         return await never
 
 
 class TracedClusterRef[M](ClusterRef[M]):
-    """One that sends and asks inside the interceptor."""
+    """A `ClusterRef` that wraps every `send` and `ask` in the tracing interceptor."""
 
     __slots__ = ("_tracing",)
 
@@ -103,7 +103,7 @@ class TracedClusterRef[M](ClusterRef[M]):
 
 
 class ForeignRef[M](ActorRef[M]):
-    """A ref to an ordinary actor, in a light client or in `receive`. They can only pass it on."""
+    """A reference to an ordinary actor that a client or replicated actor can pass on, but cannot call."""
 
     __slots__ = ("_node_id", "_why")
 
@@ -126,16 +126,16 @@ class ForeignRef[M](ActorRef[M]):
         self._refuse()
 
     def _refuse(self) -> NoReturn:
-        raise TypeError(f"{self} is not among the replicated actors: {self._why}")
+        raise TypeError(f"{self} is not a replicated actor: {self._why}")
 
 
 class ActorClient:
-    """The replicated actors, as one node or light client reaches them."""
+    """Sends messages and queries to replicated actors on behalf of one node or client."""
 
     def __init__(
         self, endpoint: Endpoint, route: Route, types: TypeRegistry, codec: Callable[..., ValueCodec]
     ) -> None:
-        """`codec` is `ValueCodec` with the refs of this endpoint."""
+        """`codec` creates a `ValueCodec` whose decoded references are bound to this endpoint."""
         self.sends = PendingSends(endpoint)
         self.session = SessionClient(endpoint, route)
         self.route = route
@@ -146,15 +146,18 @@ class ActorClient:
         self.replies = codec(types, CodecMode.REPLY, relocations=moves)
 
     def ref(self, address: str) -> ReplicatedRef[Any]:
-        """The ref of a replicated actor, whether it is known here or not."""
+        """Return a reference to the replicated actor at `address`, without checking that it exists."""
         name, key = split_address(address)
-        address, tracing = address_of(name, key), self._endpoint.tracing
-        return ClusterRef(self, address) if tracing is None else TracedClusterRef(self, address, tracing)
+        address = address_of(name, key)
+        tracing = self._endpoint.tracing
+        if tracing is None:
+            return ClusterRef(self, address)
+        return TracedClusterRef(self, address, tracing)
 
     def _encode(self, message: object) -> tuple[bytes, bytes | None]:
-        """The message and the caller's context variables.
+        """Encode a message and the caller's propagated context.
 
-        Raises SerializationError, MessageTooLargeError, and RuntimeError outside the event loop.
+        Raises SerializationError, MessageTooLargeError, or RuntimeError if called outside the event loop.
         """
         endpoint = self._endpoint
         endpoint.check_loop()
@@ -164,17 +167,17 @@ class ActorClient:
         return data, context
 
     def reply_in(self, response: Response, address: str, message: object) -> Any:
-        """The reply in a response. Raises the error of every other one."""
+        """Decode the reply in a successful response, or raise the error in a failed one."""
         return reply_in(self.replies, response, address, message)
 
     async def decode_user_reply(self, response: Response, address: str, message: object) -> Any:
-        """Like `reply_in`, for a response that may have classes that have moved."""
+        """Decode a reply that may contain relocated classes, consulting the leader if necessary."""
         return await self.name_collisions.decoded(partial(reply_in, self.replies, response, address, message))
 
     # --------------------------------------------------------------------------------------------- messages
 
     async def ask(self, address: str, message: object, timeout: float | None, key: str | None = None) -> Any:
-        """Raises the errors of `ActorRef.ask`."""
+        """Send a message or query and return its reply. This implements `ReplicatedRef.ask`."""
         data, context = self._encode(message)
         seconds = SECONDS_MAX if timeout is None else timeout
         try:
@@ -196,26 +199,28 @@ class ActorClient:
         return await self.decode_user_reply(response, address, message)
 
     async def send(self, address: str, message: object, key: str | None = None) -> None:
-        """Sends a message in the order of the calls. Waits only while many others are on their way."""
+        """Send a message without waiting for its outcome. Blocks only if too many sends are in flight."""
         data, context = self._encode(message)
-        if (end := await self.sends.begin(address, message)) is not None:
+        end = await self.sends.begin(address, message)
+        if end is not None:
             self.session.begin(address, data, context, SEND_SECONDS, end, key)
 
     async def send_and_wait(self, address: str, message: object) -> None:
-        """Like `send`, but returns when the message has an outcome."""
+        """Send a message and wait for its outcome. A failure becomes a dead letter instead of being raised."""
         data, context = self._encode(message)
-        if (end := await self.sends.begin(address, message)) is not None:
-            is_over = asyncio.Event()
+        end = await self.sends.begin(address, message)
+        if end is not None:
+            finished = asyncio.Event()
 
             def done(outcome: Response | CastyError) -> None:
-                is_over.set()
+                finished.set()
                 end(outcome)
 
             self.session.begin(address, data, context, SEND_SECONDS, done)
-            await is_over.wait()
+            await finished.wait()
 
     async def drain(self) -> None:
-        """Waits until the open messages have ended; for an ask with a long timeout, as long as for a send."""
+        """Wait up to `SEND_SECONDS` for the messages in flight to finish."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SEND_SECONDS):
                 await self.sends.wait_for_senders()
@@ -228,17 +233,17 @@ class ActorClient:
         if not self.session.is_settled:
             await self.session.settle(seconds)
         request = OutgoingRequest(QUERY, (address, message, context), _size_of(address, message, context))
-        return await self.route.repeat(request, seconds, deadline)
+        return await self.route.retry(request, seconds, deadline)
 
     async def begin_reading(self, call: str, query: object) -> tuple[bytes, bytes | None]:
-        """The encoded query and context, as soon as the earlier messages of this client have ended."""
+        """Wait for this client's earlier messages to finish, then return the encoded query and context."""
         encoded = self._encode(query)
         await self._endpoint.require_running(call)
         await self.route.leader.retry(partial(self.session.settle, SEND_SECONDS), None)
         return encoded
 
     async def observe(self, address: str, query: object) -> AsyncGenerator[Any]:
-        """See `ReplicatedRef.observe`."""
+        """Yield the reply to `query` now, and again whenever the actor changes."""
         data, context = await self.begin_reading("observe()", query)
         version: bytes | None = None
         while True:
@@ -248,9 +253,9 @@ class ActorClient:
     async def next_response(
         self, address: str, query: bytes, context: bytes | None, known: bytes | None
     ) -> tuple[bytes | None, Response]:
-        """The version of the actor and its response to a query, as soon as the version is not `known`.
+        """Wait until the actor's version differs from `known`, then return it with the query's response.
 
-        This is no generator, because Python 3.12 cannot close one whose waiting task is destroyed.
+        This is not an async generator, because Python 3.12 cannot close one whose waiting task is destroyed.
         """
         while True:
             await self._endpoint.require_running("observe()")
@@ -258,14 +263,14 @@ class ActorClient:
                 OBSERVE, (address, query, context, known), _size_of(address, query, context)
             )
             response = await self.route.leader.retry(partial(self.route.attempt, request), None)
-            if response.data.startswith(LOST.encode()):  # it has no version, because it fits no frame
+            if response.data.startswith(LOST.encode()):  # the error for an oversized reply has no version
                 return known, response
             if response.status != UNCHANGED:
                 version, data = cast("list[bytes]", unpack(response.data))
                 return version, Response(response.status, data)
 
     async def keys(self, name: str, prefix: str, seconds: float) -> AsyncGenerator[str]:
-        """See `ReplicatedActorsMixin.keys`."""
+        """Yield the keys of an actor type that start with `prefix`, fetching them page by page."""
         request: dict[str, Any] = {"op": "keys", "name": name, "prefix": prefix, "after": None}
 
         async def next_page() -> list[str]:
@@ -285,7 +290,7 @@ def _size_of(address: str, message: bytes, context: bytes | None) -> int:
 
 
 class Proxy:
-    """Executes the messages of nodes that do not know replicated actors (spec REPLICA-13)."""
+    """Relays messages from nodes that address a replicated actor as an ordinary one (spec REPLICA-13)."""
 
     def __init__(
         self, node: Node, gate: AdmissionControl, client: ActorClient, class_at: Callable[[str], str | None]
@@ -296,9 +301,9 @@ class Proxy:
         self._class_at = class_at
 
     def take(self, address: str, envelope: Envelope) -> bool:
-        """Takes a message from another node, if this node has a replicated actor with that address.
+        """Relay a message if `address` belongs to a replicated actor, and return whether it does.
 
-        Raises OverloadedError if too many messages of a client wait (spec CLIENT-5).
+        Raises OverloadedError if the sender has too many messages in flight (spec CLIENT-5).
         """
         if self._class_at(address) is None:
             return False
@@ -327,7 +332,7 @@ class Proxy:
 
 
 def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
-    """The error of `ActorRef.ask` for an error of the log."""
+    """Translate a replication error into the one that `ActorRef.ask` documents."""
     text = with_actor(error, address, message)
     match error:
         case DiskFullError():
@@ -339,13 +344,14 @@ def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
         case CommitUncertainError():
             return AskTimeoutError(text)
         case StorageError():
-            return ActorStoppedError(text).with_effect("no")  # an open call ends as uncertain
+            # A call that was already in flight would have failed with CommitUncertainError instead.
+            return ActorStoppedError(text).with_effect("no")
         case _:
             return error
 
 
 def ref_parts(value: object) -> tuple[str, str] | None:
-    """The node id and address of a ref; None for any other value."""
+    """Return the node id and address of an actor reference, or None for any other value."""
     if not isinstance(value, ActorRef):
         return None
     if isinstance(value, ReplicatedRef):

@@ -1,4 +1,4 @@
-"""`Route`: takes the requests of one node or light client to the member that runs them."""
+"""Routes the requests of a node or client to the member that executes them."""
 
 from __future__ import annotations
 
@@ -27,28 +27,28 @@ class Route:
 
     @property
     def bound_cluster_id(self) -> ClusterId | None:
-        """The cluster that gets the requests now."""
+        """The id of the cluster that requests currently go to."""
         return self.leader.bound_cluster_id
 
     def send(self, request: OutgoingRequest, done: OutcomeCallback) -> None:
-        """Sends a request once. Either raises a CastyError, or calls `done` once, perhaps at once."""
+        """Send a request without retrying. Either raise CastyError or call `done` once, maybe synchronously."""
         self._sender.send(self.leader.connection(), request, done)
 
     def _follow_leader(self, leader: NodeId) -> None:
-        """Gives up the requests to a former leader, because it may never answer."""
+        """Abandon the requests sent to a former leader, which may never answer."""
         self._sender.abandon(lambda connection: connection.node_id != leader, "no longer leads")
 
     def attempt(self, request: OutgoingRequest) -> asyncio.Future[Response]:
-        """Like `send`, with a future."""
+        """Send a request without retrying, and return a future for its response."""
         outcome: asyncio.Future[Response] = self._endpoint.loop.create_future()
         self.send(request, partial(settle, outcome))
         return outcome
 
-    async def repeat(self, request: OutgoingRequest, seconds: float, deadline: float) -> Response:
-        """Sends a request until it has a response. It must be safe to repeat.
+    async def retry(self, request: OutgoingRequest, seconds: float, deadline: float) -> Response:
+        """Retry an idempotent request until it gets a response.
 
-        Raises NotExecutedError at the deadline of a call with a timeout of `seconds`, and the errors that
-        another attempt would get, too.
+        Raises NotExecutedError at `deadline`, which is a loop time; `seconds` is the call's original timeout.
+        Errors that a retry cannot fix are raised immediately.
         """
         reason = "there is no answer yet"
         while True:  # `retry` would need a timer for each call

@@ -1,18 +1,18 @@
-"""`SessionClient` takes the messages of one process to replicated actors, each exactly once and in order.
+"""The client side of sessions, which deliver messages to replicated actors exactly once and in order.
 
-How it works. The client opens a session before its first message; each message has the next serial. It sends a
-message to the leader, and again to the next leader until it has a response. The leader recognises the copies
-(`leader.sessions`). Messages that wait for a leader are sent again in the order of their serials.
+The client opens a session before its first message and gives each message a sequence number. It retries
+across leader changes, in sequence order, until it gets a response. The leader detects the duplicates
+(`leader.sessions`).
 
-A message needs no task and no timer of its own: each step is a callback. It gets a place among the
-deadlines only if it is open when the timer fires.
+For speed, a message has no task or timer of its own. Every step is a callback, and a call enters the deadline
+heap only if it is still in flight when the shared timer fires.
 
-What must never happen:
+Invariants:
 
-- a message takes effect after a later one of this client. So the leader runs the messages of a session in the
-  order of their serials only, and a new session begins when the old one has ended and has no open call;
-- a message takes effect after a later query has shown that it had none. So a query waits in `settle`;
-- a request goes to another cluster than that of its session.
+- A message never takes effect after a later one from the same client. The leader runs a session's messages
+  in sequence order, and an expired session is replaced only when it has no calls in flight.
+- A message never takes effect after a later query has observed its absence. Queries wait in `settle`.
+- A request goes only to the cluster in which its session was opened.
 """
 
 from __future__ import annotations
@@ -61,53 +61,55 @@ from casty.replicated.protocol.requests import (
 from casty.replicated.protocol.shedding import budget_millis, latest_start
 
 SENT_MAX = 1000
-"""So many messages of a session may be sent, counted from the first one without a response; others wait. A
-session must not forget a reply before its client has it (`sessions.REPLIES_MAX`)."""
+"""The size of the send window, counted from the oldest unanswered message. It must stay below
+`sessions.REPLIES_MAX`, or the leader could discard a reply before the client has received it."""
 
 SENT_BYTES_MAX: Final = 16 << 20
-"""The same in bytes. The leader would refuse four times as many."""
+"""The size of the send window in bytes: a quarter of what the leader accepts."""
 
 UNACKNOWLEDGED_BYTES_MAX: Final = 1 << 16
-"""An idle client acknowledges more bytes of replies by itself. Fewer are not worth an entry in the log."""
+"""An idle client acknowledges its replies once they exceed this size. Less is not worth a log entry."""
 
 ACKNOWLEDGE_SECONDS: Final = 5.0
 
 _REFUSALS: Final = (SerializationError, MessageTooLargeError, UnsupportedError, DiskFullError)
-"""The errors of a request that has had no effect, and that another attempt would get, too."""
+"""Errors which mean that the request had no effect and that retrying is pointless."""
 
 
 class _Session:
-    """A session of this client, and the serials of its calls."""
+    """The sequence numbers and send window of one session."""
 
     def __init__(self, session_id: bytes, cluster_id: ClusterId | None) -> None:
         self.id = session_id
         self.cluster_id = cluster_id
         self.has_ended = False
         self.executed = 0
-        """The highest serial that has a response."""
+        """The highest sequence number that has received a response."""
         self.last_uncertain = 0
-        """The highest serial that was given up, although it may have taken effect or may still do so."""
+        """The highest sequence number that was abandoned with an unknown outcome."""
         self.unacknowledged_bytes = 0
-        """The size of the replies that the store keeps, although this client has them."""
+        """The size of the replies that this client has received but the cluster still stores."""
         self.open: dict[int, None] = {}
-        """The serials without a response, in order."""
+        """The sequence numbers in flight, in ascending order."""
         self._first_open = self._last = 0
         self._open_bytes = 0
         self._abandoned: dict[int, int] = {}
-        """Serials without a response that nothing waits for, each with the one before it."""
+        """Maps the sequence number of each abandoned call to that of its predecessor."""
 
     @property
     def is_replaceable(self) -> bool:
-        """Whether another session may replace it. Its open calls end first, so that they keep their order."""
+        """Whether the session has expired and has no calls in flight that a new session could overtake."""
         return self.has_ended and not self.open
 
     def assign_sequence(self, call: Call) -> bool:
-        """Gives a call its serial. Returns False if it must wait for a response to one of the others."""
-        in_flight, sequence = self.open, self._last + 1
+        """Give a call the next sequence number. Return False if the window is full or the session expired."""
+        in_flight = self.open
+        sequence = self._last + 1
         if self.has_ended:
             return False
         if not in_flight:
-            self.unacknowledged_bytes, self._first_open = 0, sequence
+            self.unacknowledged_bytes = 0
+            self._first_open = sequence
         elif sequence - self._first_open >= SENT_MAX or self._open_bytes >= SENT_BYTES_MAX:
             return False
         call.session = self
@@ -119,8 +121,9 @@ class _Session:
         return True
 
     def request_for(self, call: Call, now: float) -> OutgoingRequest:
-        """The request for the next attempt. It names no call that was given up meanwhile."""
-        first_open, after = self._first_open, call.after
+        """Build the request for a call's next attempt, skipping any predecessors that were abandoned."""
+        first_open = self._first_open
+        after = call.after
         while after in self._abandoned:
             after = self._abandoned[after]
         fields: tuple[object, ...] = (
@@ -136,7 +139,7 @@ class _Session:
         return OutgoingRequest(MESSAGE, fields, call.size, self.id, first_open)
 
     def end(self, call: Call, response: Response | None) -> None:
-        """The call has a response, or nothing waits for it any longer."""
+        """Remove a call from the send window. `response` is None if the call was abandoned."""
         del self.open[call.sequence]
         self._open_bytes -= call.size
         while self._first_open not in self.open and self._first_open < self._last:
@@ -150,17 +153,17 @@ class _Session:
             if call.may_have_effect and call.address:
                 self.last_uncertain = max(self.last_uncertain, call.sequence)
         if self._abandoned and len(self._abandoned) > len(self.open):
-            # `request_for` needs only those after the first open one.
+            # `request_for` never needs entries older than the oldest call in flight.
             first_open = self._first_open
             self._abandoned = {each: before for each, before in self._abandoned.items() if each > first_open}
 
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """One message, and what is known about its attempts. Without an address it is the empty request."""
+    """A message and its retry state. An empty address marks a no-op that only consumes a sequence number."""
 
     ticket: int
-    """The order of the calls. A call keeps it when its session ends."""
+    """The call's position among all calls of this client. Unlike `sequence`, it survives session expiry."""
     address: str
     message: bytes
     context: bytes | None
@@ -168,18 +171,18 @@ class Call:
     seconds: float
     deadline: float
     done: OutcomeCallback | None
-    """None after the end of the call."""
+    """The callback for the outcome, or None once the call has finished."""
     session: _Session | None = None
-    """None while the call waits for its serial."""
+    """The call's session, or None until it has a sequence number."""
     sequence: int = 0
     after: int = 0
     size: int = 0
     is_sent: bool = False
-    """An attempt has no answer yet."""
+    """Whether an attempt is in flight."""
     is_uncertain: bool = False
-    """An earlier attempt may have taken effect."""
+    """Whether an earlier attempt may have taken effect."""
     reason: str = ""
-    """Why the last attempt has failed."""
+    """Why the last attempt failed."""
     start_by: float = inf
     """The loop time at which the call is shed unless it has started. Infinite for Casty's own calls."""
 
@@ -197,30 +200,30 @@ class Call:
 
 
 class SessionClient:
-    """The session of one process, and its open calls."""
+    """Orders, retries and times out the messages that one node or client sends to replicated actors."""
 
     def __init__(self, endpoint: Endpoint, route: Route) -> None:
         self._endpoint = endpoint
         self._route = route
         self._session: _Session | None = None
         self._open: dict[int, Call] = {}
-        """By their tickets, in order."""
+        """All unfinished calls, in ticket order."""
         self._last_ticket = self._last_seen = 0
         self._deadlines: list[tuple[float, int]] = []
-        """A heap with the tickets up to `_last_seen` that were open when the timer fired."""
+        """A heap of (deadline, ticket) for the calls up to `_last_seen` that outlived a timer interval."""
         self._deadline = Timer(self._time_out_overdue)
         self._waiting: list[tuple[int, Call]] = []
-        """A heap of the calls that wait for their serials."""
+        """A heap of the calls waiting for a sequence number."""
         self._is_numbering = False
         self._is_opening = False
         self._opening_problem = ""
         self._paused: dict[int, Call] = {}
-        """The calls that wait for their next attempt, by ticket."""
+        """The calls waiting to be retried, by ticket."""
         self._pause_timer = Timer(self._resume)
         self._reads: deque[tuple[int, asyncio.Future[None]]] = deque()
-        """Each waits until the calls up to its ticket have ended."""
+        """Blocked reads, each with the ticket of the last call that must finish before it."""
         self.ended: CastyError | None = None
-        """The error of `end`."""
+        """The error with which this client was shut down, if any."""
         route.leader.on_leader(lambda leader: endpoint.loop.call_soon(self._follow_leader))
         endpoint.on_tick(self._acknowledge)
 
@@ -233,12 +236,14 @@ class SessionClient:
         done: OutcomeCallback,
         key: str | None = None,
     ) -> Call:
-        """Sends a message after those that began before. `done` may be called before this returns.
+        """Start sending a message, ordered after all earlier ones.
 
-        It gets a response with the status OK, REJECTED or FAILED, or one of these errors: CommitUncertainError
-        if the message may take effect, or may have done so, and otherwise an error without effect.
+        `done` receives a response with the status OK, REJECTED or FAILED, or an error, possibly before this
+        method returns. CommitUncertainError means that the outcome is unknown. Any other error means that
+        the message had no effect.
         """
-        loop, session = self._endpoint.loop, self._session
+        loop = self._endpoint.loop
+        session = self._session
         ticket = self._last_ticket = self._last_ticket + 1
         now = loop.time()
         deadline = now + seconds
@@ -250,7 +255,10 @@ class SessionClient:
         if deadline < self._deadline.when:
             self._deadline.set(loop, deadline)
         if session is not None and not self._waiting and session.assign_sequence(call):
-            (self._pause if self._paused else self._attempt)(call)
+            if self._paused:  # don't overtake calls that are waiting to be retried
+                self._pause(call)
+            else:
+                self._attempt(call)
         else:
             heappush(self._waiting, (call.ticket, call))
             self._number_waiting()
@@ -259,7 +267,7 @@ class SessionClient:
     async def call(
         self, address: str, message: bytes, context: bytes | None, seconds: float, key: str | None = None
     ) -> Response:
-        """Like `begin`, but returns the response and raises the error."""
+        """Send a message and return its response. Raises CommitUncertainError if the outcome is unknown."""
         outcome: asyncio.Future[Response] = self._endpoint.loop.create_future()
         call = self.begin(address, message, context, seconds, partial(settle, outcome), key)
         try:
@@ -269,7 +277,7 @@ class SessionClient:
             raise
 
     async def drain(self) -> None:
-        """Waits until the calls have ended that are open now. Leases and jobs need none: they expire."""
+        """Wait for the current calls to finish, except those for leases and jobs, which expire anyway."""
         for call in list(self._open.values()):
             if call.done is not None and call.address and not is_reserved(call.address):
                 ended = asyncio.Event()
@@ -277,24 +285,25 @@ class SessionClient:
                 await ended.wait()
 
     def end(self, error: CastyError) -> None:
-        """Ends all open calls, with this error or with CommitUncertainError. Then it closes the session."""
+        """Close the session and fail all calls with `error`, or CommitUncertainError if they may have run."""
         self.ended = error = self.ended or error
         self._waiting.clear()
         for call in list(self._open.values()):
-            text = f"the message may have taken effect, but there was no reply before the end: {error}"
+            text = f"the message may have taken effect, but there was no reply before shutdown: {error}"
             self._finish(call, CommitUncertainError(text) if call.may_have_effect else error)
         self._deadline.cancel()
         self._pause_timer.cancel()
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None and not self._has_ended(session):
-            with contextlib.suppress(CastyError):  # otherwise it ends after an idle hour
+            with contextlib.suppress(CastyError):  # the session expires after an idle hour anyway
                 self._route.send(OutgoingRequest(CLOSE, session=session.id), _ignore)
 
     def _has_ended(self, session: _Session) -> bool:
         return session.has_ended or session.cluster_id != self._route.bound_cluster_id
 
     def _acknowledge(self) -> None:
-        """Lets the store forget large replies, because the next message may come much later."""
+        """Acknowledge large replies while idle, so that the cluster can discard them."""
         session = self._session
         if session is None or self._open or self._has_ended(session):
             return
@@ -305,7 +314,7 @@ class SessionClient:
 
     @property
     def is_settled(self) -> bool:
-        """Whether no message of this client can take effect any more."""
+        """Whether every message from this client has either taken effect or never will."""
         return not self._open and not self._has_unknown_outcomes()
 
     def _has_unknown_outcomes(self) -> bool:
@@ -315,20 +324,21 @@ class SessionClient:
         )
 
     async def settle(self, seconds: float) -> None:
-        """Waits until each earlier message has taken effect, or never will (spec SESSION-9).
+        """Wait until every earlier message has either taken effect or never will (spec SESSION-9).
 
-        Raises NotExecutedError after `seconds`, and the error of `end`.
+        Raises NotExecutedError after `seconds`, or the shutdown error if the client was closed.
         """
         loop = self._endpoint.loop
         deadline = loop.time() + seconds
         try:
             if self._open:
-                self._reads.append((self._last_ticket, ended := loop.create_future()))
+                ended = loop.create_future()
+                self._reads.append((self._last_ticket, ended))
                 await self._endpoint.deadlines.wait(ended, deadline)
             if self._has_unknown_outcomes():  # a later request fences off the earlier ones
                 await self.call("", b"", None, max(0.0, deadline - loop.time()))
         except (DeadlineExceededError, CommitUncertainError):
-            text = f"an earlier message of this client has no outcome after {seconds:g} s"
+            text = f"an earlier message of this client is still pending after {seconds:g} s; retry the read"
             raise self.ended or NotExecutedError(text) from None
 
     def _release_reads(self) -> None:
@@ -336,10 +346,10 @@ class SessionClient:
         while self._reads and (self._reads[0][0] < first_open or self._reads[0][1].done()):
             resolve(self._reads.popleft()[1], None)
 
-    # --------------------------------------------------------------------------------------------- serials
+    # ------------------------------------------------------------------------------------ sequence numbers
 
     def _number_waiting(self) -> None:
-        """Numbers as many waiting calls as fit into the session. Opens a session if necessary."""
+        """Send as many waiting calls as fit in the send window, opening a session if necessary."""
         if self._is_numbering:
             return
         self._is_numbering = True
@@ -353,8 +363,12 @@ class SessionClient:
             if call.done is not None and (self._session is None or not self._session.assign_sequence(call)):
                 break
             heappop(waiting)
-            if call.done is not None:
-                (self._pause if self._paused else self._attempt)(call)
+            if call.done is None:
+                continue
+            if self._paused:
+                self._pause(call)
+            else:
+                self._attempt(call)
         self._is_numbering = False
         if waiting and not self._is_opening and (self._session is None or self._session.is_replaceable):
             self._is_opening = True
@@ -380,14 +394,15 @@ class SessionClient:
             call.set_budget(now)
 
     async def _open_session(self) -> None:
-        """Tries while calls wait. A session that is opened twice ends by itself."""
+        """Open a session, retrying while calls are waiting. Extra sessions created by retries just expire."""
         try:
             while self.ended is None and any(call.done is not None for _, call in self._waiting):
                 if await self._try_to_open():
                     break
                 await self._route.leader.pause()
         except CastyError as error:
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             for _, call in sorted(waiting):
                 self._finish(call, error)
         finally:
@@ -395,8 +410,8 @@ class SessionClient:
         self._number_waiting()
 
     async def _try_to_open(self) -> bool:
-        """Raises the errors that another attempt would get, too."""
-        home = self._route.bound_cluster_id
+        """Try once to open a session. Return False on a transient error, and raise a permanent one."""
+        cluster_id = self._route.bound_cluster_id
         try:
             response = await self._route.attempt(OutgoingRequest(OPEN))
         except _REFUSALS:
@@ -405,16 +420,16 @@ class SessionClient:
             self._opening_problem = str(error)
             return False
         self._opening_problem = ""
-        self._session = _Session(response.data, home)
+        self._session = _Session(response.data, cluster_id)
         self._renew_waiting_budgets()
         return True
 
     # -------------------------------------------------------------------------------------------- attempts
 
     def _attempt(self, call: Call) -> None:
-        """Sends a request to the leader once."""
+        """Send one attempt of a call to the leader."""
         session = call.session
-        assert session is not None, "the call has its serial"
+        assert session is not None, "the call has a sequence number"
         call.is_sent = True
         if self._has_ended(session):
             self._on_outcome(call, Response(EXPIRED))
@@ -427,7 +442,7 @@ class SessionClient:
             self._on_outcome(call, error)
 
     def _on_outcome(self, call: Call, outcome: Response | CastyError) -> None:
-        """Takes the outcome of an attempt."""
+        """Finish or retry a call, depending on the outcome of its latest attempt."""
         if call.done is None:
             return
         call.is_sent = False
@@ -437,7 +452,7 @@ class SessionClient:
             self._pause(call)
         elif outcome.status == EXPIRED:
             self._expire(call)
-        elif outcome.status == OUTDATED:  # a later message has run, which waits for this one
+        elif outcome.status == OUTDATED:  # a successor has run, so this message must have run too
             text = "the message has taken effect or has failed, but the cluster no longer has its reply"
             self._finish(call, CommitUncertainError(text), outcome)
         else:
@@ -446,7 +461,7 @@ class SessionClient:
     def _on_error(self, call: Call, error: CastyError) -> None:
         if isinstance(error, _REFUSALS):
             if call.is_uncertain:
-                error = CommitUncertainError(f"the message may have taken effect; a repetition failed: {error}")
+                error = CommitUncertainError(f"the message may have taken effect; a retry failed: {error}")
             self._finish(call, error)
             self._endpoint.loop.call_soon(self._resume_first)
             return
@@ -455,14 +470,14 @@ class SessionClient:
         self._pause(call)
 
     def _expire(self, call: Call) -> None:
-        """The call waits for the next session, unless it may have taken effect in this one."""
+        """Move a call from its expired session to the next one, unless it may already have taken effect."""
         session = call.session
-        assert session is not None, "the call has its serial"
+        assert session is not None, "the call has a sequence number"
         session.has_ended = True
-        if not call.address:  # the end of the session does all that the empty request is for
+        if not call.address:  # expiry discards replies and fences off old messages, just as the no-op would
             self._finish(call, Response(OK, NIL))
         elif call.is_uncertain:
-            text = "the message may have taken effect; its session has ended, so its reply is unknown"
+            text = "the message may have taken effect; its session has expired, so its reply is unknown"
             self._finish(call, CommitUncertainError(text))
         else:
             session.end(call, None)
@@ -471,8 +486,9 @@ class SessionClient:
             self._number_waiting()
 
     def _finish(self, call: Call, outcome: Response | CastyError, response: Response | None = None) -> None:
-        """Ends a call. `response` is that of its session, if the message has run."""
-        done, call.done = call.done, None
+        """Deliver a call's final outcome. `response` is the leader's response if the message has run."""
+        done = call.done
+        call.done = None
         if done is None:
             return
         del self._open[call.ticket]
@@ -489,7 +505,7 @@ class SessionClient:
     # --------------------------------------------------------------------------------- pauses and deadlines
 
     def _pause(self, call: Call) -> None:
-        """Lets a call wait until the leader changes, or for a moment."""
+        """Schedule a retry for when the leader changes or a short delay has passed."""
         self._paused[call.ticket] = call
         if self._pause_timer.when == inf:
             self._pause_timer.set(self._endpoint.loop, self._endpoint.loop.time() + PAUSE_SECONDS)
@@ -503,28 +519,35 @@ class SessionClient:
         self._attempt(call)
 
     def _resume(self) -> None:
-        """Sends the paused requests again, in the order of their serials."""
+        """Retry all paused calls, in sequence order."""
         self._pause_timer.cancel()
         for ticket in sorted(self._paused):
-            if (call := self._paused.pop(ticket, None)) is not None:
+            call = self._paused.pop(ticket, None)
+            if call is not None:
                 self._retry(call)
 
     def _resume_first(self) -> None:
-        """Sends the request that was early because of a refused one. If it is refused, too, the others would
-        be early again."""
+        """Retry the call that was out of order because its predecessor was refused.
+
+        Only one call is retried: if it is refused too, the rest would be out of order again.
+        """
         if self._paused:
             self._retry(self._paused.pop(min(self._paused)))
 
     def _time_out_overdue(self) -> None:
-        loop, calls = self._endpoint.loop, self._open
+        loop = self._endpoint.loop
+        calls = self._open
         heap = self._deadlines
         if len(heap) > 2 * len(calls):
-            heapify(heap := [each for each in heap if each[1] in calls])
+            heap = [each for each in heap if each[1] in calls]
+            heapify(heap)
         for ticket in takewhile(self._last_seen.__lt__, reversed(calls)):
             heappush(heap, (calls[ticket].deadline, ticket))
-        self._deadlines, self._last_seen = heap, self._last_ticket
+        self._deadlines = heap
+        self._last_seen = self._last_ticket
         while heap and (heap[0][1] not in calls or heap[0][0] <= loop.time()):
-            if (call := calls.get(heappop(heap)[1])) is not None:
+            call = calls.get(heappop(heap)[1])
+            if call is not None:
                 self._time_out(call)
         if heap and heap[0][0] < self._deadline.when:  # `done` may have begun another call
             self._deadline.set(loop, heap[0][0])
@@ -547,4 +570,4 @@ def _and_set(done: OutcomeCallback, ended: asyncio.Event, outcome: Response | Ca
 
 
 def _ignore(outcome: object) -> None:
-    """Takes an outcome that has no caller."""
+    """Discard the outcome of a request that nobody is waiting for."""

@@ -1,4 +1,4 @@
-"""`RequestSender`: the requests of one process. All of one loop iteration travel together (spec SESSION-8)."""
+"""Batches the requests made in one event loop iteration into frames (spec SESSION-8)."""
 
 from __future__ import annotations
 
@@ -25,39 +25,40 @@ from casty.wire.messages import MessageCodec, Requests, Responses
 
 
 class OutgoingRequest(NamedTuple):
-    """One request, before it gets its id."""
+    """A request that has not been assigned an id yet."""
 
     kind: str
     fields: tuple[object, ...] = ()
     size: int = 0
-    """The most bytes that its address and its data take."""
+    """An upper bound on the encoded size of the address and payload, in bytes."""
     session: bytes = b""
     first_open: int = 0
 
 
 class InFlightRequests:
-    """The requests to one node that have no answer yet. `deliver` gets each frame, and its size."""
+    """Tracks the unanswered requests to one node. `deliver` is called with each frame and its size."""
 
     def __init__(self, deliver: Callable[[RequestFrame, int], None]) -> None:
         self._deliver = deliver
         self._ids: Iterator[int] = count(1)
         self._calls: dict[int, OutcomeCallback] = {}
         self._items: dict[tuple[str, bytes], list[Sequence[Any]]] = {}
-        """Those that wait for the next frames, by kind and session."""
+        """The requests buffered for the next flush, by kind and session."""
         self._first_open: dict[bytes, int] = {}
         self._size = 0
         self._was_single = True
-        """The last answer came alone. So the next request probably has no others to wait for."""
+        """Whether the last response came alone, in which case batching would probably only add latency."""
 
     def __bool__(self) -> bool:
         return bool(self._calls)
 
     def add(self, request: OutgoingRequest, done: OutcomeCallback) -> None:
-        """Sends a request in this loop iteration. `done` may be called before this returns."""
+        """Send a request now or with the next batch. `done` may be called before this returns."""
         kind, fields, size, session, first_open = request
         if self._size + size > FRAME_BYTES:
             self.flush()
-        is_first, is_alone = not self._items, self._was_single and not self._calls
+        is_first = not self._items
+        is_alone = self._was_single and not self._calls
         number = next(self._ids)
         self._calls[number] = done
         self._items.setdefault((kind, session), []).append((number, *fields))
@@ -73,69 +74,75 @@ class InFlightRequests:
             RequestFrame(kind, session, self._first_open[session], items)
             for (kind, session), items in self._items.items()
         ]
-        size, self._size = self._size, 0
+        size = self._size
+        self._size = 0
         self._items.clear()
         self._first_open.clear()
         for frame in frames:
             self._deliver(frame, size)
 
-    def take(self, answers: list[Answer]) -> None:
-        """Ends the requests that have these answers."""
+    def receive(self, answers: list[Answer]) -> None:
+        """Complete the requests that `answers` respond to."""
         self._was_single = len(answers) == 1
         for number, status, data in answers:
-            if (done := self._calls.pop(number, None)) is not None:
+            done = self._calls.pop(number, None)
+            if done is not None:
                 done(outcome_of(status, data))
 
     def abandon(self, why: str) -> None:
-        """Ends all requests as uncertain. Their ids are not used again, so a late answer finds no request."""
+        """Fail all requests with CommitUncertainError. Ids are never reused, so late responses are ignored."""
         self.flush()
-        calls, self._calls = self._calls, {}
+        calls = self._calls
+        self._calls = {}
         for done in calls.values():
             done(CommitUncertainError(why))
 
 
 class RequestSender(MeshObserver):
-    """The requests to other processes."""
+    """Sends requests to other nodes and matches the responses to them."""
 
     def __init__(self, wire: MessageCodec) -> None:
         self._wire = wire
         self._open: dict[Connection, InFlightRequests] = {}
 
     def send(self, connection: Connection, request: OutgoingRequest, done: OutcomeCallback) -> None:
-        """Sends a request once. Raises NotExecutedError and MessageTooLargeError if it does not."""
+        """Send a request once. Raises NotExecutedError or MessageTooLargeError if it cannot be sent."""
         if connection.out.is_paused:
             raise NotExecutedError(f"node {connection.node_id} reads too slowly")
         if request.size > FRAME_BYTES:
             check_frame(request.size, connection)
-        if (calls := self._open.get(connection)) is None:
+        calls = self._open.get(connection)
+        if calls is None:
             calls = self._open[connection] = InFlightRequests(partial(self._deliver, connection))
         calls.add(request, done)
 
     def _deliver(self, connection: Connection, frame: RequestFrame, size: int) -> None:
         connection.send(self._wire.encode(Requests(frame.encode())), flush=True)
 
-    def take(self, connection: Connection, message: Responses) -> None:
-        """Raises ProtocolError if the frame has another form."""
+    def receive(self, connection: Connection, message: Responses) -> None:
+        """Handle a frame of responses. Raises ProtocolError if it is malformed."""
         answers = decode_answers(message.responses)
-        if (calls := self._open.get(connection)) is not None:
-            calls.take(answers)
+        calls = self._open.get(connection)
+        if calls is not None:
+            calls.receive(answers)
 
     def waits_on(self, connection: Connection) -> bool:
-        """Whether a request on this connection has no answer yet."""
+        """Return whether any request is in flight on `connection`."""
         return bool(self._open.get(connection))
 
     def abandon(self, is_lost: Callable[[Connection], bool], why: str) -> None:
-        """Ends the requests on some connections as uncertain."""
+        """Fail the requests on every connection that matches `is_lost` with CommitUncertainError."""
         for connection, calls in list(self._open.items()):
             if is_lost(connection):
                 calls.abandon(f"node {connection.node_id} {why}")
 
     def connection_ended(self, connection: Connection) -> None:
-        if (calls := self._open.pop(connection, None)) is not None:
+        calls = self._open.pop(connection, None)
+        if calls is not None:
             calls.abandon(f"node {connection.node_id} is no longer connected")
 
 
 def check_frame(size: int, connection: Connection) -> None:
-    """Raises MessageTooLargeError if the peer has told a limit for frames that `size` bytes exceed."""
+    """Raise MessageTooLargeError if `size` bytes exceed the frame limit that the peer advertised."""
     if connection.hello is not None and connection.hello.frame_max is not None:
         check_size(size, connection.hello.frame_max)

@@ -1,4 +1,4 @@
-"""`TrustedTypes`: the classes that a node or a light client has named in `ref`."""
+"""Allows a node or client to decode the types of the actor classes that it passes to `ref`."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from casty.values.registry import TypeRegistry
 
 
 class TrustedTypes:
-    """Remembers the classes, because a program may call `ref` for each message."""
+    """Registers each actor class only once, because an application may call `ref` for every message."""
 
     def __init__(self, types: TypeRegistry) -> None:
         self._types = types
         self.known: set[Any] = {None}
 
     def add(self, actor: Any) -> None:
-        """Accepts the messages of a class of actors in replies, and trusts its package (spec VALUE-2)."""
+        """Allow an actor class's message types in replies, and trust its package (spec VALUE-2)."""
         if actor not in self.known:
             self.known.add(actor)
             self._types.admit(message_hint(actor), for_replies=True)
-            if (kind := get_origin(actor) or actor) is not ReplicatedActor:
+            kind = get_origin(actor) or actor
+            if kind is not ReplicatedActor:
                 self._types.trust(kind)

@@ -1,5 +1,4 @@
-"""`ClientWrites`: on the leader, it runs the requests of clients that write, one after the other (spec
-SESSION-2)."""
+"""Executes clients' write requests on the leader, one at a time (spec SESSION-2)."""
 
 from __future__ import annotations
 
@@ -49,11 +48,11 @@ from casty.replicated.store.state_machine import Writes
 logger = logger_of(__name__)
 
 OUTBOX_MAX = 10_000
-"""If so many messages wait for one receiver, a client's message that would add one fails (ACTOR-57)."""
+"""The maximum outbox backlog per receiver. A client message that would exceed it fails (ACTOR-57)."""
 
 
 class ClientWrites:
-    """Decides for each request whether it is new, a copy, early or expired, and runs a new one."""
+    """Classifies each request as new, duplicate, out of order or expired, and executes the new ones."""
 
     def __init__(
         self,
@@ -75,16 +74,15 @@ class ClientWrites:
         self._versions = versions
 
     def on_arrival(self, frame: QueuedFrame) -> None:
-        """Takes the acknowledgement of a frame at once. So messages that were given up in the queue do not
-        run."""
+        """Apply a frame's acknowledgment on arrival, so queued messages that were abandoned do not run."""
         requests = frame.requests
         if self._pipeline.is_ready and (session := self._session_of(frame)) is not None:
             self._pipeline.sessions.acknowledge(session, requests.first_open)
-            if session.party != frame.caller.share.identity:
+            if session.identity != frame.caller.share.identity:
                 session.count_for(frame.caller.share.identity)
 
     def run(self, frame: QueuedFrame, request: MessageRequest | SessionRequest) -> bool:
-        """See `callers.Run`."""
+        """Run a message, or open or close a session. Return False if the request needs another step."""
         try:
             if isinstance(request, MessageRequest):
                 return self._run_message(frame, request)
@@ -95,9 +93,10 @@ class ClientWrites:
         return True
 
     def renew(self, frame: QueuedFrame, request: RenewRequest) -> bool:
-        """Renews a lease (spec LEASE-4). See `callers.Run`."""
+        """Renew a lease (spec LEASE-4). Always returns True, because this takes a single step."""
         number, address, token = request
-        pipeline, caller = self._pipeline, frame.caller
+        pipeline = self._pipeline
+        caller = frame.caller
         if not address.startswith(PREFIX) or not store_keys.is_address(address):
             frame.refuse_name(number, SerializationError(f"{shown(address)} is not the address of a lease"))
             return True
@@ -110,7 +109,8 @@ class ClientWrites:
         return True
 
     def _refuse(self, caller: Caller, number: int, error: CastyError) -> None:
-        self._node.refused["disk_full"] += isinstance(error, DiskFullError)
+        if isinstance(error, DiskFullError):
+            self._node.refused["disk_full"] += 1
         if isinstance(error, SerializationError):
             caller.share.refuse("name", str(error))
         caller.respond_soon(refusal(number, error))
@@ -125,20 +125,21 @@ class ClientWrites:
         sessions = self._pipeline.sessions
         if sessions.is_full:
             self._node.refused["sessions"] += 1
-            text = "all sessions are in use, so the client that has the most loses its least recently used"
+            text = "all sessions are in use; evicting the least recently used one of the client with the most"
             self._log.warning(text, key=("sessions",))
         return sessions.open(caller.owner.name, caller.share.identity).id
 
     def _close(self, frame: QueuedFrame) -> bytes:
         self._pipeline.commit(Writes(), Priority.EXEMPT, reply_bytes=RECORD_BYTES)
-        if (session := self._session_of(frame)) is not None:
+        session = self._session_of(frame)
+        if session is not None:
             self._pipeline.sessions.close(session)
         return b""
 
     # ---------------------------------------------------------------------------------------------- messages
 
     def _run_message(self, frame: QueuedFrame, request: MessageRequest) -> bool:
-        """Raises the error of a refusal that uses no serial."""
+        """Run a message at most once. Raises CastyError to refuse it without using its sequence number."""
         number, sequence, after, address, message, context, key, _ = request
         pipeline = self._pipeline
         caller = frame.caller
@@ -153,7 +154,7 @@ class ClientWrites:
         if frame.requests.first_open > session.first_open:
             pipeline.sessions.acknowledge(session, frame.requests.first_open)
         if address and not store_keys.is_address(address):
-            raise SerializationError(f"the message is for {shown(address)}; expected the name of an actor")
+            raise SerializationError(f"invalid message address {shown(address)}; expected the name of an actor")
         if key is not None and not 1 <= len(key.encode()) <= KEY_BYTES_MAX:
             raise SerializationError(
                 f"the idempotency key is {shown(key)}; expected 1 to {KEY_BYTES_MAX} bytes"
@@ -184,7 +185,7 @@ class ClientWrites:
         return key is None or not is_recorded(self._pipeline.pending, address, key)
 
     def _shed(self) -> Response:
-        """Fail a late message. Unlike a refusal, a failure uses the serial, so no duplicate can run later."""
+        """Fail a late message. This consumes its sequence number, so no duplicate can run later."""
         response = self._fail(SHED)
         self._node.refused["shed"] += 1
         self._log.warning(
@@ -195,9 +196,9 @@ class ClientWrites:
     def _transact(
         self, caller: Caller, address: str, message: bytes, context: bytes | None, key: str | None
     ) -> Response:
-        """Runs a message, and makes room for its response. Raises NotExecutedError if it is refused."""
+        """Run a message's transaction and reserve space for its response. Raises NotExecutedError."""
         pipeline = self._pipeline
-        if not address:  # the empty request only uses its serial
+        if not address:  # a no-op request only consumes its sequence number
             pipeline.commit(Writes(), Priority.EXEMPT, reply_bytes=len(NIL))
             return Response(OK, NIL)
         try:
@@ -216,7 +217,7 @@ class ClientWrites:
                 )
         except UnreadableError as error:
             if self._versions.transfer_leadership_for(address, message, error):
-                raise NotExecutedError(f"the leader hands over to another version: {error}") from None
+                raise NotExecutedError(f"leadership is moving to a compatible version: {error}") from None
             return self._fail(failure(error.kind, str(error)))
         status, data, writes, sent, _, _ = result
         if status == FAILED:
@@ -242,12 +243,12 @@ class ClientWrites:
         return Response(status, data)
 
     def _fail(self, response: Response) -> Response:
-        """Makes room for a failure. It is a write, too, so this raises the refusal of full disks."""
+        """Reserve space to store a failed response. Raises DiskFullError if even that does not fit."""
         self._pipeline.commit(Writes(), Priority.FAILURE, reply_bytes=len(response.data))
         return response
 
     def _outbox_failure(self, sent: Sequence[Channel]) -> Response | None:
-        """The result of a job is never refused."""
+        """Return a failure if a receiver's outbox backlog is full. Job results are exempt from the limit."""
         for receiver in {channel.receiver: None for channel in sent if not is_reserved(channel.sender)}:
             size = self._pipeline.pending.data.count(store_keys.prefix_of(OUTBOX, receiver))
             if size >= OUTBOX_MAX:

@@ -1,10 +1,12 @@
-"""`Delivery`: what timers and the outbox have in common. Their messages have no asker (spec REPLICA-14).
+"""Delivery and retry logic shared by timers and the outbox (spec REPLICA-14).
 
-Such a message never disappears. It takes effect, or it becomes a dead letter, or it waits and is tried again.
-One that this version cannot read is tried again only if its actor or the code of a member has changed.
+No caller waits for these messages, so they must never be dropped: each one takes effect, becomes a dead
+letter, or stays queued for a retry. A message that this version cannot decode is retried only after its actor
+or some member's application version has changed.
 
-What must never happen: a thousand timers that loop hold up all others for a thousand time limits. So after one
-has met the limit, those of its class and type run only among the further attempts, until one has ended in time.
+A thousand timers stuck in an infinite loop must not stall the leader for a thousand timeouts. After one times
+out, messages of the same type for the same actor type run only as background retries, until one finishes in
+time.
 """
 
 from __future__ import annotations
@@ -34,27 +36,27 @@ from casty.replicated.store.state_machine import Writes
 from casty.wire.member_schema import type_name_of
 
 RETRIES: Final = 256
-"""So many attempts a second may fail again. They then take about 2 % of the leader's time."""
+"""The maximum number of failed retries per second, which costs the leader about 2% of its time."""
 
 MAX_TIMEOUTS: Final = 3
-"""A message may meet the time limit so often, because the machine may have paused."""
+"""Dead-letter a message after this many timeouts. One proves little, because the machine may have stalled."""
 
-_MIGRATING: Final = "it must convert the state of another version"
+_MIGRATING: Final = "the actor's state must first be migrated from another version"
 
 
 class BlockedUntilChanged(NamedTuple):
-    """A problem that lasts until the code changes, or one of `keys` in the store."""
+    """A delivery failure that is not worth retrying until the application or one of `keys` changes."""
 
     text: str
     keys: tuple[bytes, ...]
 
 
 type Problem = str | BlockedUntilChanged
-"""Why a message must wait."""
+"""The reason why a message cannot be delivered yet."""
 
 
 class Delivery(PipelineObserver, ABC):
-    """The messages of one kind, on the leader."""
+    """The base class of `Timers` and `Outbox`. It runs, retries and dead-letters stored messages."""
 
     def __init__(
         self,
@@ -67,13 +69,13 @@ class Delivery(PipelineObserver, ABC):
         versions: MixedVersions,
     ) -> None:
         self.problems: dict[bytes, str] = {}
-        """Why a timer or a channel waits, by its key or prefix."""
+        """Why each blocked timer or channel cannot be delivered, by its store key or prefix."""
         self._to_retry: OrderedDict[bytes, None] = OrderedDict()
-        """The keys of `problems` that may be gone. The one that was tried longest ago is first."""
+        """The keys of `problems` that are worth retrying, least recently tried first."""
         self._watched: dict[bytes, dict[bytes, None]] = {}
-        """The others, by the keys of their `BlockedUntilChanged`."""
+        """Maps a store key to the keys of `problems` that are blocked until it changes."""
         self._code: object = None
-        """`MixedVersions.common_code` when these were tried."""
+        """The application checksum at the time when the messages in `_watched` were last tried."""
         self._node = node
         self._pipeline = pipeline
         self._scheduler = scheduler
@@ -85,14 +87,14 @@ class Delivery(PipelineObserver, ABC):
         self._is_retrying = False
         self._slow: set[tuple[str, str | None]] = set()
         self._timeouts: Counter[bytes] = Counter()
-        """By the ids of the messages. They outlast a change of the leader, which such a message may cause."""
+        """Timeouts per message id. The counts survive leader changes, which a slow message can cause."""
         pipeline.subscribe(self)
         pipeline.store.subscribe(self._store_changed)
         node.on_tick(self._tick)
 
     @abstractmethod
     def _retry(self, waiting: bytes) -> None:
-        """Tries again what had this key in `problems`."""
+        """Retry the blocked timer or channel with the key `waiting`."""
 
     def pending_state_begins(self) -> None:
         self.problems.clear()
@@ -100,7 +102,7 @@ class Delivery(PipelineObserver, ABC):
         self._watched.clear()
 
     def _wait(self, waiting: bytes, problem: Problem) -> None:
-        """Adds an item to `problems`."""
+        """Mark a timer or channel as blocked, and arrange for its retry."""
         if isinstance(problem, BlockedUntilChanged):
             self.problems[waiting] = problem.text
             for key in problem.keys:
@@ -114,7 +116,8 @@ class Delivery(PipelineObserver, ABC):
         return BlockedUntilChanged(problem, (next(iter(consume.keys)), *map(actor_key, addresses)))
 
     def _check_version(self) -> None:
-        if (code := self._versions.common_code()) != self._code:
+        code = self._versions.common_code()
+        if code != self._code:
             self._code = code
             self._release(list(self._watched))
 
@@ -140,13 +143,13 @@ class Delivery(PipelineObserver, ABC):
             self._scheduler.add(Kind.BACKGROUND, self._retry_next)
 
     def _retry_after_commit(self, error: CastyError | None) -> None:
-        """One `kill -9` makes messages wait for their commit. So they must not wait for a tick, too."""
+        """Retry without waiting for the next tick. After a crash, messages may run only once committed."""
         if error is None:
             self._retries_left += 1
             self._scheduler.add(Kind.BACKGROUND, self._retry_next)
 
     def _retry_next(self) -> bool:
-        """An attempt that succeeds does not count. So all go on at full speed when the cause is gone."""
+        """Retry one blocked message. Only failures are rate-limited, so a backlog drains at full speed."""
         if not self._to_retry or self._retries_left <= 0:
             return False
         waiting, _ = self._to_retry.popitem(last=False)
@@ -157,7 +160,8 @@ class Delivery(PipelineObserver, ABC):
             self._retry(waiting)
         finally:
             self._is_retrying = False
-        self._retries_left -= waiting in self.problems
+        if waiting in self.problems:
+            self._retries_left -= 1
         return True
 
     def _run(
@@ -168,14 +172,16 @@ class Delivery(PipelineObserver, ABC):
         dead_key: bytes,
         before: Writes | None,
     ) -> Problem | None:
-        """Runs a message. Returns why it must wait, or None. After a hand-over there is no pending state.
+        """Run a stored message. Return why it is blocked, or None if it was consumed.
 
-        `consume` has the writes that remove the message, its own key first. `receive` may look at `before`.
+        `consume` holds the writes that remove the message, starting with its own key. `before` holds writes
+        that must be visible to `receive`. This may transfer leadership, which discards the pending state.
         """
         pipeline = self._pipeline
         if self._slow and not self._is_retrying and _kind_of(address, stored) in self._slow:
-            return "another message of its type has met the time limit"
-        if (crashes := self._crashes).are_known:
+            return "postponed because another message of its type exceeded transaction_timeout"
+        crashes = self._crashes
+        if crashes.are_known:
             number = id_of(actor_type_of(address), address, stored.causation_id)
             is_committed = pipeline.is_committed(next(iter(consume.keys)))
             if delay := crashes.delay(number, is_committed=is_committed):
@@ -193,7 +199,7 @@ class Delivery(PipelineObserver, ABC):
             )
         except UnreadableError as unreadable:
             self._versions.report(address, stored.message, unreadable, is_repeated=self._is_retrying)
-            if self._versions.common_code() is None:  # a hand-over may become possible at any time
+            if self._versions.common_code() is None:  # a leadership transfer may become possible at any time
                 return str(unreadable)
             return self._block_until_changed(str(unreadable), consume, address, unreadable.address)
         error = "" if status == OK else error_text(Response(status, data))
@@ -209,7 +215,8 @@ class Delivery(PipelineObserver, ABC):
         if self._timeouts:
             del self._timeouts[stored.causation_id]
         if status == FAILED and error.startswith(f"{POISON_MESSAGE}:") and isinstance(stored, TimerRecord):
-            stored.after(pipeline.pending.now).delete_in(consume)  # one that repeats would end more processes
+            # Cancel a repeating timer, or its next occurrence would crash the process again.
+            stored.after(pipeline.pending.now).delete_in(consume)
         if status != OK:
             return self._move_to_dead_letters(stored, consume, dead_key, error)
         # The order matters: if the actor has stopped, it deletes the next occurrence of a repeating timer.
@@ -231,13 +238,13 @@ class Delivery(PipelineObserver, ABC):
     def _move_to_dead_letters(
         self, stored: TimerRecord | OutboxMessage, consume: Writes, dead_key: bytes, error: str
     ) -> str | None:
-        """Replaces a message by its dead letter. Returns why it must wait, or None."""
+        """Replace a message with a dead letter. Return None on success, or why it could not be written."""
         size = self._pipeline.pending.complete(consume) + len(dead_key)
         consume.keys[dead_key] = self._encode_dead_letter(stored, size, error.encode(errors="replace"))
         try:
             problem = self._try_commit(consume, Priority.FAILURE)
         except WriteTooLargeError:  # the writes also hold the actor of a timer, and its next message
-            return f"it has failed, and its dead letter does not fit an entry: {shown(error)}"
+            return f"the message failed, and its dead letter is too large for a log entry: {shown(error)}"
         if problem is None:
             receiver, sender = Channel.of(dead_key)  # a failed job counts for its actor, not for its queue
             address = sender if is_reserved(receiver) else receiver
@@ -258,7 +265,7 @@ class Delivery(PipelineObserver, ABC):
         return None
 
     def _encode_dead_letter(self, stored: TimerRecord | OutboxMessage, other_bytes: int, error: bytes) -> bytes:
-        """Its text is cut if the message almost fills an entry."""
+        """Encode a dead letter, truncating the error text so that it fits in a log entry."""
         letter = DeadLetterRecord(
             self._pipeline.pending.now, stored.message, stored.context, stored.causation_id, ""
         )

@@ -1,4 +1,4 @@
-"""`Expiry`: on the leader, it deletes idempotency keys and the deletions in feeds when their time is over."""
+"""Deletes expired idempotency keys and change feed tombstones, on the leader."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from casty.replicated.store.state_machine import TIME_BYTES, Writes
 
 
 class Expiry:
-    """Keys that are not due cost nothing, because it looks only at the first."""
+    """Deletes keys as they expire. The index is sorted by time, so only its first entry is ever checked."""
 
     def __init__(self, node: Node, pipeline: Pipeline, scheduler: Scheduler) -> None:
         self._pipeline = pipeline
@@ -27,15 +27,17 @@ class Expiry:
             self._scheduler.add(Kind.BACKGROUND, self._delete_next)
 
     def _delete_next(self) -> bool:
-        pipeline, pending = self._pipeline, self._pipeline.pending
+        pipeline = self._pipeline
+        pending = self._pipeline.pending
         due = pending.data.first(EXPIRY)
         if due is None or store_keys.time_of(due[len(EXPIRY) :]) > pending.now:
             return False
-        key, writes = due[len(EXPIRY) + TIME_BYTES :], Writes()
+        key = due[len(EXPIRY) + TIME_BYTES :]
+        writes = Writes()
         writes.keys[due] = writes.keys[key] = None
         stored = pending.data.get(key) if key.startswith(IDEMPOTENCY) else None
         if stored is not None and IdempotencyRecord.decode(stored).expires > pending.now:
-            del writes.keys[key]  # `retire` has deleted the first one, and this key came later
+            del writes.keys[key]  # `retire` deleted the original record, and the key has been reused since
         if key.startswith(CHANGES):
             change_index.on_tombstone_expired(pending.data, key, writes)
         try:

@@ -1,7 +1,7 @@
-"""`MemoryQuota` keeps the store within the memory of every member (spec REQUEST-10).
+"""Keeps the store small enough to fit in every member's memory (spec REQUEST-10).
 
-Each member tells its limit to the others. The lowest one counts, and not that of a majority as with disks: a
-member with a full disk can wait, but one without memory is killed. `Pipeline.commit` applies the limit.
+Each member advertises its `max_store_size`, and `Pipeline.commit` enforces the lowest. Disk quotas need only
+a majority, because a member with a full disk can wait, but one that runs out of memory is killed.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from casty.wire.messages import Peers
 logger = logger_of(__name__)
 
 WARNING_SHARE: Final = 0.8
-"""Memory is low if the store takes this share of the limit."""
+"""Warn when the store reaches this fraction of its limit."""
 
 REMEDY: Final = "delete data, or raise max_store_size"
 
 
 class MemoryQuota(MeshObserver):
-    """The limits of all members. That of a member stays in force while it is away, because it may return."""
+    """Tracks every member's memory limit. An offline member's limit still applies, because it may return."""
 
     def __init__(self, node: Node, host: RaftHost, store: Store) -> None:
         self.least = self._own = node.options.max_store_size
@@ -58,18 +58,24 @@ class MemoryQuota(MeshObserver):
         self._keep_members()
         status = self.status()
         if status["is_low"]:
-            level, state = (logging.ERROR, "full") if status["is_full"] else (logging.WARNING, "nearly full")
+            if status["is_full"]:
+                level = logging.ERROR
+                state = "full"
+            else:
+                level = logging.WARNING
+                state = "nearly full"
             sizes = f"it takes {in_units(status['size'])} of memory, and its limit is {in_units(self._own)}"
             text = f"the store of {self._node.known_as} is {state}: {sizes}; {REMEDY}"
             self._log.log(level, text, key=("store", state))
 
     def status(self) -> dict[str, Any]:
-        """The key "memory" of a node's status."""
-        size, limit = self._store.data.size, self._own
+        """Return the "memory" section of the node's status."""
+        size = self._store.data.size
+        limit = self._own
         return {"size": size, "limit": limit, "is_low": size >= WARNING_SHARE * limit, "is_full": size >= limit}
 
     def refusal(self, size: int, share: float = 1.0) -> StoreFullError | None:
-        """Why a store of `size` bytes must not grow beyond that share of the limits; None if it may grow."""
+        """Return an error if `size` bytes reach the fraction `share` of the lowest limit, or else None."""
         if size < share * self.least:
             return None
         limits = {server.node_id: limit for server, limit in self._reported.items()}
@@ -79,5 +85,5 @@ class MemoryQuota(MeshObserver):
 
     @property
     def refusing(self) -> StoreFullError | None:
-        """Why a leader must refuse all that adds data; None if it need not."""
+        """The error for writes that would grow the store, or None while it is below the limit."""
         return self.refusal(self._store.data.size)

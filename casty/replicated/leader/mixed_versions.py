@@ -1,5 +1,8 @@
-"""Which member can run a message while the members have different code, and the hand-over to it
-(spec REPLICA-10). It also deletes the actors that a new version has retired."""
+"""Handles messages during a rolling upgrade, when members run different versions (spec REPLICA-10).
+
+If the leader cannot run a message, it looks for a member that can and transfers leadership to it. This module
+also deletes the actor types that a new version has retired.
+"""
 
 from __future__ import annotations
 
@@ -42,22 +45,22 @@ from casty.wire.member_schema import AnyFields, Fields, Schema, Shape, first_unr
 logger = logger_of(__name__)
 
 START_TICKS = 2
-"""So long after its start, a program may be about to give its node the first class."""
+"""The grace period after startup, in ticks, during which the application may not have declared actors yet."""
 
 
 class MixedVersions:
-    """Compares a message with what the other members have told of their classes."""
+    """Uses the schemas that members advertise to decide which of them can run a message."""
 
     def __init__(self, node: Node, host: RaftHost, pipeline: Pipeline, registry: ActorRegistry) -> None:
         self.retired: set[str] = set()
-        """The names whose actors this version deletes."""
+        """The actor types that this version has retired."""
         self.compatibility = host.compatibility
         self._node = node
         self._host = host
         self._pipeline = pipeline
         self._registry = registry
         self._runs = Counter[tuple[str, str | None]]()
-        """The messages since the last tick, by the name of their actor and their type."""
+        """The number of messages run since the last tick, by actor type and message type."""
         self._log = LimitedLogger(logger, node.log_limiter)
         node.on_tick(self._delete_retired)
         node.on_tick(self._runs.clear)
@@ -71,12 +74,12 @@ class MixedVersions:
     def able(
         self, data: SortedMap, address: str, message: bytes, error: UnreadableError
     ) -> Callable[[ServerId], bool]:
-        """A test whether another member can run what this one cannot."""
+        """Return a predicate for whether another member can run a message that failed here with `error`."""
         codes = self._codes_for(data, address, message, error)
         return lambda server: self.compatibility.checksum_of(server) in codes
 
     def _codes_for(self, data: SortedMap, address: str, message: bytes, error: UnreadableError) -> set[int]:
-        """The checksums of the other members' code that can run it."""
+        """Return the schema checksums of the other application versions that can run `message`."""
         needs: dict[str, tuple[bytes | None, bytes | None]] = {error.address: (None, error.row)}
         needs[address] = message, error.row if error.address == address else None
         return {
@@ -86,10 +89,10 @@ class MixedVersions:
         }
 
     def count_run(self, address: str, message: bytes) -> None:
-        """Counts a message that has just run here against the code that could not run it.
+        """Record which other versions could not have run a message, as input to the choice of leader.
 
-        That takes as long as the message. So only the 1st, 2nd, 4th, ... of a kind and a tick is compared, and
-        stands for those since the last one.
+        The comparison costs as much as the message itself, so it is sampled. Only the 1st, 2nd, 4th, ...
+        message of each type in a tick is compared, weighted by the number since the previous sample.
         """
         kind = actor_type_of(address), type_name_of(message)
         runs = self._runs[kind] = self._runs[kind] + 1
@@ -101,10 +104,12 @@ class MixedVersions:
     def transfer_leadership_for(
         self, address: str, message: bytes, error: UnreadableError, *, is_repeated: bool = False
     ) -> bool:
-        """Lets a voter lead that can run the message, if the policy finds one. There is no pending state
-        afterwards. A message counts for the policy only once, so a later attempt `is_repeated`.
+        """Try to transfer leadership to a voter that can run `message`. Return whether a transfer started.
 
-        Raises NotExecutedError while this program may be about to declare its first class.
+        A transfer discards the pending state. Pass `is_repeated` for a retry, so that the leadership policy
+        counts each message only once.
+
+        Raises NotExecutedError if the node has just started and may not have declared its actors yet.
         """
         policy = self._host.policy
         codes = self._codes_for(self._pipeline.pending.data, address, message, error)
@@ -113,28 +118,30 @@ class MixedVersions:
             for code in codes:
                 policy.count(code, 1)
         if successor is not None:
-            self._pipeline.hand_over(successor, f"its version can run this: {error}")
+            self._pipeline.transfer_leadership(successor, f"its version can run this: {error}")
         elif self._host.health.ticks < START_TICKS and not self._host.applier.is_active:
             raise NotExecutedError(f"the leader, {self._node.known_as}, has just started: {error}")
         return successor is not None
 
     def report(self, address: str, message: bytes, error: UnreadableError, *, is_repeated: bool) -> None:
-        """Hands over for a stored message that cannot run here, or else logs it."""
+        """Handle a stored message that this version cannot run: transfer leadership, or log an error."""
         try:
             if self.transfer_leadership_for(address, message, error, is_repeated=is_repeated):
                 return
         except NotExecutedError:
             return
-        text = f"messages or timers for {address} wait, see `casty actors outbox`: {error}"
+        text = f"messages or timers for {address} are blocked, see `casty actors outbox`: {error}"
         self._log.error(text, key=("unreadable", actor_type_of(address), error.kind), actor=address)
 
     def common_code(self) -> int | None:
-        """A checksum of this member's classes and types; None while another member tells other ones."""
+        """Return the schema checksum that all members share, or None while their versions differ."""
         compatibility = self.compatibility
-        return None if compatibility.may_differ and compatibility.other_versions() else compatibility.checksum()
+        if compatibility.may_differ and compatibility.other_versions():
+            return None
+        return compatibility.checksum()
 
     def retire(self, name: str) -> None:
-        """Deletes the actors with this name, when no member may have their class."""
+        """Mark an actor type for deletion as soon as no member declares it."""
         self.retired.add(name)
 
     def _delete_retired(self) -> None:
@@ -162,9 +169,9 @@ def _delete_actors(name: str, pending: PendingState) -> None:
 
 
 def can_run(schema: Schema, data: SortedMap, address: str, message: bytes | None, row: bytes | None) -> bool:
-    """Whether a member can run this message for the actor as it is stored, and read this row.
+    """Return whether a member with `schema` could decode the stored actor, `message` and the table `row`.
 
-    It says yes where the schema leaves that open: a missing field may have a default.
+    The answer is optimistic where the schema is inconclusive: a missing field may have a default.
     """
     record = data.get(store_keys.actor_key(address))
     attributes = None if record is None else store_keys.attributes_of(record)

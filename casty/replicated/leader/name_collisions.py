@@ -1,6 +1,7 @@
-"""The store's list of namesakes: classes with one name that a version has had side by side (spec VALUE-11).
+"""Records classes that share a name but coexist in different modules (spec VALUE-11).
 
-`NameCollisions` writes it on the leader, and `NameCollisionCache` reads it for a client.
+Such classes must never be mistaken for one class that was relocated. The leader writes them to the store,
+and clients read them through `NameCollisionCache`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
 
 
 class NameCollisions(PipelineObserver):
-    """A leader lists its namesakes before its first transaction, and later imports at the next tick."""
+    """Stores the leader's name collisions before its first transaction, and checks for new ones every tick."""
 
     def __init__(
         self, node: Node, pipeline: Pipeline, compatibility: MemberSchemas, moves: Relocations
@@ -42,13 +43,15 @@ class NameCollisions(PipelineObserver):
         self.store()
 
     def store(self) -> None:
-        """Appends the groups that the store lacks, if this node leads."""
+        """Write any name collisions that are not stored yet, if this node is the leader."""
         pipeline = self._pipeline
         if not pipeline.is_ready or not self._compatibility.here.classes:
             return
-        if (own := self._moves.local_collisions()) == self._listed:
+        own = self._moves.local_collisions()
+        if own == self._listed:
             return
-        self._listed, has_news = own, False
+        self._listed = own
+        has_news = False
         for qualname, group in own.items():
             groups = stored_groups(pipeline.pending.data, qualname)
             if not any(set(group) <= set(each) for each in groups):
@@ -60,8 +63,12 @@ class NameCollisions(PipelineObserver):
             pipeline.change(lambda pending: None).add_done_callback(lambda it: it.cancelled() or it.exception())
 
     def answer(self, data: SortedMap, name: str) -> dict[str, Any]:
-        """For the op `namesakes`. A member that has not led yet may answer queries, so its types count, too."""
-        qualname, here = qualname_in(name), self._compatibility.here.types or {}
+        """Return the known collisions for a type name, as the reply to the `namesakes` operation.
+
+        Followers' types are included: they answer queries, but may never have led and stored their collisions.
+        """
+        qualname = qualname_in(name)
+        here = self._compatibility.here.types or {}
         reported = [schema.types or {} for schema in self._compatibility.members.values() if schema is not None]
         versions = [
             self._moves.local_collisions(),

@@ -1,8 +1,7 @@
-"""`Outbox`: on the leader, it runs the messages that replicated actors have sent to each other (spec
-REPLICA-14).
+"""Delivers the messages that replicated actors send to each other, on the leader (spec REPLICA-14).
 
-The channels take turns. A message that cannot run holds up only its own channel. The outcomes of jobs have no
-order, so one of them holds up nothing.
+A channel is the ordered queue from one sender to one receiver. Channels are served round-robin, and a message
+that cannot run blocks only its own channel. Job outcomes are unordered, so they never block other messages.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from casty.replicated.store.state_machine import REVISION_BYTES, Writes
 
 
 class Outbox(Delivery):
-    """The channels that have messages."""
+    """Delivers outbox messages, taking one from each non-empty channel in turn."""
 
     def __init__(
         self,
@@ -42,9 +41,9 @@ class Outbox(Delivery):
         self._ready: OrderedDict[Channel, None] = OrderedDict()
         """The channels that may have a message."""
         self._unseen = OUTBOX
-        """The channels from this key on may be those of earlier leaders."""
+        """The position of the scan for channels left behind by earlier leaders."""
         self._starts: dict[Channel, bytes] = {}
-        """The outcomes with lower keys wait. They are in `problems` with their own keys."""
+        """Where each channel of job outcomes resumes. Earlier keys are blocked and listed in `problems`."""
 
     def pending_state_begins(self) -> None:
         super().pending_state_begins()
@@ -54,7 +53,8 @@ class Outbox(Delivery):
         self._scheduler.add(Kind.BACKGROUND, self._find_next)
 
     def _find_next(self) -> bool:
-        if (key := self._pipeline.pending.data.first(OUTBOX, self._unseen)) is None:
+        key = self._pipeline.pending.data.first(OUTBOX, self._unseen)
+        if key is None:
             return False
         self._unseen = end_of(key[:-REVISION_BYTES])
         channel = Channel.of(key)
@@ -65,7 +65,8 @@ class Outbox(Delivery):
         return True
 
     def message_sent(self, channel: Channel) -> None:
-        if (pauses := self._pipeline.pending.pauses) and pauses.holds(channel.receiver):
+        pauses = self._pipeline.pending.pauses
+        if pauses and pauses.holds(channel.receiver):
             return
         if not self.problems or channel.prefix() not in self.problems:
             self._ready[channel] = None
@@ -85,16 +86,21 @@ class Outbox(Delivery):
         channel = Channel.of(waiting)
         if waiting == channel.prefix():
             self._run_first(channel)
-        elif (value := self._pipeline.pending.data.get(waiting)) and (
-            problem := self._deliver(channel, waiting, OutboxMessage.decode(value))
-        ):
-            self._wait(waiting, problem)
+            return
+        value = self._pipeline.pending.data.get(waiting)
+        if value:
+            problem = self._deliver(channel, waiting, OutboxMessage.decode(value))
+            if problem:
+                self._wait(waiting, problem)
 
     def _run_first(self, channel: Channel) -> None:
-        data, prefix = self._pipeline.pending.data, channel.prefix()
-        if (key := data.first(prefix, self._starts.get(channel, b""))) is None:
+        data = self._pipeline.pending.data
+        prefix = channel.prefix()
+        key = data.first(prefix, self._starts.get(channel, b""))
+        if key is None:
             return
-        if (problem := self._deliver(channel, key, OutboxMessage.decode(data.get(key) or b""))) is not None:
+        problem = self._deliver(channel, key, OutboxMessage.decode(data.get(key) or b""))
+        if problem is not None:
             if not channel.sender.startswith(QUEUES):
                 self._wait(prefix, problem)
                 return
@@ -105,12 +111,14 @@ class Outbox(Delivery):
             self._scheduler.add(Kind.OUTBOX, self._run_next)
 
     def _deliver(self, channel: Channel, key: bytes, sent: OutboxMessage) -> Problem | None:
-        """Returns why the message must wait, or None."""
-        consume, dead_key = Writes(), DEAD + key[len(OUTBOX) :]
+        """Deliver one outbox message. Return why it is blocked, or None if it was consumed."""
+        consume = Writes()
+        dead_key = DEAD + key[len(OUTBOX) :]
         consume.keys[key] = None
         if sent.job is None:
             return self._run(channel.receiver, sent, consume, dead_key, None)
-        pending, job_key = self._pipeline.pending, store_keys.job_key(channel.receiver, sent.job.revision)
+        pending = self._pipeline.pending
+        job_key = store_keys.job_key(channel.receiver, sent.job.revision)
         is_awaited = pending.data.get(job_key) is not None
         is_taken = is_awaited and bool(sent.message)
         if not is_taken and sent.job.enqueue is not None:  # the key stays, for the result of a second try

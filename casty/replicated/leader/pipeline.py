@@ -1,16 +1,14 @@
 """The write pipeline: owns the leader's pending state and appends its writes in batches (spec REPLICA-8).
 
-How it works.
+1. A new leader waits until its whole log has been applied, then copies the store. The copy is the *pending
+   state*.
+2. The scheduler runs transactions against the pending state, one at a time.
+3. The writes of one time slice form a batch. The leader continues without waiting for the batch to commit, so
+   many messages for the same actor can be in flight.
+4. If a batch fails or the term ends, the leader discards the pending state and starts over.
 
-1. It waits until the store has passed every entry of its log, also its own. It then copies the store.
-2. The scheduler runs one transaction after the other on that copy, the pending state.
-3. The writes of one time slice are one batch. The leader does not wait for the commit, so many messages for one
-   actor are in flight.
-4. If a batch has no effect, or the term ends, it drops the pending state and begins at 1.
-
-What must never happen: an answer leaves before its batch is applied. It may come from a state that never
-exists. That is also true of a failure, of the answer to a copy, and of "expired". So such a batch may have no
-writes.
+A response must never be sent before its batch is applied, because it may reflect a state that is never
+committed. This includes failures, responses to duplicates and "expired", so a batch may contain no writes.
 """
 
 from __future__ import annotations
@@ -43,20 +41,20 @@ from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import BOOKKEEPING_BYTES, Store, Writes, revisions
 
 BATCH_BYTES = 1 << 20
-"""A batch ends at this size, so that a follower applies it in a few milliseconds. A larger transaction has its
-own."""
+"""The target size of a batch, which a follower applies in a few milliseconds. A larger transaction gets a
+batch of its own."""
 
 MAX_BATCHES_IN_FLIGHT: Final = 4
-"""While so many batches are not applied, work waits and makes the next one larger. With fewer, a message often
-waits for a whole commit before its own begins."""
+"""At this many unapplied batches, work queues up and makes the next batch larger. With a lower limit, a message
+would often wait for a full commit before its own could start."""
 
 HEAD_BYTES: Final = 64
-"""What a batch needs besides its writes: the stamps and the time."""
+"""The space reserved for a batch's header: its revisions and timestamp."""
 
 
 LIMITED: Final = (Kind.CLIENTS, Kind.TIMERS, Kind.OUTBOX, Kind.BACKGROUND)
 WRITING: Final = (Kind.RENEWALS, *LIMITED)
-"""The kinds of work that need the pending state. A renewal must not wait for the limit of open batches."""
+"""The kinds of work that need the pending state. Lease renewals ignore the limit on batches in flight."""
 
 type Operation[T] = Callable[[PendingState], T]
 """A change that the leader makes outside any actor, such as a repair."""
@@ -66,56 +64,62 @@ class WriteTooLargeError(Exception):
     """A write exceeds its size limit. `response` is the failure to report to the sender."""
 
     def __init__(self, size: int, limit: int) -> None:
-        super().__init__(f"its changes and its reply have {size:,} bytes; the limit is {limit:,}")
+        super().__init__(
+            f"the transaction's changes and reply have {size:,} bytes; the limit is {limit:,}, "
+            "so split the work across several messages"
+        )
         self.response = failure("MessageTooLargeError", str(self))
 
 
 class PipelineObserver:
-    """Hears what the leader does. The default methods do nothing."""
+    """Receives events from the leader's write pipeline. The default methods do nothing."""
 
     def pending_state_begins(self) -> None:
-        """Called with a new pending state. All that was known of the last one is void."""
+        """Called when a new pending state is created. Anything derived from the previous one is stale."""
 
     def message_sent(self, channel: Channel) -> None:
         """Called when a transaction has put a message into the outbox."""
 
     def writes_refused(self, error: CastyError) -> None:
-        """Called when this member can append no batch for now, because it does not lead, for example."""
+        """Called when this member cannot accept writes, for example because it is not the leader."""
 
 
 @dataclass(slots=True)
 class _Waiters:
-    """What waits until one batch is applied."""
+    """The responses and callbacks that are held back until one batch is applied."""
 
     answers: dict[Caller, list[Answer]] = field(default_factory=dict[Caller, list[Answer]])
     callbacks: list[Callable[[CastyError | None], None]] = field(
         default_factory=list[Callable[[CastyError | None], None]]
     )
     is_limited: bool = False
-    """The batch has more than renewals, so it counts for the limit."""
+    """Whether the batch counts towards the in-flight limit. A batch of only lease renewals does not."""
 
     def end(self, error: CastyError | None) -> None:
         for caller, answers in self.answers.items():
             promised = sum([len(data) for _, _, data in answers])
-            caller.respond(
-                answers if error is None else [refusal(each[0], error) for each in answers], promised
-            )
+            if error is None:
+                caller.respond(answers, promised)
+            else:
+                caller.respond([refusal(each[0], error) for each in answers], promised)
         for callback in self.callbacks:
             callback(error)
 
 
 class Pipeline(SliceObserver):
-    """Steps of the kinds in WRITING run only while there is a pending state. They may use it without a
-    check."""
+    """Batches the leader's writes into log entries, and releases the responses once they are applied.
+
+    Work of the kinds in `WRITING` is paused unless `is_ready`, so it can use `pending` without checking.
+    """
 
     pending: PendingState
     sessions: Sessions
-    """Both are valid while `is_ready`."""
+    """`pending` and `sessions` exist only while `is_ready` is true."""
 
     def __init__(self, node: Node, host: RaftHost, store: Store, clock: LogClock, scheduler: Scheduler) -> None:
         self.is_ready = False
         self.bytes_max = host.proposals.bytes_max - BOOKKEEPING_BYTES
-        """The limit for the writes and the reply of one transaction."""
+        """The maximum combined size of one transaction's writes and reply."""
         self.limit = MemoryQuota(node, host, store)
         self._node = node
         self._host = host
@@ -124,7 +128,7 @@ class Pipeline(SliceObserver):
         self._scheduler = scheduler
         self._observers: list[PipelineObserver] = []
         self._first_index: Index | None = None
-        """That of the term which `_stamps` belong to."""
+        """The first log index of the term for which revisions are being generated."""
         self._revisions: Iterator[bytes] = iter(())
         self._next = _Waiters()
         self._open = 0
@@ -141,7 +145,7 @@ class Pipeline(SliceObserver):
         self._observers.append(observer)
 
     def refusal(self) -> CastyError | None:
-        """Why this member takes no request that writes; None if it does."""
+        """Return the reason why this member cannot accept writes, or None if it can."""
         if not self._host.proposals.leads:
             return NotExecutedError(f"node {self._node.known_as} does not lead")
         if why := self._host.compatibility.batch_refusal:
@@ -151,8 +155,9 @@ class Pipeline(SliceObserver):
     # ------------------------------------------------------------------------------------- the pending state
 
     def _begin(self) -> None:
-        """Copies the store as soon as it has passed the whole log. May be called at any time."""
-        raft, error = self._host.raft, self.refusal()
+        """Create the pending state once this member leads and has applied its log. Safe to call at any time."""
+        raft = self._host.raft
+        error = self.refusal()
         first_index = None if raft is None else raft.first_index_of_term
         if error is not None or first_index != self._first_index:
             self._drop()
@@ -163,7 +168,7 @@ class Pipeline(SliceObserver):
         if first_index != self._first_index:
             self._first_index = first_index
             self._revisions = revisions(first_index)
-        if self.is_ready or self._open:  # the last open batch calls this again
+        if self.is_ready or self._open:  # called again when the last batch in flight completes
             return
         if self._host.policy.is_transferring:
             self._begin_later()
@@ -194,16 +199,18 @@ class Pipeline(SliceObserver):
             observer.pending_state_begins()
 
     def _drop(self) -> None:
-        """Forgets the pending state. The open batches still get their outcomes."""
+        """Discard the pending state. Batches in flight still report their outcomes."""
         if self.is_ready:
             self.is_ready = False
             self._scheduler.pause(WRITING)
-            del self.pending, self.sessions  # they would keep the memory of an old state
-            waiters, self._next = self._next, _Waiters()
-            waiters.end(NotExecutedError("the leader has not appended it"))
+            del self.pending, self.sessions  # free the memory of the old state
+            waiters = self._next
+            self._next = _Waiters()
+            waiters.end(NotExecutedError("the leader did not append the request; it is safe to retry"))
 
     def _refuse_waiting(self, error: CastyError) -> None:
-        operations, self._operations = self._operations, deque()
+        operations = self._operations
+        self._operations = deque()
         for _, outcome in operations:
             fail(outcome, error)
         for observer in self._observers:
@@ -215,19 +222,20 @@ class Pipeline(SliceObserver):
             self._scheduler.add(Kind.BACKGROUND, self._end_idle_session)
 
     def _end_idle_session(self) -> bool:
-        if (session := self.sessions.first_idle(self.pending.now)) is not None:
+        session = self.sessions.first_idle(self.pending.now)
+        if session is not None:
             self.commit(Writes(), Priority.EXEMPT)
             self.sessions.close(session)
         return session is not None
 
     def end(self, error: CastyError) -> None:
-        """Fails all that waits, because Raft ends on this node."""
+        """Fail all queued work with `error`, because Raft is stopping on this node."""
         self._drop()
         self._refuse_waiting(error)
         self._pause.cancel()
 
-    def hand_over(self, successor: NodeId, why: str) -> None:
-        """Appends the present batch, and lets that voter lead. Meanwhile no transaction runs."""
+    def transfer_leadership(self, successor: NodeId, why: str) -> None:
+        """Flush the current batch and transfer leadership to `successor`, pausing transactions meanwhile."""
         self._append_batch()
         self._host.policy.transfer(successor, why)
         self._drop()
@@ -302,24 +310,26 @@ class Pipeline(SliceObserver):
             raise error
 
     def answer(self, caller: Caller, answer: Answer) -> None:
-        """Sends the answer when the next batch is applied."""
-        if (answers := self._next.answers.get(caller)) is None:
+        """Queue a response to be sent once the next batch is applied."""
+        answers = self._next.answers.get(caller)
+        if answers is None:
             answers = self._next.answers[caller] = []
         answers.append(answer)
         caller.promise(len(answer[2]))
 
     def when_applied(self, callback: Callable[[CastyError | None], None]) -> None:
-        """Calls the function with the outcome of the next batch: None if it has taken effect."""
+        """Register a callback that receives None when the next batch is applied, or the error if it fails."""
         self._next.callbacks.append(callback)
 
     def change[T](self, operation: Operation[T]) -> asyncio.Future[T]:
-        """Does a small change as background work, also if the disks are full.
+        """Run a small write operation as background work, even if the disks are full.
 
-        The future has the result when its batch is applied. It fails with NotExecutedError, or with
-        CommitUncertainError if the term has ended meanwhile.
+        The returned future resolves when the write is applied. It fails with NotExecutedError if the write
+        had no effect, or with CommitUncertainError if the term ended while it was in flight.
         """
         outcome = self._node.loop.create_future()
-        if (error := self.refusal()) is not None:
+        error = self.refusal()
+        if error is not None:
             fail(outcome, error)
         else:
             self._operations.append((operation, outcome))

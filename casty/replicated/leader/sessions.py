@@ -1,14 +1,14 @@
-"""`Sessions`: lets each message of a client take effect once, however often it arrives (thesis §6.3). Pure.
+"""Client sessions, which deduplicate retried messages (Raft thesis §6.3). Pure.
 
-A client that gets no response sends its request again, perhaps to another leader. Sessions are keys of the
-store, and are written in the same batch as the effects. So each leader can decide alone (spec SESSION-2):
+A client that gets no response retries, possibly with another leader. Sessions live in the store and are
+written in the same batch as a message's effects, so any leader can detect a duplicate (spec SESSION-2):
 
-    serial   1 ── 2 ── 3 ── 4 ── 5 ── 6 ── 7 ── 8
+    sequence 1 ── 2 ── 3 ── 4 ── 5 ── 6 ── 7 ── 8
              answered  │ first_open   │ last    │
-                       └── replies ───┘         └ early if it comes after 7, which is missing
+                       └── replies ───┘         └ out of order if its predecessor 7 is missing
 
-A session runs its messages in the order of their serials. Each names the one that comes before it, so the
-client can leave out those that it has given up. These have no effect any more once a later one has run.
+Messages run in sequence order. Each names its predecessor, so the client can skip the ones it has abandoned.
+An abandoned message can no longer take effect once a later one has run.
 """
 
 from __future__ import annotations
@@ -26,88 +26,98 @@ from casty.replicated.store.pending import PendingState
 from casty.values.packing import pack, unpack
 
 SESSIONS_MAX = 1024
-"""Each new leader reads them all, which takes about 2 ms."""
+"""The maximum number of sessions. A new leader loads all of them, which takes about 2 ms."""
 
 IDLE_MILLIS: Final = 3_600_000
-"""A session ends when it was not used for so long. That is far beyond the timeout of a call."""
+"""A session expires after being idle for this long, which is far longer than a typical call's timeout."""
 
 REPLIES_MAX: Final = 1024
 REPLY_BYTES_MAX = 64 << 20
-"""A session forgets older replies, so a client that acknowledges none cannot fill the store."""
+"""Limits on the replies kept per session, so that a client that never acknowledges cannot fill the store."""
 
 REPLY_BYTES: Final = 24
 RECORD_BYTES: Final = 160
-"""The most that a batch needs for a reply besides its data, and for a session besides its owner."""
+"""Upper bounds on the encoding overhead of a stored reply and of a session record."""
 
 type Reply = tuple[int, str, bytes]
-"""A serial, with the status and the data of its response."""
+"""A sequence number with the status and data of its response."""
 
 
 class _Group(NamedTuple):
-    """The replies that one batch has stored."""
+    """The highest sequence number and total size of the replies that one batch stored for a session."""
 
     last: int
     size: int
 
 
 class Session:
-    """One client, as the pending state has it."""
+    """The leader's view of one client session."""
 
-    __slots__ = ("first_open", "groups", "id", "last", "new_replies", "owner", "party", "stored_bytes", "used")
+    __slots__ = (
+        "first_open",
+        "groups",
+        "id",
+        "identity",
+        "last",
+        "new_replies",
+        "owner",
+        "stored_bytes",
+        "used",
+    )
 
     def __init__(self, session_id: bytes, owner: str, last: int, used: Millis) -> None:
         self.id = session_id
         self.owner = owner
-        self.party = owner
-        """Whose share it counts for. Without TLS that is the host, once this leader has heard from it."""
+        self.identity = owner
+        """The client identity whose quota this session counts against. Without TLS, it is the client's host."""
         self.last = last
-        """The highest serial that has run."""
+        """The highest sequence number that has run."""
         self.used = used
         self.first_open = 0
-        """The client waits for no lower serial, as far as this leader has heard."""
+        """The lowest sequence number that the client still waits for, as far as this leader knows."""
         self.groups: deque[_Group] | None = None
-        """In order; None until they are read from the store."""
+        """The groups of stored replies, oldest first, or None until they are loaded."""
         self.stored_bytes = 0
         self.new_replies: list[Reply] = []
-        """Those of the next batch."""
+        """The replies to store with the next batch."""
 
-    def count_for(self, party: str) -> None:
-        self.party = party
+    def count_for(self, identity: str) -> None:
+        self.identity = identity
 
     def replies_key(self, sequence: int) -> bytes:
         return REPLIES + self.id + sequence.to_bytes(8)
 
 
 class Sessions:
-    """All sessions of one pending state. It writes for each session and batch, not for each message."""
+    """The session table of the pending state. A session is written once per batch, not once per message."""
 
     def __init__(self, pending: PendingState, random_bytes: Callable[[int], bytes]) -> None:
         self._pending = pending
         self._random_bytes = random_bytes
         found = (_decode(key, value) for key, value in pending.data.with_prefix(SESSIONS))
         self._open = OrderedDict((each.id, each) for each in sorted(found, key=lambda each: each.used))
-        """The least recently used is first."""
+        """The open sessions by id, least recently used first."""
         self._changed: OrderedSet[Session] = OrderedSet()
         self._last_read: tuple[bytes, dict[int, Response]] = (b"", {})
-        """Copies come in a row, so one group is decoded once for all of them."""
+        """The most recently decoded group of replies, cached because duplicates arrive in runs."""
 
     @property
     def is_full(self) -> bool:
         return len(self._open) >= SESSIONS_MAX
 
-    def open(self, owner: str, party: str | None = None) -> Session:
-        """Opens a session. At the limit, the party with the most sessions loses its oldest (spec SESSION-4)."""
+    def open(self, owner: str, identity: str | None = None) -> Session:
+        """Open a session. At the limit, evict the idlest one of the client with the most (spec SESSION-4)."""
         if self.is_full:
-            [(largest, _)] = Counter([each.party for each in self._open.values()]).most_common(1)
-            self.close(next(each for each in self._open.values() if each.party == largest))
+            [(largest, _)] = Counter([each.identity for each in self._open.values()]).most_common(1)
+            self.close(next(each for each in self._open.values() if each.identity == largest))
         session = Session(self._random_bytes(SESSION_BYTES), owner, 0, self._pending.now)
-        session.party = party or owner
+        session.identity = identity or owner
         self._open[session.id] = session
         self._use(session)
         return session
 
     def find(self, session_id: bytes, owner: str) -> Session | None:
-        """The open session with this id; None if there is none, or if it has another owner."""
+        """Return the session with this id, or None if it does not exist or has a different owner."""
         session = self._open.get(session_id)
         return session if session is not None and session.owner == owner else None
 
@@ -118,17 +128,18 @@ class Sessions:
         self._pending.delete_range(REPLIES + session.id, end_of(REPLIES + session.id))
 
     def first_idle(self, now: Millis) -> Session | None:
-        """The session that was not used for the longest time, if that is too long."""
+        """Return the least recently used session if it has exceeded the idle timeout."""
         oldest = next(iter(self._open.values()), None)
-        return oldest if oldest is not None and now - oldest.used > IDLE_MILLIS else None
+        if oldest is not None and now - oldest.used > IDLE_MILLIS:
+            return oldest
+        return None
 
     def acknowledge(self, session: Session, first_open: int) -> None:
-        """Notes that the client waits for no lower serial. The next batch of the session forgets their
-        replies."""
+        """Record that the client needs no replies below `first_open`, so its next batch can delete them."""
         session.first_open = max(session.first_open, first_open)
 
     def record(self, session: Session, sequence: int, status: str, data: bytes) -> None:
-        """Notes the response to a message that has run."""
+        """Store a message's response, so that duplicates receive the same one."""
         if session not in self._changed:
             self._use(session)
         session.last = sequence
@@ -136,7 +147,7 @@ class Sessions:
         self._pending.reserve(len(data) + REPLY_BYTES)
 
     def stored_response(self, session: Session, sequence: int) -> Response:
-        """The response to a copy of a message that has run."""
+        """Return the original response for a duplicate message, or OUTDATED if it has been discarded."""
         if session.new_replies and sequence >= session.new_replies[0][0]:
             replies = {each: Response(status, data) for each, status, data in session.new_replies}
             return replies.get(sequence, Response(OUTDATED))
@@ -149,7 +160,7 @@ class Sessions:
         return self._last_read[1].get(sequence, Response(OUTDATED))
 
     def write_changes(self) -> None:
-        """Writes the sessions that the next batch changes. Call it before the batch ends."""
+        """Write the changed sessions to the pending state. Call this just before appending a batch."""
         for session in self._changed:
             groups = self._forget_replies(session)
             if session.new_replies:
@@ -168,8 +179,9 @@ class Sessions:
         self._pending.reserve(RECORD_BYTES + 4 * len(session.owner))
 
     def _forget_replies(self, session: Session) -> deque[_Group]:
-        """Deletes the replies that are acknowledged or beyond the limits (spec SESSION-5). Returns the rest."""
-        if (groups := session.groups) is None:
+        """Delete acknowledged and excess replies, and return the remaining groups (spec SESSION-5)."""
+        groups = session.groups
+        if groups is None:
             stored = self._pending.data.with_prefix(REPLIES + session.id)
             groups = session.groups = deque(_Group(int.from_bytes(key[-8:]), len(data)) for key, data in stored)
             session.stored_bytes = sum(group.size for group in groups)

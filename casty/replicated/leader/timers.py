@@ -1,8 +1,8 @@
-"""`Timers`: on the leader, it runs the timers of all actors in the order of their times (spec REPLICA-14).
+"""Fires the timers of all replicated actors in deadline order, on the leader (spec REPLICA-14).
 
-A timer that cannot run stays in the store, and holds up nothing. New timers always sort behind it: their times
-are not in the past, and their stamps are higher. So a position in the keys is enough to skip it. The
-same position skips the timers of paused actors, so the leader looks at each of them once.
+A timer that cannot run stays in the store without blocking others. New timers always sort after it, because
+their deadlines are not in the past and their revisions are higher, so a single scan position is enough to
+skip it. The same position skips the timers of paused actors, so each of those is examined only once.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from casty.replicated.store.keys import DEAD, DUE, TIMERS, Channel, TimerRecord
 from casty.replicated.store.state_machine import TIME_BYTES, Writes
 
 LOOK_AHEAD: Final = 32
-"""The leader wakes once for so many held timers. It looks at them after each time slice."""
+"""How many paused timers to look past when choosing the next wake-up, which is done after every time slice."""
 
 
 class Timers(Delivery, SliceObserver):
-    """A million timers that are not due cost nothing, because it looks only at the first."""
+    """Fires due timers. The index is sorted by deadline, so timers that are not due cost no CPU time."""
 
     def __init__(
         self,
@@ -47,15 +47,15 @@ class Timers(Delivery, SliceObserver):
     ) -> None:
         super().__init__(node, pipeline, scheduler, executor, telemetry, crashes, versions)
         self.next_time = inf
-        """No timer that can run is due before this time, except those of the present time slice."""
+        """A lower bound on the next runnable timer's deadline, ignoring timers set in this time slice."""
         self._is_next_paused = False
-        """Whether `next_time` is that of a held timer."""
+        """Whether `next_time` belongs to a timer of a paused actor."""
         self._start = DUE
-        """The timers of all lower due keys wait."""
+        """The scan position in the deadline index. All earlier timers are blocked or paused."""
         self._starts: dict[str, bytes] = {}
-        """The same for the keys of one actor, if one of its timers waits."""
+        """The scan position among an actor's own timers, for each actor that has a blocked one."""
         self._skipped: OrderedDict[bytes, None] = OrderedDict()
-        """The keys of the timers that wait, in the order of their times."""
+        """The keys of the blocked timers, in deadline order."""
         self._alarm = Timer(self._wake)
         scheduler.subscribe(self)
 
@@ -71,7 +71,7 @@ class Timers(Delivery, SliceObserver):
         self._alarm.cancel()
 
     def overdue_seconds(self, now: Millis) -> float:
-        """How long the oldest timer has been due. Only the leader knows it; on other members it is 0."""
+        """Return how many seconds the oldest timer is overdue. Always 0 on a follower."""
         if not self._pipeline.is_ready:
             return 0.0
         skipped = [store_keys.due_time(key) for key in islice(self._skipped, 1)]
@@ -92,7 +92,8 @@ class Timers(Delivery, SliceObserver):
     def slice_ends(self) -> None:
         if not self._pipeline.is_ready:
             return
-        pending, loop = self._pipeline.pending, self._node.loop
+        pending = self._pipeline.pending
+        loop = self._node.loop
         due = pending.data.first(DUE, self._start)
         self._is_next_paused = False
         if pending.pauses and due is not None:
@@ -103,8 +104,10 @@ class Timers(Delivery, SliceObserver):
         self.next_time = inf if due is None else store_keys.time_of(due[len(DUE) :])
         if self.next_time <= pending.now:
             self._wake()
+        elif due is None:
+            self._alarm.set(loop, None)
         else:
-            self._alarm.set(loop, None if due is None else loop.time() + (self.next_time - pending.now) / 1000)
+            self._alarm.set(loop, loop.time() + (self.next_time - pending.now) / 1000)
 
     def _run_next(self) -> bool:
         pending = self._pipeline.pending
@@ -123,13 +126,13 @@ class Timers(Delivery, SliceObserver):
         return True
 
     def _skip_paused(self, due: bytes) -> None:
-        """Skips this timer, and the held ones that are due and follow it in its leaf of the store."""
+        """Skip a run of due timers of paused actors, starting at `due` and staying within one store leaf."""
         pending = self._pipeline.pending
         keys, _ = next(pending.data.parts(due, DUE + (pending.now + 1).to_bytes(TIME_BYTES)))
         self._start = keys[pending.pauses.first_free(keys) - 1] + b"\0"
 
     def run_due(self, address: str, time: int) -> bool:
-        """Runs the next timer of this actor that was due at that time. Returns False if there is none."""
+        """Fire the actor's next timer if it was due by `time`. Return whether there was one."""
         key = self._pipeline.pending.data.first(
             store_keys.prefix_of(TIMERS, address), self._starts.get(address, b"")
         )
@@ -145,17 +148,20 @@ class Timers(Delivery, SliceObserver):
 
     def _run_timer(self, key: bytes) -> None:
         pending = self._pipeline.pending
-        if (timer := TimerRecord.find(key, pending.data.get)) is None:  # its actor was deleted
+        timer = TimerRecord.find(key, pending.data.get)
+        if timer is None:  # its actor was deleted
             writes = Writes()
             writes.keys[store_keys.due_key(key)] = None
             self._pipeline.commit(writes, Priority.EXEMPT)
             return
-        address, consume = timer.address, Writes()
+        address = timer.address
+        consume = Writes()
         timer.fire_in(consume, pending.now)
         store_keys.bump_revision(
             consume, address, pending.data.get(store_keys.actor_key(address)), pending.new_revision()
         )
         dead_key = Channel(address, address).prefix(DEAD) + timer.revision  # one that repeats keeps its latest
-        if (problem := self._run(address, timer, consume, dead_key, consume)) is not None:
+        problem = self._run(address, timer, consume, dead_key, consume)
+        if problem is not None:
             self._wait(key, problem)
             self._starts[address] = max(self._starts.get(address, b""), key + b"\0")

@@ -1,8 +1,8 @@
-"""`LeaseActor`, the built-in replicated actor of each lease that is held (spec LEASE-1).
+"""The built-in replicated actor that records who holds a lease (spec LEASE-1).
 
-It knows no time. The leader frees a lease that was not renewed for long (`casty.replicated.leases.expiry`), and
-`leases.timing` says why two holders never overlap. Its messages are plain arrays, so a client in
-any language can send them.
+The actor never reads a clock. The leader expires leases that are not renewed (`leases.expiry`), and
+`leases.timing` explains why two holders never overlap. The messages are plain arrays, so that clients in any
+language can send them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _ID_BYTES: Final = 16
 
 
 class LeaseActor(SystemActor):
-    """It exists only while the lease is held."""
+    """The state of one lease. The actor exists only while the lease is held."""
 
     def __init__(self) -> None:
         self.token = 0
@@ -42,21 +42,26 @@ class LeaseActor(SystemActor):
                 ctx.reply(None if ctx.is_new else [self.token, self.holder, self.store, self.boot])
             case ["take", int(seen), str(holder), bytes(store), bytes(boot), int(millis)] if sender is not None:
                 _check_take(ctx.key, holder, store, boot, millis, is_member=sender.is_member)
-                # No two processes use one data directory, so the earlier boot has ended.
+                # A data directory is locked by one process at a time, so the earlier process has exited.
                 is_earlier_boot = is_owner and seen == self.token and store == self.store and boot != self.boot
                 if ctx.is_new or is_earlier_boot:
                     self._grant(self.context.new_token(), sender.name, holder, store, boot, millis)
                 ctx.reply(self.token if ctx.is_new or is_earlier_boot else 0)
             case ["renew", int(token)]:
-                ctx.reply(is_held := is_owner and token == self.token)
-                self.renewals += is_held
+                is_held = is_owner and token == self.token
+                ctx.reply(is_held)
+                if is_held:
+                    self.renewals += 1
             case ["release", int(token)]:
-                ctx.reply(is_held := is_owner and token == self.token)
-                self.token = 0 if is_held else self.token
+                is_held = is_owner and token == self.token
+                ctx.reply(is_held)
+                if is_held:
+                    self.token = 0
             case ["expire", int(token), int(renewals)] if sender is None:
-                self.token = 0 if (token, renewals) == (self.token, self.renewals) else self.token
+                if (token, renewals) == (self.token, self.renewals):
+                    self.token = 0
             case _:
-                raise ValueError(f"a lease takes take, renew, release and look, not {shown(msg)}")
+                raise ValueError(f"invalid lease message {shown(msg)}; expected take, renew, release or look")
         if not self.token:
             ctx.stop()
 
@@ -72,8 +77,10 @@ class LeaseActor(SystemActor):
 
 def _check_take(name: str, holder: str, store: bytes, boot: bytes, millis: int, *, is_member: bool) -> None:
     if is_reserved(name) and not is_member:
-        raise PermissionError(f"the lease {name!r} belongs to Casty, and needs the role member")
+        raise PermissionError(f"the lease {name!r} is reserved for Casty, and needs the role member")
     if not MILLIS_MIN <= millis <= MILLIS_MAX:
         raise ValueError(f"a lease lasts {MILLIS_MIN} to {MILLIS_MAX:,} milliseconds, not {millis:,}")
     if not is_node_id(holder) or len(store) != _ID_BYTES or len(boot) != _ID_BYTES:
-        raise ValueError(f"the holder is {shown([holder, store, boot])}; expected the three ids of a hello")
+        raise ValueError(
+            f"invalid lease holder {shown([holder, store, boot])}; expected a node id, storage id and boot id"
+        )

@@ -1,10 +1,10 @@
-"""`Lease`, and `LeaseClient`, which gets the leases of this node, renews them and gives them back.
+"""Acquires, renews and releases leases on behalf of a node or client.
 
-A lease is a built-in replicated actor (`casty.replicated.leases.actor`). A taker observes it until it is free.
-`casty.replicated.leases.timing` says why two nodes never hold one lease.
+Each lease is a built-in replicated actor (`leases.actor`), which a contender observes until the lease is
+free. `leases.timing` explains why two nodes never hold the same lease.
 
-What must never happen: a lease is given back while its user may still act. So this is done only after the block
-has ended that uses it.
+A lease must never be released while its holder may still act, so the release is sent only after the
+`async with` block has exited.
 """
 
 from __future__ import annotations
@@ -34,31 +34,48 @@ from casty.replicated.protocol.requests import RENEW
 logger = logger_of(__name__)
 
 CHECK_SECONDS: Final = 1.0
-"""How often a holder looks at the clock: its timers stand still while the computer is suspended."""
+"""How often a holder checks the clock. Event loop timers stop while the machine is suspended."""
 
 JOIN_SECONDS: Final = 0.05
-"""A member without the log waits so long before it checks again."""
+"""How often a node that is waiting to join the cluster checks whether it may acquire a lease."""
 
 RETRY: Final = 0.05
-"""Until the next attempt after an error, in parts of the duration."""
+"""The retry delay after an error, as a fraction of the lease duration."""
 
 DRAIN_SECONDS: Final = 1.0
-"""How long a node that ends waits until it has given its leases back."""
+"""How long a graceful shutdown waits for the node's leases to be released."""
 
 
 class Lease:
-    """A lease that this node holds: `async with system.lease("reports") as lease:`."""
+    """A distributed lock that expires unless its holder keeps renewing it.
+
+    Obtain one with `async with system.lease(name)` rather than by calling the constructor. Casty renews it in
+    the background and releases it when the block exits.
+
+    Example:
+        >>> import casty.testing
+        >>> async def main():
+        ...     system = await casty.testing.Cluster().start(1)
+        ...     async with system.lease("reports") as lease:
+        ...         print(lease.name, lease.is_held)
+        ...     print(lease.is_held)
+        >>> casty.testing.run(main)
+        reports True
+        False
+    """
 
     __slots__ = ("_deadlines", "_now", "_pid", "name", "token")
 
     name: str
-    """The name that `lease` got."""
+    """The name under which the lease was acquired."""
     token: int
-    """Higher than the token of every holder before. So a store that refuses lower tokens than the highest
-    that it has seen is safe from a holder that was stopped for a while and has not noticed yet."""
+    """A fencing token, higher than that of every previous holder.
+
+    An external service that rejects tokens lower than the highest it has seen is safe from a holder that
+    stalled and has not yet noticed that its lease expired.
+    """
 
     def __init__(self, name: str, token: int, deadlines: LeaseDeadlines, now: Callable[[], float]) -> None:
-        """Not for users."""
         self.name = name
         self.token = token
         self._deadlines = deadlines
@@ -67,20 +84,22 @@ class Lease:
 
     @property
     def is_held(self) -> bool:
-        """Whether it is certain that no other node has this lease now. Any thread may read it."""
+        """Whether the lease is still guaranteed to be exclusive. Safe to read from any thread."""
         return self.seconds_left > 0
 
     @property
     def seconds_left(self) -> float:
-        """How long it stays certain if the lease is not renewed; 0 if it has ended, or in a forked child."""
-        return max(0.0, self._deadlines.ends_at - self._now()) if self._pid == os.getpid() else 0.0
+        """Seconds until the lease expires unless renewed; 0 once it is no longer held, or in a forked child."""
+        if self._pid != os.getpid():
+            return 0.0
+        return max(0.0, self._deadlines.ends_at - self._now())
 
     def __repr__(self) -> str:
         return f"<Lease {self.name!r}, token {self.token}>"
 
 
 class _Renewer:
-    """Renews one lease. If that fails for too long, cancels the block that uses it before the lease ends."""
+    """Keeps renewing one lease, and cancels the holder's block before expiry if renewal keeps failing."""
 
     def __init__(
         self, client: LeaseClient, lease: Lease, deadlines: LeaseDeadlines, scope: asyncio.Timeout
@@ -103,7 +122,9 @@ class _Renewer:
             self._timer = self._client.endpoint.loop.call_later(min(left, CHECK_SECONDS), self._check)
 
     async def _renew(self) -> None:
-        name, token, deadlines = self._lease.name, self._lease.token, self.deadlines
+        name = self._lease.name
+        token = self._lease.token
+        deadlines = self.deadlines
         while True:
             await asyncio.sleep(deadlines.renews_at - self._client.now())
             asked_at = self._client.now()
@@ -120,27 +141,26 @@ class _Renewer:
             deadlines.renewed(asked_at)
 
     def lose(self, reason: str) -> None:
-        """Cancels the block, unless that has been done."""
+        """Stop renewing and cancel the holder's `async with` block, unless it is already cancelled."""
         self.end()
         if self._scope.when() is None:
             self.reason = reason
             self._scope.reschedule(self._client.endpoint.loop.time())
 
     def end(self) -> None:
-        """Renews the lease no more."""
+        """Stop renewing the lease."""
         self._task.cancel()
         if self._timer is not None:
             self._timer.cancel()
 
 
 class LeaseClient:
-    """The leases that one node or light client holds and waits for."""
+    """Manages the leases that one node or client holds or is waiting for."""
 
     def __init__(
         self, endpoint: Endpoint, actors: ActorClient, is_left_out: Callable[[], bool] = lambda: False
     ) -> None:
-        """`is_left_out` tells whether this is a member that does not get the log. It would work on an old
-        state, so it holds no lease."""
+        """`is_left_out` reports that the node gets no log entries. Being stale, it may then hold no lease."""
         self.endpoint = endpoint
         self.now = platform.current().uptime
         self._actors = actors
@@ -148,9 +168,9 @@ class LeaseClient:
         self._is_left_out = is_left_out
         self._renewers: OrderedSet[_Renewer] = OrderedSet()
         self._in_use: dict[tuple[str, int], asyncio.Task[None] | None] = {}
-        """The names and tokens that were granted and not given back yet, each with the task that does so."""
+        """Maps the name and token of each unreleased lease to the task that is releasing it, if any."""
         self._cluster_id: ClusterId | None = None
-        """The cluster that has granted them."""
+        """The id of the cluster that granted the leases in `_in_use`."""
         self._unused = asyncio.Event()
         self._unused.set()
         self._ended: CastyError | None = None
@@ -162,19 +182,19 @@ class LeaseClient:
         return self._actors.reply_in(response, PREFIX + name, [])
 
     async def renew(self, name: str, token: int, seconds: float) -> bool:
-        """Renews a lease, apart from the other calls. Returns False if it is no longer held with this token.
+        """Renew a lease, bypassing the session's queue. Return False if `token` no longer holds it.
 
         Raises NotExecutedError if no leader has answered within `seconds`.
         """
         request = OutgoingRequest(RENEW, (PREFIX + name, token), 4 * len(PREFIX + name))
-        response = await self._actors.route.repeat(request, seconds, self.endpoint.loop.time() + seconds)
+        response = await self._actors.route.retry(request, seconds, self.endpoint.loop.time() + seconds)
         return bool(self._actors.reply_in(response, PREFIX + name, []))
 
-    # --------------------------------------------------------------------------------------------- getting one
+    # ---------------------------------------------------------------------------------------------- acquiring
 
     @contextlib.asynccontextmanager
     async def hold(self, name: str, duration: float, timeout: float | None) -> AsyncGenerator[Lease]:
-        """See `ReplicatedActorsMixin.lease`."""
+        """Acquire a lease, keep it renewed while the block runs, and release it afterwards."""
         await self.endpoint.require_running("lease()")
         holders: list[str] = []
         try:
@@ -183,7 +203,7 @@ class LeaseClient:
                 while taken is None:
                     taken = await self._acquire(name, await self._wait_until_free(name, holders), duration)
         except CastyError:
-            raise  # some of them are also a TimeoutError
+            raise  # some Casty errors are also TimeoutErrors, and must not be rewritten below
         except TimeoutError:
             why = f"node {holders[-1]} has it" if holders else "no leader has granted it"
             raise TimeoutError(f"this node did not get the lease {name!r} in {timeout:g} s: {why}") from None
@@ -192,7 +212,8 @@ class LeaseClient:
             self._start_release(name, token, duration)
             raise self._ended
         lease = Lease(name, token, deadlines, self.now)
-        scope, renewer = asyncio.timeout(None), None
+        scope = asyncio.timeout(None)
+        renewer = None
         try:
             async with scope:
                 renewer = _Renewer(self, lease, deadlines, scope)
@@ -210,8 +231,10 @@ class LeaseClient:
             self._start_release(name, token, duration)
 
     async def _wait_until_free(self, name: str, holders: list[str]) -> int:
-        """Returns 0, or the token of an earlier boot of this node. Meanwhile `holders` has the present
-        holder."""
+        """Wait until a lease is free and return 0, or return its token if this node held it before a restart.
+
+        `holders` is kept up to date with the current holder, for use in a timeout's error message.
+        """
         me = self.endpoint.identity
         version: bytes | None = None
         while True:
@@ -226,8 +249,8 @@ class LeaseClient:
         return 0 if holder is None else holder.token
 
     async def _acquire(self, name: str, seen: int, duration: float) -> tuple[int, LeaseDeadlines] | None:
-        """Takes the lease, unless another node was faster."""
-        if self._ended is not None:  # there may be no time to give it back
+        """Try to acquire a lease. Return its token and deadlines, or None if the attempt must be repeated."""
+        if self._ended is not None:  # shutting down, so there may be no time to release it
             raise self._ended
         asked_at = self.now()
         token = await self._take(name, seen, duration)
@@ -243,7 +266,7 @@ class LeaseClient:
         return None
 
     async def _renew_late_grant(self, name: str, token: int, deadlines: LeaseDeadlines) -> None:
-        """Renews a lease whose grant has waited long for the messages before it."""
+        """Renew a lease immediately, because much of its duration passed while the request was queued."""
         asked_at = self.now()
         try:
             if await self.renew(name, token, deadlines.duration):
@@ -257,7 +280,7 @@ class LeaseClient:
             raise
 
     async def _take(self, name: str, seen: int, duration: float) -> int:
-        """Returns the token, or 0. If the caller is cancelled, the lease is given back when it is granted."""
+        """Request a lease and return its token, or 0 if it is taken. A grant after cancellation is released."""
         granted: asyncio.Future[int] = self.endpoint.loop.create_future()
         self.endpoint.create_task(self._ask_for(granted, name, seen, duration))
         try:
@@ -268,19 +291,20 @@ class LeaseClient:
             raise
 
     async def _ask_for(self, granted: asyncio.Future[int], name: str, seen: int, duration: float) -> None:
-        me, home = self.endpoint.identity, self._leader.bound_cluster_id
+        me = self.endpoint.identity
+        cluster_id = self._leader.bound_cluster_id
         message = lease_messages.take(seen, me.node_id, me.store_id, me.boot_id, math.ceil(duration * 1000))
         try:
             token = await self._ask(name, message, SECONDS_MAX)
         except CastyError as error:
             fail(granted, error)
             return
-        if token and home in (
+        if token and cluster_id in (
             None,
             self._leader.bound_cluster_id,
         ):  # else it is not known which cluster has granted it
             self._in_use[name, token] = None
-            self._cluster_id = home
+            self._cluster_id = cluster_id
             self._unused.clear()
         if granted.done():
             self._start_release(name, token, duration)
@@ -288,34 +312,39 @@ class LeaseClient:
             granted.set_result(token)
 
     def _start_release(self, name: str, token: int, duration: float) -> None:
-        """Lets another node take the lease at once."""
+        """Release a lease in the background, so that other nodes need not wait for it to expire."""
         if (name, token) in self._in_use and not self.endpoint.loop.is_closed():
             task = self.endpoint.create_task(self._release(name, token, duration), eager=True)
             if not task.done():
                 self._in_use[name, token] = task
 
     async def wait_for_release(self, lease: Lease) -> None:
-        """Waits until a lease whose block has ended is given back, but not for long."""
-        if (task := self._in_use.get((lease.name, lease.token))) is not None:
+        """Wait up to `DRAIN_SECONDS` for the background release of `lease` to finish."""
+        task = self._in_use.get((lease.name, lease.token))
+        if task is not None:
             await asyncio.wait([task], timeout=DRAIN_SECONDS)
 
     async def _release(self, name: str, token: int, duration: float) -> None:
         try:
             await self._ask(name, lease_messages.release(token), free_at(duration, 0))
         except CastyError as error:
-            logger.info("lease %r was not given back; it ends by itself: %s", name, error)
+            logger.info("could not release lease %r, so it will expire instead: %s", name, error)
         finally:
             self._in_use.pop((name, token), None)
             if not self._in_use:
                 self._unused.set()
 
-    # -------------------------------------------------------------------------------------------------- the end
+    # ----------------------------------------------------------------------------------------------- shutdown
 
     def _end_if_replaced(self, leader: NodeId) -> None:
-        """Another cluster may give the same token to another holder. So it gets no renewal and no release."""
+        """Abandon all leases if the cluster id has changed, as it does after a restore.
+
+        The new cluster may issue the same tokens to other holders, so we must not renew or release them.
+        """
         if self._cluster_id in (None, self._leader.bound_cluster_id):
             return
-        in_use, self._in_use = self._in_use, {}
+        in_use = self._in_use
+        self._in_use = {}
         self._cluster_id = None
         for task in filter(None, in_use.values()):
             task.cancel()
@@ -325,23 +354,24 @@ class LeaseClient:
             renewer.lose("another cluster has replaced the one that granted it")
 
     def _end_if_left_out(self) -> None:
-        for renewer in list(self._renewers) if self._is_left_out() else ():
-            renewer.lose("this node is no longer a member")
+        if self._is_left_out():
+            for renewer in list(self._renewers):
+                renewer.lose("this node is no longer a member")
 
     def end(self, error: CastyError) -> None:
-        """Ends all leases of this node, and the calls that wait for one."""
+        """Cancel every block that holds a lease, and fail further acquisitions with `error`."""
         self._ended = self._ended or error
         for renewer in list(self._renewers):
             renewer.lose(str(error))
 
     async def drain(self) -> None:
-        """Waits until this node has given its leases back, but not for long. After that it has none."""
+        """Wait up to `DRAIN_SECONDS` for all leases to be released, then mark the rest as no longer held."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_SECONDS):
                 await self._unused.wait()
         self._disown()  # this node may start again, and take the lease at once
 
     def _disown(self) -> None:
-        """Lets `is_held` be false for all leases."""
+        """Make `Lease.is_held` false for all of this client's leases."""
         for renewer in self._renewers:
             renewer.deadlines.end()

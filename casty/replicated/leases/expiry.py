@@ -1,6 +1,6 @@
-"""`LeaseExpiry`: the leases in the store of one member, and when the leader frees each (spec LEASE-3).
+"""Expires leases that are no longer being renewed (spec LEASE-3).
 
-Every member notes when it applies a renewal. So a new leader need not begin to count again.
+Every member records when it applied each renewal, so a new leader does not have to restart the countdown.
 """
 
 from __future__ import annotations
@@ -24,28 +24,28 @@ from casty.replicated.store.state_machine import Store, Writes
 from casty.values.packing import unpack
 
 SEARCH_SECONDS_MIN: Final = 0.01
-"""Between two searches through all leases. It is a tenth of the shortest duration."""
+"""The minimum interval between scans for expired leases: a tenth of the shortest lease duration."""
 
 _KEY_PREFIX: Final = store_keys.actor_key(PREFIX)
 
 
 class Grant(NamedTuple):
-    """A lease that is held."""
+    """The current holder of a lease, and when the lease expires."""
 
     holder: str
-    """Its node id."""
+    """The holder's node id."""
     token: int
     renewals: int
     free_at: float
-    """By the uptime of this computer."""
+    """When the leader may expire the lease, in seconds of this machine's uptime."""
 
 
 class LeaseExpiry(PipelineObserver):
-    """Follows the store."""
+    """Tracks the leases in this member's store and, on the leader, expires the overdue ones."""
 
     def __init__(self, node: Node, store: Store, pipeline: Pipeline, executor: Executor) -> None:
         self.grants: dict[str, Grant] = {}
-        """By the name of the lease."""
+        """The leases that are currently held, by name."""
         self._node = node
         self._store = store
         self._pipeline = pipeline
@@ -58,7 +58,7 @@ class LeaseExpiry(PipelineObserver):
         pipeline.subscribe(self)
 
     def next_change(self, name: str) -> asyncio.Future[None]:
-        """A future that is done when the lease changes in this store. It is shared."""
+        """Return a future that resolves when the lease next changes. It is shared, so do not cancel it."""
         if name not in self._changes:
             self._changes[name] = self._node.loop.create_future()
         return self._changes[name]
@@ -86,7 +86,8 @@ class LeaseExpiry(PipelineObserver):
             holder, token, renewals, millis = values
             self.grants[name] = Grant(holder, token, renewals, free_at(millis / 1000, self._now()))
             self._schedule_check(self.grants[name].free_at)
-        if (change := self._changes.pop(name, None)) is not None:
+        change = self._changes.pop(name, None)
+        if change is not None:
             change.set_result(None)
 
     # ---------------------------------------------------------------------------------------- on the leader
@@ -102,7 +103,8 @@ class LeaseExpiry(PipelineObserver):
             self._timer.set(loop, when)
 
     def _free_overdue(self) -> None:
-        now, soonest = self._now(), inf
+        now = self._now()
+        soonest = inf
         for name, grant in self.grants.items() if self._pipeline.is_ready else ():
             if grant.free_at > now:
                 soonest = min(soonest, grant.free_at)
@@ -114,11 +116,12 @@ class LeaseExpiry(PipelineObserver):
         self._schedule_check(soonest)
 
     def _free(self, name: str, grant: Grant, pending: PendingState) -> None:
-        """Has no effect if a later renewal is on its way."""
+        """Expire a lease. This has no effect if it has been renewed since `grant` was recorded."""
         writes = self._executor.run(pending, PREFIX + name, expiry(grant.token, grant.renewals), None).writes
         self._pipeline.commit(writes, Priority.EXEMPT)
 
     def _on_expiry_done(self, name: str, outcome: asyncio.Future[None]) -> None:
         self._expiring.discard(name)
-        if (grant := self.grants.get(name)) is not None:
+        grant = self.grants.get(name)
+        if grant is not None:
             self._schedule_check(grant.free_at)

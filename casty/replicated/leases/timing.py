@@ -1,39 +1,39 @@
-"""`LeaseDeadlines`: until when the holder of a lease may act, and from when on the leader may free it.
-Pure.
+"""Computes how long a lease holder may act, and when the leader may expire the lease. Pure.
 
-What must never happen: two nodes hold one lease at the same moment. No clock is shared, and the time of the log
-comes from clocks that may jump. So each node only measures durations, with its own clock:
+Two nodes must never hold a lease at the same time. They share no clock, and the log's timestamps come from
+wall clocks that can jump, so each node measures only durations, on its own monotonic clock:
 
-    the holder       asks ─ is renewed ───── asks again ─────────────── stops ─────────── has ended
+    the holder       asks ─ is renewed ───── asks again ─────────────── cancels ───────── has stopped
                      0                       1/4 of the duration        3/4               4/4
-    the leader             applies the renewal ───────────────────────────────────────────────── frees it
+    the leader             applies the renewal ───────────────────────────────────────────────── expires it
                            0                                                                     5/4
 
-1. The holder counts from the moment before it asked for its last renewal that succeeded.
-2. The leader counts from the moment at which it applied that renewal, or later. That is after 1.
-3. It waits for a quarter of the duration longer. So the holder has ended even if one clock runs up to 25 %
-   faster than the other. Linux lets a clock run 10 % too fast or too slow while it is being corrected.
-4. It names the renewal that it has seen, and frees the lease only if there was no later one
-   (`casty.replicated.leases.actor`). If a later one follows after all, the holder is refused.
+1. The holder counts from just before it requested its last successful renewal.
+2. The leader counts from when it applied that renewal, which is necessarily later.
+3. The leader waits an extra quarter of the duration, so the holder has stopped even if one clock runs 25%
+   faster than the other. Linux slews a clock by up to 10% in either direction.
+4. The expiry message names the last renewal that the leader saw, and is ignored if there has been another
+   (`leases.actor`). A renewal that arrives after the expiry is refused.
 
-The clock also counts while a computer is suspended (`Platform.uptime`). Otherwise a laptop that wakes up after
-an hour would believe that it still holds its leases.
+The clock keeps counting while the machine is suspended (`Platform.uptime`). Otherwise a laptop that woke up
+after an hour would believe that it still held its leases.
 
-What no clock can prevent: a process is stopped just after it has looked at its clock, and goes on much later.
-Then it acts once more before it notices. For this, each holder has a token that is higher than those before.
+No clock helps a process that stalls right after checking the time: when it resumes, it acts once more before
+noticing. Fencing tokens, which increase with every holder, protect against that case.
 """
 
 from __future__ import annotations
 
 import math
 
-RENEW, STOP, FREE = 0.25, 0.75, 1.25
-"""When the holder asks for the next renewal, when it begins to stop, and when the leader frees the lease.
-In parts of the duration."""
+# Fractions of the lease duration.
+RENEW = 0.25  # the holder requests the next renewal
+STOP = 0.75  # the holder cancels its work
+FREE = 1.25  # the leader expires the lease
 
 
 class LeaseDeadlines:
-    """The time of one holder. All times are in seconds on its own clock."""
+    """The deadlines of a lease holder, in seconds on its own clock."""
 
     __slots__ = ("_since", "duration")
 
@@ -42,11 +42,11 @@ class LeaseDeadlines:
         self._since = asked_at
 
     def renewed(self, asked_at: float) -> None:
-        """The renewal has succeeded that the holder asked for at this time, or later."""
+        """Extend the deadlines after a successful renewal that was requested no earlier than `asked_at`."""
         self._since = asked_at
 
     def end(self) -> None:
-        """The holder has given the lease back."""
+        """Move all deadlines into the past, because the lease was released or lost."""
         self._since = -math.inf
 
     @property
@@ -56,16 +56,15 @@ class LeaseDeadlines:
 
     @property
     def stops_at(self) -> float:
-        """When the holder begins to stop, if there was no other renewal."""
+        """When the holder must start cancelling its work, unless the lease is renewed first."""
         return self._since + STOP * self.duration
 
     @property
     def ends_at(self) -> float:
-        """From then on the holder must not act any more."""
+        """When the lease expires, and the holder must have stopped acting on it."""
         return self._since + self.duration
 
 
 def free_at(duration: float, applied_at: float) -> float:
-    """When the leader may free the lease, if it has applied the last renewal at `applied_at` by its own
-    clock."""
+    """Return when the leader may expire a lease whose last renewal it applied at `applied_at`."""
     return applied_at + FREE * duration

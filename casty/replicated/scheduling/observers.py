@@ -1,6 +1,6 @@
-"""`Observers`: the queries that wait until one of the keys changes that they have read (spec REPLICA-11).
+"""Long polling: parks a query until one of the keys that it read changes (spec REPLICA-11).
 
-A change only moves the waiting requests back to the queues of their callers. The scheduler runs them later.
+A change only moves the parked requests back to their callers' queues. The scheduler runs them later.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from casty.replicated.store.keys import ACTORS
 from casty.replicated.store.state_machine import Store, Writes
 
 WAIT_SECONDS = 10.0
-"""How long a query waits for a change. Its caller then asks again. So a member that is cut off is noticed, and
-the request of an observer that has gone does not stay."""
+"""The long-poll timeout, after which the caller asks again. This detects a partitioned member, and clears the
+requests of observers that have gone away."""
 
 type Keys = tuple[bytes, ...]
 
 
 class Observers:
-    """`wake` gets the requests of one caller for the same keys, when one has changed or their time is over."""
+    """Groups parked requests by caller and keys, and passes a group to `wake` on a change or timeout."""
 
     def __init__(
         self, node: Node, store: Store, scheduler: Scheduler, wake: Callable[[QueuedFrame], None]
@@ -36,19 +36,20 @@ class Observers:
         self._frames: dict[tuple[Keys, Caller], QueuedFrame] = {}
         self._by_key = defaultdict[bytes, OrderedSet[QueuedFrame]](OrderedSet)
         self._by_age: OrderedDict[QueuedFrame, tuple[Keys, float]] = OrderedDict()
-        """Their keys, and when the wait began."""
+        """The watched keys and start time of each parked frame, oldest first."""
         self._all_changed_at = -inf
-        """When any key may have changed last."""
+        """The loop time of the last snapshot or bulk deletion, which may have changed any key."""
         store.subscribe(self._on_writes)
         node.on_tick(self._tick)
 
     def add(self, keys: Keys, origin: QueuedFrame, request: ObserveRequest | FeedRequest) -> None:
-        """Lets one request of that frame wait for these keys."""
+        """Park a request from the frame `origin` until one of `keys` changes."""
         caller = origin.caller
         size = REQUEST_BYTES + sum([len(each) for each in request if type(each) is bytes])
-        if (frame := self._frames.get((keys, caller))) is None:
+        frame = self._frames.get((keys, caller))
+        if frame is None:
             requests = RequestFrame(origin.requests.kind, b"", 0, [])
-            frame = QueuedFrame(caller, requests, origin.account, 0, origin.arrived, may_wait=False)
+            frame = QueuedFrame(caller, requests, origin.usage, 0, origin.arrived, may_wait=False)
             self._frames[keys, caller] = frame
             self._by_age[frame] = keys, self._node.loop.time()
             for key in keys:
@@ -56,7 +57,7 @@ class Observers:
             size += REQUEST_BYTES * (len(keys) - 1)
         frame.requests.items.append(request)
         frame.size += size
-        frame.account.add(size)
+        frame.usage.add(size)
 
     def _on_writes(self, writes: Writes | None) -> None:
         if not self._by_key:

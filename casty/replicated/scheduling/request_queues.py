@@ -1,9 +1,8 @@
-"""`Caller`: one connection that sends requests, or this node itself. It queues the requests, and sends the
-answers.
+"""Per-connection request queues and response buffers, with backpressure.
 
-What must never happen: a client that asks for large replies, or does not read them, holds up the others or
-fills the memory. So its requests wait while answers wait for it, and only as many may wait as its `Quota`
-allows (spec MSG-10, CLIENT-5).
+A client that requests large replies, or never reads them, must not delay others or exhaust memory. Its
+requests are therefore paused while its responses back up, and its quota limits how many requests can be queued
+(spec MSG-10, CLIENT-5).
 """
 
 from __future__ import annotations
@@ -38,31 +37,30 @@ from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.values.packing import CHEAP_BYTES_MAX, decoding_cost, too_expensive_error
 
 PROMISED_BYTES_MAX: Final = 4 << 20
-"""So many bytes of one caller's answers may wait for their batches: as many as the open batches usually
-hold."""
+"""The maximum size of one caller's responses awaiting commit: roughly what the batches in flight can hold."""
 
 REQUEST_BYTES: Final = 256
-"""About what a decoded request takes in memory, besides its data."""
+"""The approximate memory overhead of a decoded request, excluding its payload."""
 
 
 @dataclass(slots=True, eq=False)
 class QueuedFrame:
-    """Requests of one caller that have arrived together."""
+    """A group of requests that arrived together from one caller, and the progress made on them."""
 
     caller: Caller
     requests: RequestFrame
-    account: Usage
+    usage: Usage
     size: int
-    """In memory, in bytes. The account has them until the last request has run."""
+    """The frame's memory use in bytes, charged to the caller's quota until its last request has run."""
     arrived: Millis
     may_wait: bool = True
-    """Whether its observers may wait for a change."""
+    """Whether the frame's requests may long-poll for a change."""
     weight_max: int | None = None
-    """The limit for decoding each value in its requests; None if they need no check."""
+    """The maximum decoding cost of each value in the frame, or None if no check is needed."""
     position: int = 0
-    """That of the next request."""
+    """The index of the next request to run."""
     progress: object = None
-    """What its earlier steps have done, if it takes several."""
+    """The intermediate state of a request that takes several steps."""
     queued_at: float = 0.0
     """When the frame joined its queue, on the event loop's monotonic clock."""
 
@@ -72,24 +70,24 @@ class QueuedFrame:
         return budget is not None and 1000 * (now - self.queued_at) >= budget
 
     def respond(self, number: int, outcome: Response | CastyError) -> None:
-        """Answers a read."""
+        """Respond to a request without waiting for a commit."""
         if isinstance(outcome, Response):
             self.caller.respond_soon((number, outcome.status, outcome.data))
         else:
             self.caller.respond_soon(refusal(number, outcome))
 
     def refuse(self, error: CastyError) -> None:
-        """Refuses the requests that have not run."""
-        self.account.add(-self.size)
+        """Refuse all of the frame's requests that have not run yet."""
+        self.usage.add(-self.size)
         self.caller.respond([refusal(number, error) for number, *_ in self.requests.items[self.position :]])
 
     def refuse_name(self, number: int, error: SerializationError) -> None:
-        """Refuses a request with an invalid address or key."""
+        """Refuse a request whose address or key is invalid."""
         self.caller.share.refuse("name", str(error))
         self.respond(number, error)
 
     def refuse_if_too_expensive(self, request: IncomingRequest) -> bool:
-        """Refuses a request if decoding its message or its context would cost too much (spec CLIENT-6)."""
+        """Refuse a request that is too expensive to decode (spec CLIENT-6). Return whether it was refused."""
         most = self.weight_max
         if most is None or self.progress is not None:
             return False
@@ -102,14 +100,14 @@ class QueuedFrame:
 
 
 type Run = Callable[[QueuedFrame, Any], bool]
-"""Does one step for a request. Returns False if it must be called again for the same one.
+"""Performs one step of a request, and returns False if the request needs another.
 
 The request is the `IncomingRequest` that matches the kind of the frame.
 """
 
 
 class RequestQueue:
-    """The frames of one caller for one kind of work, in their order."""
+    """A FIFO queue of one caller's frames for one kind of work."""
 
     def __init__(self, caller: Caller, scheduler: Scheduler, kind: Kind, run: Run) -> None:
         self._caller = caller
@@ -131,16 +129,18 @@ class RequestQueue:
             self._scheduler.add(self._kind, self._step)
 
     def refuse(self, error: CastyError) -> None:
-        """Refuses all requests that wait."""
-        frames, self._frames = self._frames, deque()
+        """Refuse all queued requests with `error`."""
+        frames = self._frames
+        self._frames = deque()
         for frame in frames:
             frame.refuse(error)
 
     def drop(self) -> None:
-        """Forgets all requests that wait, without an answer."""
-        frames, self._frames = self._frames, deque()
+        """Discard all queued requests without responding."""
+        frames = self._frames
+        self._frames = deque()
         for frame in frames:
-            frame.account.add(-frame.size)
+            frame.usage.add(-frame.size)
 
     def _step(self) -> bool:
         frames = self._frames
@@ -160,12 +160,15 @@ class RequestQueue:
             if not is_done:
                 frame.position -= 1
         if frame.position == len(items) and frames is self._frames:
-            frame.account.add(-frames.popleft().size)
+            frame.usage.add(-frames.popleft().size)
         return bool(self._frames)
 
 
 class Caller:
-    """`send` delivers answers, and raises MessageTooLargeError. `out` is None for this node itself."""
+    """The request queues and response buffer of one connection, or of the local node.
+
+    `send` transmits responses and may raise MessageTooLargeError. `out` is None for the local node.
+    """
 
     def __init__(
         self,
@@ -179,7 +182,7 @@ class Caller:
         self.owner = owner
         self.share = share
         self.is_busy = False
-        """Its requests must wait, because too many of its answers do."""
+        """Whether the caller's requests are paused because its responses have backed up."""
         self._endpoint = endpoint
         self._scheduler = scheduler
         self._send = send
@@ -191,19 +194,19 @@ class Caller:
         self._waits_for_reader = False
 
     def queue(self, kind: Kind, run: Run) -> RequestQueue:
-        """The queue for this kind of work. `run` is always the same for one kind."""
+        """Return the queue for `kind`, creating it with the handler `run` on first use."""
         if kind not in self._queues:
             self._queues[kind] = RequestQueue(self, self._scheduler, kind, run)
         return self._queues[kind]
 
     def refuse(self, kinds: Sequence[Kind], error: CastyError) -> None:
-        """Refuses the requests that wait for these kinds of work."""
+        """Refuse the queued requests of the given kinds with `error`."""
         for kind in kinds:
             if kind in self._queues:
                 self._queues[kind].refuse(error)
 
     def drop_reads(self) -> None:
-        """Forgets the reads of a connection that has ended. A refusal for each would block the event loop."""
+        """Discard a closed connection's reads. Refusing them one by one would block the event loop."""
         for kind in (Kind.QUERIES, Kind.OBSERVERS, Kind.FEEDS):
             if kind in self._queues:
                 self._queues[kind].drop()
@@ -215,7 +218,7 @@ class Caller:
     # --------------------------------------------------------------------------------------------- the limits
 
     def promise(self, size: int) -> None:
-        """Counts an answer that waits for its batch, until `respond` gets it."""
+        """Account for a response of `size` bytes that is held back until its batch is applied."""
         self._promised_bytes += size
         if self._promised_bytes > PROMISED_BYTES_MAX:
             self.is_busy = True
@@ -223,13 +226,13 @@ class Caller:
     # -------------------------------------------------------------------------------------------- the answers
 
     def respond(self, answers: list[Answer], promised: int = 0) -> None:
-        """Sends answers now, as far as the caller reads. `promised` is the sum that `promise` got for them."""
+        """Send responses, buffering what the connection cannot take, and release `promised` bytes."""
         self._promised_bytes -= promised
         self._unsent += answers
         self._flush()
 
     def respond_soon(self, answer: Answer) -> None:
-        """Sends an answer together with the others of this loop iteration."""
+        """Buffer a response, to be sent with the others from this event loop iteration."""
         if not self._unsent:
             self._endpoint.loop.call_soon(self._flush)
         self._unsent.append(answer)
@@ -250,7 +253,8 @@ class Caller:
         elif not self._waits_for_reader:
             self._waits_for_reader = True
             self._endpoint.create_task(self._wait_for_reader())
-        was_busy, self.is_busy = self.is_busy, is_unread or self._promised_bytes > PROMISED_BYTES_MAX
+        was_busy = self.is_busy
+        self.is_busy = is_unread or self._promised_bytes > PROMISED_BYTES_MAX
         if was_busy and not self.is_busy:
             for queue in self._queues.values():
                 queue.resume()
@@ -259,11 +263,14 @@ class Caller:
         unsent = self._unsent
         answers = [unsent.popleft()]
         free_bytes = FRAME_BYTES - len(answers[0][2])
-        while unsent and (free_bytes := free_bytes - len(unsent[0][2]) - ITEM_BYTES) > 0:
+        while unsent:
+            free_bytes -= len(unsent[0][2]) + ITEM_BYTES
+            if free_bytes <= 0:
+                break
             answers.append(unsent.popleft())
         try:
             self._send(answers)
-        except MessageTooLargeError as error:  # such an answer is alone
+        except MessageTooLargeError as error:  # an oversized response is always alone in its frame
             status, data = failure(LOST, f"the reply cannot be sent: {error}")
             self._send([(answers[0][0], status, data)])
 
@@ -272,7 +279,7 @@ class Caller:
         try:
             if self._out.is_paused and not self._out.is_closed:
                 await self._out.wait_writable(lambda: None)
-        except NodeUnreachableError:  # the connection has ended, or the client has read nothing for long
+        except NodeUnreachableError:  # the connection closed, or the client has stopped reading
             await asyncio.sleep(TICK_SECONDS)
         self._waits_for_reader = False
         self._flush()

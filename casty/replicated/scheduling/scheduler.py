@@ -1,12 +1,12 @@
-"""`Scheduler` shares the time of a member between all work for replicated actors.
+"""A cooperative, fair scheduler for all of a member's work on replicated actors.
 
-How it works. Work comes in steps: one message, one timer, one query. A source of work is a function that does
-one step, and returns whether it has more. The kinds of work take turns, and so do the sources of each kind. So
-a thousand clients together get no more turns than the timers, and one client gets no more than another.
+Work is done in steps, such as one message, timer or query. A *source* is a function that performs one step
+and returns whether it has more. Scheduling is round-robin, first among the kinds of work and then among the
+sources of each kind. A thousand clients together thus get no more turns than the timers, and no client gets
+more than another.
 
-What must never happen: work blocks the event loop, so that heartbeats are late. All work runs in time slices,
-and other tasks run between two slices. A source whose step has taken long then rests for as long, so the others
-keep half of the time.
+Blocking the event loop would delay heartbeats, so work runs in short time slices, with other tasks in between.
+A source whose step ran long is throttled for an equal time, which leaves half of the time to the others.
 """
 
 from __future__ import annotations
@@ -26,22 +26,23 @@ from casty.network.endpoint import Endpoint
 logger = logger_of(__name__)
 
 SLICE_SECONDS: Final = 0.01
-"""A thirtieth of the default interval between heartbeats."""
+"""The length of a time slice: a thirtieth of the default heartbeat interval."""
 
 TURN_SECONDS: Final = 0.001
-"""So ten sources get a turn in each slice."""
+"""The length of one source's turn, chosen so that ten sources run in each slice."""
 
 SLICE_STEPS = 1024
 TURN_STEPS: Final = 64
-"""These limits end slices and turns in virtual time, which stands still while code runs."""
+"""Step limits for slices and turns. They matter in virtual time, where the clock stops while code runs."""
 
 LONG_SECONDS: Final = 0.1
 THROTTLE_SECONDS_MAX: Final = 1.0
 IDLE_SECONDS: Final = 0.02
-"""A source rests after such a long turn, at most so long, or until there was no other work for this time."""
+"""A source that overruns its turn by `LONG_SECONDS` is throttled for up to `THROTTLE_SECONDS_MAX`, or until
+the scheduler has been idle for `IDLE_SECONDS`."""
 
 type Step = Callable[[], bool]
-"""Does one step of its work, if there is one. Returns whether there may be more."""
+"""Performs one step of work, if there is any, and returns whether there may be more."""
 
 
 class Kind(Enum):
@@ -55,24 +56,24 @@ class Kind(Enum):
     FEEDS = auto()
     CHECK = auto()
 
-    __hash__ = object.__hash__  # that of Enum is written in Python, and is slow
+    __hash__ = object.__hash__  # Enum.__hash__ is written in Python, and is slow
 
 
 class SliceObserver:
-    """Hears of each time slice. The default methods do nothing."""
+    """Receives the scheduler's time slice events. The default methods do nothing."""
 
     def slice_begins(self) -> None:
-        """Called before the first step."""
+        """Called before the first step of a time slice."""
 
     def step_failed(self) -> None:
-        """Called if a step has raised, which is a bug. It may have done half of its work."""
+        """Called when a step raises an exception, which is a bug and may have left its work half done."""
 
     def slice_ends(self) -> None:
-        """Called after the last step."""
+        """Called after the last step of a time slice."""
 
 
 class Scheduler:
-    """Runs sources of work until they have none."""
+    """Runs sources of work round-robin, in time slices, until all are idle."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
@@ -90,7 +91,7 @@ class Scheduler:
         self._observers.append(observer)
 
     def add(self, kind: Kind, step: Step) -> None:
-        """Notes that a source has work. It keeps its place if it is known already."""
+        """Schedule a source of work. If it is already queued, it keeps its position."""
         if step in self._throttled:
             return
         self._sources[kind][step] = None
@@ -99,7 +100,7 @@ class Scheduler:
             self._wake()
 
     def pause(self, kinds: Iterable[Kind]) -> None:
-        """Runs no further step of these kinds, also in the present slice."""
+        """Stop running the given kinds of work, with immediate effect even in the current slice."""
         for kind in kinds:
             self._paused.add(kind)
             self._turns.pop(kind, None)
@@ -112,7 +113,7 @@ class Scheduler:
                 self._wake()
 
     async def run[T](self, kind: Kind, work: Callable[[], T]) -> T:
-        """Calls the function as one step, and returns its result."""
+        """Schedule `work` as a single step, and return its result."""
         result: asyncio.Future[T] = self._endpoint.loop.create_future()
 
         def step() -> bool:
@@ -131,8 +132,10 @@ class Scheduler:
             self._endpoint.loop.call_soon(self._run_slice)
 
     def _run_slice(self) -> None:
-        time, turns = self._endpoint.loop.time, self._turns
-        end, steps_left = time() + SLICE_SECONDS, SLICE_STEPS
+        time = self._endpoint.loop.time
+        turns = self._turns
+        end = time() + SLICE_SECONDS
+        steps_left = SLICE_STEPS
         for observer in self._observers:
             observer.slice_begins()
         try:
@@ -149,7 +152,8 @@ class Scheduler:
             self._wake()
 
     def _release_throttled(self) -> None:
-        now = (loop := self._endpoint.loop).time()
+        loop = self._endpoint.loop
+        now = loop.time()
         for step, (kind, end) in list(self._throttled.items()):
             if now >= min(end, self._worked_at + IDLE_SECONDS):
                 del self._throttled[step]
@@ -157,12 +161,13 @@ class Scheduler:
         self._throttle_timer.set(loop, now + IDLE_SECONDS if self._throttled else None)
 
     def _run_turn(self, kind: Kind, end: float) -> int:
-        """Runs the next source of this kind, and returns the number of its steps."""
+        """Give the next source of `kind` its turn, and return the number of steps that it ran."""
         sources = self._sources[kind]
         time = self._endpoint.loop.time
         paused = self._paused
         step, _ = sources.popitem(last=False)
-        steps, has_more = 1, False
+        steps = 1
+        has_more = False
         try:
             while (has_more := step()) and steps < TURN_STEPS and time() < end and kind not in paused:
                 steps += 1
@@ -170,7 +175,8 @@ class Scheduler:
             has_more = False
             self._report(kind, error)
         finally:
-            if (late := time() - end) > LONG_SECONDS and kind is not Kind.RENEWALS:
+            late = time() - end
+            if late > LONG_SECONDS and kind is not Kind.RENEWALS:
                 sources.pop(step, None)
                 self._throttled[step] = kind, end + late + min(late, THROTTLE_SECONDS_MAX)
             elif has_more:
@@ -184,7 +190,7 @@ class Scheduler:
         endpoint = self._endpoint
         suffix = endpoint.log_limiter.allow(("step", kind, type(error)), "", endpoint.loop.time())
         if suffix is not None:
-            text = "a step of the work for %s has failed, which is a bug of Casty%s"
+            text = "a scheduler step for %s failed; this is a bug in Casty, please report it%s"
             logger.error(text, kind.name.lower(), suffix, exc_info=for_log(error))
         for observer in self._observers:
             observer.step_failed()

@@ -1,5 +1,7 @@
-"""`$replicas`, an actor on every member: it lists the keys of replicated actors, and answers operators (spec
-REPLICA-11, REPLICA-12, REPAIR-1)."""
+"""The built-in `$replicas` actor, which serves key listings and operator commands on every member.
+
+See spec REPLICA-11, REPLICA-12 and REPAIR-1.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ type Message = dict[str, Any]
 
 
 def waiting_work(engine: Engine) -> Message:
-    """The `outbox_status` of a member, with the seconds for which its oldest timer has been due."""
+    """Return a member's outbox statistics, and how many seconds its oldest timer is overdue."""
     now = engine.clock.now()
     return outbox_status(engine.store.data, now) | {"overdue": engine.timers.overdue_seconds(now)}
 
@@ -124,15 +126,18 @@ class AdminService(Service):
 
     async def change_all(self, request: Message) -> Message:
         op = request["op"]
-        repairs, until = self._engine.repairs, request.get("until")
+        repairs = self._engine.repairs
+        until = request.get("until")
         if op == "delete":
             _checked_user_address(request.get("actor") or request.get("name"))
-            change, ranges = repairs.delete, _selected(ACTORS, request)
+            change = repairs.delete
+            ranges = _selected(ACTORS, request)
             until = None
-        elif isinstance(until, bytes):  # without it, a letter that fails again would be sent again without end
-            change, ranges = repairs.send_again if op == "retry_all" else repairs.drop, _selected(DEAD, request)
+        elif isinstance(until, bytes):  # without this bound, a letter that keeps failing is retried forever
+            change = repairs.send_again if op == "retry_all" else repairs.drop
+            ranges = _selected(DEAD, request)
         else:
-            raise SerializationError(f"until is {shown(until)}; expected that of the answer to the op count")
+            raise SerializationError(f"until is {shown(until)}; expected the value returned by the op count")
         await self._require_leading()
         return (await repairs.change_all(change, ranges, request["start"], until))._asdict()
 
@@ -175,7 +180,7 @@ class AdminService(Service):
         return migrations.progress(self._data, name)
 
     def _count(self, request: Message) -> Message:
-        """How many actors and dead letters a request selects."""
+        """Count the actors and dead letters that a request selects."""
         data = self._data
         actors, letters = (
             sum(data.count_range(start, stop) for start, stop in _selected(space, request))
@@ -184,10 +189,17 @@ class AdminService(Service):
         return {"actors": actors, "letters": letters, "until": self._engine.store.revision}
 
     async def _change(self, name: str, *, is_retry: bool) -> bool:
-        """Sends a dead letter again, or drops it, a waiting message or a timer."""
+        """Retry a dead letter, or drop a dead letter, message or timer. Return whether its id was found."""
         await self._require_leading()
-        spaces = (DEAD,) if name.startswith(DEAD_LETTER_PREFIX) else () if is_retry else (OUTBOX, TIMERS)
-        if (key := await self._find(name.removeprefix(DEAD_LETTER_PREFIX), spaces)) is None:
+        spaces: tuple[bytes, ...]
+        if name.startswith(DEAD_LETTER_PREFIX):
+            spaces = (DEAD,)
+        elif is_retry:
+            spaces = ()  # only dead letters can be retried
+        else:
+            spaces = (OUTBOX, TIMERS)
+        key = await self._find(name.removeprefix(DEAD_LETTER_PREFIX), spaces)
+        if key is None:
             return False
         repairs = self._engine.repairs
         return await self._engine.pipeline.change(
@@ -195,7 +207,8 @@ class AdminService(Service):
         )
 
     async def _find(self, name: str, spaces: tuple[bytes, ...]) -> bytes | None:
-        if (revision := store_keys.revision_of(name)) is None:
+        revision = store_keys.revision_of(name)
+        if revision is None:
             return None
         data = self._data.copy()
         data.delete(QUEUE_TIMERS, end_of(QUEUE_TIMERS))  # without its timer, a job would never end
@@ -254,23 +267,26 @@ def _handler_for(request: Message) -> Handler:
 
 
 def _checked_user_address(address: object) -> str:
-    """Raises SerializationError for a lease, a job queue, and what no actor can be called."""
+    """Return `address`, or raise SerializationError if it is malformed or names a built-in actor."""
     if not isinstance(address, str) or actor_type_of(address) in BUILT_IN or not store_keys.is_address(address):
-        raise SerializationError(f"{shown(address)} is not the name of replicated actors of the application")
+        raise SerializationError(f"{shown(address)} does not name one of the application's replicated actors")
     return address
 
 
 def _checked_name(name: str) -> str:
     if has_key(name) or not store_keys.is_address(name):
-        raise SerializationError(f"the name is {shown(name)}; expected one that `replicate` got, without a key")
+        raise SerializationError(
+            f"invalid actor type {shown(name)}; expected a name passed to replicate(), without a key"
+        )
     return name
 
 
 def _selected(space: bytes, request: Message) -> Ranges:
-    """The actors, or the dead letters for them: of one address, of a name and a prefix, or all."""
+    """Return the key ranges in `space` that a request selects: one actor, a type and key prefix, or all."""
     match request:
         case {"actor": str(address)} if store_keys.is_address(address):
-            return [(key := space + address.encode(), key + b"\1")]
+            key = space + address.encode()
+            return [(key, key + b"\1")]
         case {"name": str(name), "prefix": str(prefix)} if "\0" not in prefix and "actor" not in request:
             return store_keys.ranges_with(space, _checked_name(name), prefix)
         case _ if request.keys().isdisjoint(("actor", "name", "prefix")):

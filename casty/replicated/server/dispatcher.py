@@ -1,4 +1,4 @@
-"""`Dispatcher`: takes the frames of requests on a member, and gives each to the part that runs it."""
+"""Receives request frames on a member and dispatches them to the read or write path."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from casty.wire.messages import Requests, Responses
 
 
 class Dispatcher(MeshObserver, PipelineObserver):
-    """Has a `Caller` for each connection that has sent requests."""
+    """Checks incoming frames against their connection's quota, and queues them for the scheduler."""
 
     def __init__(
         self,
@@ -46,15 +46,16 @@ class Dispatcher(MeshObserver, PipelineObserver):
         self._reads = reads
         self._callers: dict[Connection, Caller] = {}
         self._writers: OrderedSet[Caller] = OrderedSet()
-        """The callers whose requests may wait for the pending state, also after the end of their connection."""
+        """The callers that may have queued writes, including those whose connection has closed."""
         self._own: Caller | None = None
         pipeline.subscribe(self)
         node.on_tick(self._tick)
 
-    def take(self, connection: Connection, message: Requests) -> None:
-        """Takes the frame of another process. Raises ProtocolError if it has another form."""
+    def receive(self, connection: Connection, message: Requests) -> None:
+        """Handle a request frame from another process. Raises ProtocolError if it is malformed."""
         requests = RequestFrame.decode(message.requests)
-        if (caller := self._callers.get(connection)) is None:
+        caller = self._callers.get(connection)
+        if caller is None:
             send = partial(self._send, connection)
             owner = _owner_of(connection.caller)
             caller = Caller(self._node, self._scheduler, owner, connection.quota, send, connection.out)
@@ -62,7 +63,7 @@ class Dispatcher(MeshObserver, PipelineObserver):
         self._dispatch(caller, requests, len(message.requests))
 
     def receive_local(self, requests: RequestFrame, size: int, respond: Callable[[list[Answer]], None]) -> None:
-        """Takes a frame of this node itself, of `size` bytes. `respond` is always the same."""
+        """Handle a request frame of `size` bytes from this node. Every call must pass the same `respond`."""
         if self._own is None:
             certificates = self._mesh.certificates
             owner = _owner_of(None if certificates is None else certificates.own)
@@ -76,19 +77,19 @@ class Dispatcher(MeshObserver, PipelineObserver):
 
     def _dispatch(self, caller: Caller, requests: RequestFrame, size: int) -> None:
         share = caller.share
-        account = share.observers if requests.kind in (OBSERVE, FEED) else share.requests
+        usage = share.observers if requests.kind in (OBSERVE, FEED) else share.requests
         held = size + REQUEST_BYTES * (1 + len(requests.items))
         weight_max = None
         if size > CHEAP_BYTES_MAX and share.weight_max is not None:
             sizes = [len(part) for item in requests.items for part in item if type(part) is bytes]
             weight_max = share.weight_max if max(sizes, default=0) > CHEAP_BYTES_MAX else None
-        frame = QueuedFrame(caller, requests, account, held, self._clock.now(), weight_max=weight_max)
+        frame = QueuedFrame(caller, requests, usage, held, self._clock.now(), weight_max=weight_max)
         error = self._refusal(frame)
-        account.add(held)
+        usage.add(held)
         if error is not None:
             frame.refuse(error)
         elif requests.kind in READS:
-            self._reads.take(frame)
+            self._reads.receive(frame)
         elif requests.kind == RENEW:
             self._writers.add(caller)
             caller.queue(Kind.RENEWALS, self._messages.renew).add(frame)
@@ -98,16 +99,18 @@ class Dispatcher(MeshObserver, PipelineObserver):
             caller.queue(Kind.CLIENTS, self._messages.run).add(frame)
 
     def _refusal(self, frame: QueuedFrame) -> CastyError | None:
-        kind, share = frame.requests.kind, frame.caller.share
+        kind = frame.requests.kind
+        share = frame.caller.share
         if kind == FORWARD and not frame.caller.owner.is_member:
             share.refuse("role", text := f"a request of the kind {FORWARD} needs the role {MEMBER}")
             return SerializationError(text)
-        if not frame.account.has_room(frame.size):
-            return OverloadedError(share.refuse_more(frame.account))
+        if not frame.usage.has_room(frame.size):
+            return OverloadedError(share.refuse_more(frame.usage))
         return None if kind in READS else self._pipeline.refusal()
 
     def writes_refused(self, error: CastyError) -> None:
-        writers, self._writers = self._writers, OrderedSet()
+        writers = self._writers
+        self._writers = OrderedSet()
         for caller in writers:
             caller.refuse((Kind.CLIENTS, Kind.RENEWALS), error)
 
@@ -116,13 +119,14 @@ class Dispatcher(MeshObserver, PipelineObserver):
             self._writers.discard(caller)
 
     def connection_ended(self, connection: Connection) -> None:
-        """The messages of the connection still run, and so does the end of its session."""
-        if (caller := self._callers.pop(connection, None)) is not None:
+        """Drop a closed connection's reads. Its queued writes, including closing its session, still run."""
+        caller = self._callers.pop(connection, None)
+        if caller is not None:
             caller.drop_reads()
 
 
 def _owner_of(certified: Certified | None) -> Owner:
-    """A renewed certificate has the same name and role, so it keeps its sessions and leases."""
+    """Identify a caller by its certificate's role and name, so sessions and leases survive a renewal."""
     if certified is None:
         return Owner("", is_member=True, may_work=True)
     role = certified.role

@@ -1,4 +1,4 @@
-"""`Engine`: creates the parts of one node that belong to replicated actors."""
+"""Creates and connects the components that run replicated actors on a node."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from casty.values.value_codec import ValueCodec
 
 
 class Engine:
-    """Each part knows only those that are created before it."""
+    """Owns a node's replicated actor components. Each depends only on those created before it."""
 
     def __init__(
         self,
@@ -117,8 +117,8 @@ class Engine:
         messages = ClientWrites(node, pipeline, executor, registry, telemetry, self.timers, versions)
         self.handler = Dispatcher(node, host.mesh, clock, scheduler, pipeline, messages, self.reads)
         self.route = LocalRoute(node, to_leader, sender, host, self.handler, lambda: self.reads.is_able)
-        host.mesh.handle({p.REQUESTS: self.handler.take})
-        host.mesh.handle({p.RESPONSES: sender.take})
+        host.mesh.handle({p.REQUESTS: self.handler.receive})
+        host.mesh.handle({p.RESPONSES: sender.receive})
         host.mesh.subscribe(sender)
         host.mesh.subscribe(self.handler)
         remote.lookups.find_replicated_with(self.class_at)
@@ -126,7 +126,7 @@ class Engine:
     def add(
         self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object], *, changes: bool
     ) -> None:
-        """Declares the actors with that name on this node. Raises what `ActorClass` raises, and ValueError."""
+        """Declare an actor type on this node. Raises ValueError if the name is invalid, taken or retired."""
         self._require_free(name)
         if name in self.versions.retired:
             raise ValueError(f"{name!r} is retired; call either replicate() or retire() with a name")
@@ -140,26 +140,26 @@ class Engine:
             self._node.loop.call_soon(self.name_collisions.store)  # deferred, to include types registered next
 
     def retire(self, name: str) -> None:
-        """See `ReplicatedActorsMixin.retire`."""
+        """Mark an actor type for deletion. Raises ValueError if this node also declares it."""
         self._require_free(name)
         self.versions.retire(name)
 
     def _require_free(self, name: str) -> None:
         if has_key(name):
-            msg = f"the name of replicated actors contains no slash, because their keys follow one: {name!r}"
+            msg = f"the actor type name {name!r} must contain no slash, which separates the type from the key"
             raise ValueError(msg)
         if name in self.registry.classes:
-            raise ValueError(
-                f"there are already replicated actors {name!r}; each class needs a name of its own"
-            )
+            raise ValueError(f"the actor type {name!r} is already declared; each class needs a name of its own")
 
     def class_at(self, address: str) -> str | None:
-        """The class of the replicated actor with that address; None if this node has none."""
+        """Return the class name of the replicated actor at `address`, or None if it is not declared here."""
         actor_class = self.registry.classes.get(actor_type_of(address))
-        return None if actor_class is None or CONTROL.search(address) else class_name(actor_class.kind)
+        if actor_class is None or CONTROL.search(address):
+            return None
+        return class_name(actor_class.kind)
 
     async def top(self) -> dict[str, Any]:
-        """The busiest and the largest actors on this node, as the op `top` answers (spec REPLICA-12)."""
+        """Return this node's busiest and largest actors, for the `top` operation (spec REPLICA-12)."""
         largest = await self._largest.ranking()
         return {
             "node": self._node.known_as,
@@ -168,7 +168,7 @@ class Engine:
         }
 
     def end(self, error: CastyError) -> None:
-        """Ends the leader's work, and the requests that this node has given itself."""
+        """Stop the leader's work, and fail the requests that this node was serving locally."""
         self.pipeline.end(error)
         self.route.end()
         self.timers.end()

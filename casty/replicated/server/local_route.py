@@ -16,7 +16,7 @@ from casty.wire.member_schema import STORE
 
 
 class LocalRoute(Route):
-    """The requests of a node. It runs them itself if it leads, and its reads if `can_read` says so."""
+    """Serves a node's requests locally if it is the leader, and its reads whenever `can_read()` is true."""
 
     def __init__(
         self,
@@ -45,8 +45,8 @@ class LocalRoute(Route):
         self._sender.send(connection, request, done)
 
     def _deliver(self, frame: RequestFrame, size: int) -> None:
-        self._handler.receive_local(frame, size, self._own.take)
+        self._handler.receive_local(frame, size, self._own.receive)
 
     def end(self) -> None:
-        """Ends the requests that wait on this node itself."""
-        self._own.abandon("Raft has ended on this node")
+        """Fail the requests that are being served locally with CommitUncertainError."""
+        self._own.abandon("Raft has stopped on this node")

@@ -1,7 +1,7 @@
-"""`Reads`: a member answers queries, observers and readers of changes from its store, after a read barrier
-(spec REPLICA-11).
+"""Serves queries, observers and change feeds from a member's store (spec REPLICA-11).
 
-They need no entry in the log, and never see the pending state.
+Reads wait for a read barrier, which makes them linearizable without a log entry. They never see the leader's
+uncommitted pending state.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ from casty.replicated.store.state_machine import Store
 from casty.values.packing import pack
 
 BARRIER_SECONDS: Final = 5.0
-"""Several elections take less. A client then asks again, perhaps another member."""
+"""The read barrier's timeout, long enough for several elections. The client then retries."""
 
 SHARED_BYTES_MAX: Final = 16 << 20
-"""So many bytes of answers are kept for other observers, for at most a second. The largest reply fits."""
+"""The size of the response cache shared by observers. It fits the largest reply and is cleared every second."""
 
 _DIGEST: Final = b"#"
 
@@ -60,7 +60,7 @@ type EncodedQuery = tuple[str, bytes, bytes | None]
 
 
 class _Shared(NamedTuple):
-    """The response of an observer at one time, and the version of the actors that it has read."""
+    """A cached response to an observed query, with the keys and version of the actors that it read."""
 
     keys: Keys
     version: bytes
@@ -69,7 +69,7 @@ class _Shared(NamedTuple):
 
 
 class Reads:
-    """The reads of one member, for itself and for others."""
+    """Executes local and remote read requests on one member."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class Reads:
         sender: RequestSender,
         feeds: Collection[str],
     ) -> None:
-        """`feeds` are the names for which this program has declared changes."""
+        """`feeds` lists the actor types that were replicated with `changes=True`."""
         self._node = node
         self._host = host
         self._barriers = barriers
@@ -121,11 +121,11 @@ class Reads:
         return self._host.proposals.leads or (self._host.cluster.gets_log and bool(self._registry.classes))
 
     async def barrier(self) -> None:
-        """Waits until the store has all that was committed. Raises NotExecutedError."""
+        """Wait until the local store reflects every committed write. Raises NotExecutedError on timeout."""
         await self._barriers.wait_for_store(BARRIER_SECONDS)
 
-    def take(self, frame: QueuedFrame) -> None:
-        """Queues the reads of a frame after a barrier. All frames before its question share it."""
+    def receive(self, frame: QueuedFrame) -> None:
+        """Queue a frame's reads after a read barrier, shared by all frames that arrive before it is sent."""
         question = self._barriers.rounds
         if question in self._arrived:
             self._arrived[question].append(frame)
@@ -164,12 +164,13 @@ class Reads:
         return True
 
     def _observe(self, frame: QueuedFrame, request: ObserveRequest) -> bool:
-        """Observers share an answer if their queries and their context variables are equal."""
+        """Answer or park an observer. Observers with the same query and context share one response."""
         number, address, message, context, known = request
         keys: Keys = (store_keys.actor_key(address),)
         query = (address, message, context)
-        version, shared = self._version_of(keys), self._shared.get(query)
-        if not store_keys.is_address(address):  # before it waits, because such a text may be large
+        version = self._version_of(keys)
+        shared = self._shared.get(query)
+        if not store_keys.is_address(address):  # check before parking: an invalid address may be huge
             frame.refuse_name(number, _address_error(address))
         elif version == known:
             self._wait(frame, request, keys)
@@ -190,7 +191,7 @@ class Reads:
         return True
 
     def _version_of(self, keys: Keys) -> bytes:
-        """The stamp of one actor. For several it is a digest, which equals no stamp."""
+        """Return an actor's revision or, for several actors, a digest that cannot equal any revision."""
         if len(keys) == 1:
             return store_keys.version_of(self._store.data.get(keys[0]))
         return _DIGEST + ids.derive(keys, [self._version_of((key,)) for key in keys])
@@ -203,8 +204,10 @@ class Reads:
     def _pass_on(
         self, frame: QueuedFrame, request: ObserveRequest, revision: bytes, outcome: Response | CastyError
     ) -> None:
-        """Takes an answer for which it is not known what it has read. So the answer is a part of its
-        version."""
+        """Pass the outcome of a forwarded query to its observer.
+
+        We don't know which actors the query read, so the response itself is hashed into the version.
+        """
         if isinstance(outcome, Response):
             version = _DIGEST + ids.derive(revision, outcome)
             self._offer(frame, request, self._share((store_keys.actor_key(request.address),), version, outcome))
@@ -228,8 +231,10 @@ class Reads:
         self._shared_bytes = 0
 
     def _run(self, frame: QueuedFrame, query: EncodedQuery, otherwise: OutcomeCallback) -> Result | None:
-        """Runs a query. If this version cannot, `otherwise` gets the answer of another member, or the
-        failure."""
+        """Run a query locally and return its result.
+
+        If this version cannot run it, return None. `otherwise` then gets another member's response or an error.
+        """
         address, message, context = query
         view = View(self._store.data, self._clock.now())
         try:
@@ -245,10 +250,11 @@ class Reads:
     def _forward(
         self, frame: QueuedFrame, query: EncodedQuery, error: UnreadableError, done: OutcomeCallback
     ) -> bool:
-        """See `feed.Forward`."""
+        """Forward a query to a member whose version can run it. Return False if there is none."""
         is_able = self._versions.able(self._store.data, query[0], query[1], error)
         others = self._host.health.connected if frame.requests.kind != FORWARD else ()
-        if (other := next(filter(is_able, others), None)) is not None:
+        other = next(filter(is_able, others), None)
+        if other is not None:
             self._ask_member(other.node_id, frame, query, done)
         return other is not None
 
@@ -258,14 +264,15 @@ class Reads:
         size = REQUEST_BYTES + len(query[1]) + len(query[2] or b"")
 
         def end(outcome: Response | CastyError) -> None:
-            frame.account.add(-size)
+            frame.usage.add(-size)
             if isinstance(outcome, CastyError):
                 outcome = NotExecutedError(f"another member can run the query, but has not answered: {outcome}")
             done(outcome)
 
-        frame.account.add(size)
+        frame.usage.add(size)
         try:
-            if (connection := self._remote.connection_to(node_id)) is None:
+            connection = self._remote.connection_to(node_id)
+            if connection is None:
                 raise NotExecutedError(f"{node_id} is not connected")
             self._sender.send(connection, OutgoingRequest(FORWARD, query, size), end)
         except CastyError as error:
@@ -273,4 +280,4 @@ class Reads:
 
 
 def _address_error(address: str) -> SerializationError:
-    return SerializationError(f"the query is for {shown(address)}; expected the name of an actor")
+    return SerializationError(f"invalid query address {shown(address)}; expected the name of an actor")

@@ -1,17 +1,16 @@
-"""Each member reads its store with its own code, and is ready if it can (ACTOR-96, spec CHECK-1).
-
-How it works.
+"""Keeps a member from becoming ready until its code can decode the stored data (ACTOR-96, spec CHECK-1).
 
 1. The member compares its class fingerprints with those it was last ready with. If none differs, it is ready
    at once. Otherwise it catches up with a leader, and a *filtered pass* decodes what the changes affect.
    A *complete pass* over a copy of the store follows in either case, in short steps. It is repeated after a
    snapshot from the leader, and after the program has declared more. Without saved fingerprints it comes first.
-2. It notes the keys that a leader with other code writes. Once a second it reads these, and again all that it
-   could not read. So a repair clears a finding, and members with the same code read nothing.
-3. After the first pass it is ready, unless another member can read one of its findings. It then stays ready.
+2. It tracks the keys written by a leader that runs a different version. Once a second it decodes those, and
+   retries the unreadable records, so a repair is noticed. If all members run one version, this costs nothing.
+3. After the first pass it becomes ready, unless another member can read a record that it cannot. Once ready,
+   it stays ready.
 
-What must never happen: a restart makes a member ready whose code has not passed. So the next start knows only
-the code that has.
+A restart must never make a failing version ready, so only fingerprints that have passed are trusted at the
+next start.
 """
 
 from __future__ import annotations
@@ -52,20 +51,20 @@ logger = logger_of(__name__)
 
 PAUSE_FACTOR: Final = 10
 PAUSE_SECONDS_MAX: Final = 60.0
-"""Findings are read again after so many times as long as their last pass took."""
+"""Unreadable records are retried after `PAUSE_FACTOR` times the duration of the last pass, up to this limit."""
 
 ASKED_KEYS: Final = 64
 ASK_SECONDS: Final = 2.0
-"""One question to another member has so many keys, so that it fits the smallest frame."""
+"""The size and timeout of a request that asks a peer about unreadable keys. It must fit the smallest frame."""
 
 LISTED_MAX: Final = 20
-"""A status has so many findings."""
+"""The maximum number of groups of unreadable records in a status report."""
 
-_CHECKING: Final = "it checks whether its code can read the store"
+_CHECKING: Final = "it is checking whether its code can read the store"
 
 
 class CompatibilityCheck(MeshObserver):
-    """A member without a class of replicated actors only keeps the store, and checks nothing."""
+    """Checks that this member can decode the store. A member that declares no actor types skips the check."""
 
     def __init__(
         self,
@@ -99,23 +98,23 @@ class CompatibilityCheck(MeshObserver):
         self._schema: Schema | None = None
         self._code: int | None = None
         self._codes: dict[ServerId, int | None] = {}
-        """What the other members have told."""
+        """The application fingerprint that each other member has advertised."""
         self._last_scan = self._current_scan = ScanResult(reader)
         self._needs_all = self._reads_all = self._has_passed = False
         self._written = SortedMap()
-        """The keys that other code has written since the last pass began."""
+        """The keys written by a different application version since the last pass started."""
         self._trusted = b""
-        """The start of the stamps of a leader that has this code."""
+        """The revision prefix of a leader that runs our version, whose writes need no checking."""
         self._task: asyncio.Task[None] | None = None
         self._next_time = 0.0
         self._revision = b""
-        """That of the store which the last pass has read."""
+        """The store revision that the last pass read."""
         host.mesh.subscribe(self)
         host.cluster.on_leader(self.tick)
         store.subscribe(self._on_writes)
         node.on_tick(self.tick)
 
-    # ---------------------------------------------------------------------------------------------- the code
+    # ------------------------------------------------------------------------------- application versions
 
     def _on_version_change(self) -> None:
         self._schema = self._host.compatibility.here
@@ -139,7 +138,7 @@ class CompatibilityCheck(MeshObserver):
 
     @property
     def code(self) -> int:
-        """A number for the code of this member; only for its schema, if `code_of` gives none."""
+        """This member's application fingerprint, or its schema checksum if the source is unavailable."""
         return self._code or self._host.compatibility.checksum()
 
     def _set_not_ready_reason(self, not_ready_reason: str) -> None:
@@ -171,11 +170,14 @@ class CompatibilityCheck(MeshObserver):
         return server is not None and self._code is not None and self._codes.get(server) == self._code
 
     def differing(self) -> tuple[list[NodeId], list[NodeId]]:
-        """The members that are known to have other code, and those that have not told theirs."""
-        told, others = self._host.compatibility, sorted(self._others)
+        """Return the members that run a different version, and the members whose version is unknown."""
+        compatibility = self._host.compatibility
+        others = sorted(self._others)
         silent = [each.node_id for each in others if each not in self._codes]
-        known = [(each, self._codes[each], told.schema_of(each)) for each in others if each in self._codes]
-        return [each.node_id for each, *code in known if code != [self._code, told.here]], silent
+        known = [
+            (each, self._codes[each], compatibility.schema_of(each)) for each in others if each in self._codes
+        ]
+        return [each.node_id for each, *code in known if code != [self._code, compatibility.here]], silent
 
     # -------------------------------------------------------------------------------------------- the passes
 
@@ -194,7 +196,7 @@ class CompatibilityCheck(MeshObserver):
                     self._written.set(key, b"")
 
     def recheck(self, key: bytes) -> None:
-        """Lets the next pass read this key. A worker with other code may have written its value."""
+        """Include `key` in the next pass. A worker running a different version may have produced its value."""
         self._written.set(key, b"")
 
     @property
@@ -202,12 +204,12 @@ class CompatibilityCheck(MeshObserver):
         return None if self._host.raft is None else self._host.raft.leader
 
     def _is_in_term(self) -> bool:
-        """Whether the store has passed the entries of all earlier leaders."""
+        """Return whether all log entries from earlier terms have been applied to the store."""
         raft = self._host.raft
         return raft is not None and raft.log.term_at(self._host.applier.in_store.value) == raft.term
 
     def tick(self) -> None:
-        """Begins the next pass if one is due. May be called at any time."""
+        """Start the next pass over the store if one is due. Safe to call at any time."""
         if self._host.raft is None or not self._registry.classes:
             return
         if self._host.compatibility.here is not self._schema:
@@ -220,7 +222,11 @@ class CompatibilityCheck(MeshObserver):
         self._start_decision()
 
     def _is_due(self) -> bool:
-        """Findings of an unchanged store are read seldom. The program may have admitted a type meanwhile."""
+        """Return whether another pass should start.
+
+        Unreadable records are occasionally retried even in an unchanged store, in case the application has
+        registered the missing type since.
+        """
         late = self._node.loop.time() - self._next_time
         may_differ = self._store.revision != self._revision or late >= PAUSE_SECONDS_MAX
         return self._needs_all or (late >= 0 and may_differ and bool(self._written or self._last_scan.keys))
@@ -238,7 +244,7 @@ class CompatibilityCheck(MeshObserver):
             self._reader.save(self._fingerprints)
 
     async def _read_changed(self, changes: ChangedClasses) -> None:
-        """Run the filtered pass."""
+        """Decode only the records affected by changed classes (the filtered pass)."""
         schema = self._schema
         view = View(self._store.data.copy(), self._store.time)
         findings = ScanResult(self._reader)
@@ -246,12 +252,16 @@ class CompatibilityCheck(MeshObserver):
         self._checked_schema = schema
 
     async def _read(self) -> None:
-        """Run the complete pass if one is needed, or else a pass over the findings and the written keys."""
+        """Decode the whole store if necessary, or else only the unreadable and newly written records."""
         time = self._node.loop.time
         schema = self._schema
-        began, written, self._written = time(), self._written, SortedMap()
-        self._reads_all, self._needs_all = self._needs_all, False
-        view, self._revision = View(self._store.data.copy(), self._store.time), self._store.revision
+        began = time()
+        written = self._written
+        self._written = SortedMap()
+        self._reads_all = self._needs_all
+        self._needs_all = False
+        view = View(self._store.data.copy(), self._store.time)
+        self._revision = self._store.revision
         findings = ScanResult(self._reader)
         again = findings.read_keys(view, self._last_scan.keys.items(b"", b"\xff"))
         new = findings.read_keys(view, written.items(b"", b"\xff"), all_rows=False)
@@ -265,8 +275,11 @@ class CompatibilityCheck(MeshObserver):
     async def _run_pass(self, view: View, findings: ScanResult, steps: Iterator[None]) -> None:
         """Run the steps that fill `findings`, then publish and log the result."""
         self._current_scan = findings
-        while view.data and (seconds := await self._scheduler.run(Kind.CHECK, partial(self._step, steps))) >= 0:
-            await asyncio.sleep(seconds)  # a loop that never waits keeps the GIL from the thread of the disk
+        while view.data:
+            seconds = await self._scheduler.run(Kind.CHECK, partial(self._step, steps))
+            if seconds < 0:
+                break
+            await asyncio.sleep(seconds)  # a loop that never sleeps starves the disk thread of the GIL
         self._last_scan = findings
         self._current_scan = ScanResult(self._reader)
         for each in self.status()["findings"]:
@@ -274,8 +287,9 @@ class CompatibilityCheck(MeshObserver):
             self._log.warning(text, key=("check", each["name"], each["kind"]), on_change=True)
 
     async def _catch_up(self) -> bool:
-        """Waits until the store has what the leader has committed now. Returns False if Raft ends."""
-        raft, applied = self._host.raft, self._host.applier.in_store
+        """Wait until the store reaches the leader's current commit index. Return False if Raft stops."""
+        raft = self._host.raft
+        applied = self._host.applier.in_store
         commit_index = 0 if raft is None else raft.leader_commit
         try:
             while applied.value < commit_index or not self._is_in_term():
@@ -285,8 +299,11 @@ class CompatibilityCheck(MeshObserver):
         return True
 
     def _step(self, steps: Iterator[None]) -> float:
-        """Works for one turn in each slice, because a message needs several. Returns the seconds, or -1 at the
-        end."""
+        """Advance the scan by one scheduler turn. Return the seconds spent, or -1 if the scan is complete.
+
+        The scan takes only one turn per time slice, because a message needs several slices and would be
+        delayed in each.
+        """
         time = self._node.loop.time
         began = time()
         for number, _ in enumerate(steps, 1):
@@ -317,9 +334,9 @@ class CompatibilityCheck(MeshObserver):
             self._reader.save(self._fingerprints)
 
     async def _judge(self) -> tuple[str, bool]:
-        """Return why the findings keep this member from being ready, and whether that verdict is provisional.
+        """Return why unreadable records keep this member from being ready, and whether that is provisional.
 
-        The reason is empty if no other member can do better.
+        The reason is empty if no other member can read those records either.
         """
         # Another pass may replace the findings while a question is in flight.
         keys = self._last_scan.keys
@@ -333,7 +350,7 @@ class CompatibilityCheck(MeshObserver):
                     question = {"op": "reads", "keys": [key for key, _ in items]}
                     answer = checked(await ref.ask(question, timeout=ASK_SECONDS))
                 except (ActorNotFoundError, SerializationError):
-                    break  # it is of another implementation
+                    break  # the peer is another implementation, without this operation
                 except CastyError as error:
                     return (
                         f"it cannot read all of the store, and {server.node_id} does not answer: {error}",
@@ -343,7 +360,7 @@ class CompatibilityCheck(MeshObserver):
                 if answer.get("reads"):
                     return f"{reason} can: {describe_unreadable(listed[0])}", False
                 if answer.get("reads") is not False:
-                    provisional = f"{reason} has not ended its check: {describe_unreadable(listed[0])}"
+                    provisional = f"{reason} has not finished its check: {describe_unreadable(listed[0])}"
                     break
         return provisional, bool(provisional)
 
@@ -353,11 +370,11 @@ class CompatibilityCheck(MeshObserver):
 
     @property
     def is_done(self) -> bool:
-        """Whether this member has read its whole store with its present code."""
+        """Whether this member has checked its whole store against the currently declared classes."""
         return not (self._needs_all or self._reads_all or self._has_new_code)
 
     def reads(self, keys: Iterable[bytes]) -> bool | None:
-        """Whether this member can read one of these keys; None if it does not know yet."""
+        """Return whether this member can decode any of `keys`, or None if its check is still running."""
         if not self.is_done:
             return None
         unknown = [self._last_scan.keys, self._written]
@@ -365,8 +382,9 @@ class CompatibilityCheck(MeshObserver):
         return self._schema is not None and any(map(partial(self._reader.subject, self._store.data), known))
 
     def status(self) -> dict[str, Any]:
-        """The key "check" of a node's status."""
-        classes, found = self._registry.classes, self._last_scan
+        """Return the "check" section of the node's status."""
+        classes = self._registry.classes
+        found = self._last_scan
         findings = [
             {
                 "name": name,
@@ -389,18 +407,19 @@ class CompatibilityCheck(MeshObserver):
 
 
 def describe_unreadable(finding: dict[str, Any]) -> str:
-    """One of the findings in a status, for example "2 of the actors of 'order' (Order): ..."."""
+    """Describe a group of unreadable records, for example "2 of the actors of 'order' (Order): ..."."""
     of = repr(finding["name"]) + (f" ({finding['class']})" if finding["class"] else "")
     return f"{finding['count']:,} of the {finding['kind']} of {of}: {finding['example']}"
 
 
 def code_of(schema: bytes, classes: Iterable[Any]) -> int | None:
-    """A number for the version of Casty, the schema, and the files that define these classes and their bases.
+    """Hash Casty's version, the schema, and the source files of `classes` and their bases into a fingerprint.
 
-    It does not cover other modules, settings, and the arguments of constructors. None if a function has made
-    one of the classes, or if its file is gone: the same file may then give other classes.
+    Other modules, settings and constructor arguments are not covered. Return None if a class was created
+    dynamically or its file is missing, because the source then does not identify it.
     """
-    digest, files = hashlib.blake2b(__version__.encode() + schema, digest_size=8), dict[str, None]()
+    digest = hashlib.blake2b(__version__.encode() + schema, digest_size=8)
+    files = dict[str, None]()
     for cls in classes:
         module = sys.modules.get(cls.__module__)
         if getattr(module, cls.__qualname__.partition(".")[0], None) is None or "<" in cls.__qualname__:

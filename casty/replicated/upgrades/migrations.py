@@ -1,11 +1,10 @@
-"""`Migrations`: on the leader, it writes all that one name has stored again, as this code would (ACTOR-97, spec
-REPAIR-6).
+"""Rewrites all stored data of an actor type in the current version's format (ACTOR-97, spec REPAIR-6).
 
-How it works. A key of the store says how far the migration of a name has come. Each step changes that key in
-the batch of its own writes, so the next leader goes on at the same place.
+A migration's progress is kept in the store and updated in the same batch as each step's writes, so a new
+leader resumes where the old one stopped.
 
-What must never happen: old bytes move behind that place. A job becomes a message, and a message or a timer a
-dead letter, without being decoded. So they are rewritten in this order.
+Data in the old format must never move into a range that has already been migrated. A job can become a message,
+and a message or timer a dead letter, without being decoded, so they are rewritten in that order.
 """
 
 from __future__ import annotations
@@ -33,20 +32,20 @@ from casty.replicated.upgrades.scanner import StoreScanner
 from casty.values.packing import pack, unpack
 
 ORDER = ACTORS + IDEMPOTENCY + ROWS + TIMERS + OUTBOX + DEAD
-"""The rows are those of the job queues. An actor includes its own."""
+"""The key spaces in migration order. `ROWS` covers only job queues: an actor's rows are migrated with it."""
 
 
 class Migration(NamedTuple):
-    """The value of a key `m name`."""
+    """The stored progress of one actor type's migration."""
 
     key: bytes | None = ACTORS
-    """The next step begins at this key or the next one, in the ORDER of the spaces. None at the end."""
+    """The key at or after which the next step starts, or None if the migration is complete."""
     row: bytes | None = None
-    """It begins at this row, if an earlier step has begun with the actor of that key."""
+    """The table row at which to resume, if the actor at `key` is only partly migrated."""
     done: int = 0
     skipped: int = 0
     code: int = 0
-    """That of the leaders that have made these steps. Other code begins again."""
+    """The application fingerprint that made this progress. A leader with a different one starts over."""
 
     @classmethod
     def decode(cls, value: bytes) -> Migration:
@@ -54,7 +53,7 @@ class Migration(NamedTuple):
 
 
 class Migrations(PipelineObserver):
-    """Runs one migration after the other, as background work."""
+    """Runs migrations on the leader, one at a time, as background work."""
 
     def __init__(
         self,
@@ -71,31 +70,35 @@ class Migrations(PipelineObserver):
         self._reader = reader
         self._check = check
         self._problem = ""
-        """Why all migrations wait until the next tick."""
+        """Why migrations are blocked until the next tick; empty if they are not."""
         pipeline.subscribe(self)
         node.on_tick(self.pending_state_begins)
 
     def refusal(self, name: str) -> str | None:
-        """Why these actors cannot be migrated now; None if they can. Raises NotExecutedError."""
+        """Return why an actor type cannot be migrated now, or None if it can.
+
+        Raises NotExecutedError if some member's version is unknown.
+        """
         others, silent = self._check.differing()
         if others:
-            return f"the code of {', '.join(others)} differs from the leader's; first end the deploy"
+            return f"the code of {', '.join(others)} differs from the leader's; finish the deploy first"
         if silent:
-            raise NotExecutedError(f"the code of {', '.join(silent)} is not known; all members must run")
+            raise NotExecutedError(f"the code of {', '.join(silent)} is not known; all members must be running")
         if name in self._registry.classes:
             return None
         return f"no replicated actors have the name {shown(name)}"
 
     def begin(self, name: str, pending: PendingState) -> None:
-        """A job for `Pipeline.change`. A migration that has not ended goes on."""
-        stored = pending.data.get(key := MIGRATIONS + name.encode())
+        """Start migrating an actor type, or resume its unfinished migration. Run through `Pipeline.change`."""
+        key = MIGRATIONS + name.encode()
+        stored = pending.data.get(key)
         if stored is None or Migration.decode(stored).key is None:
             pending.set(key, pack(Migration()))
         self._problem = ""
         self._scheduler.add(Kind.BACKGROUND, self._step)
 
     def progress(self, data: SortedMap, name: str) -> dict[str, Any]:
-        """The answer of spec REPAIR-6."""
+        """Return the progress of an actor type's migration, in the format of spec REPAIR-6."""
         stored = data.get(MIGRATIONS + name.encode())
         key, _, done, skipped, _ = Migration(None) if stored is None else Migration.decode(stored)
         spaces = (ACTORS, IDEMPOTENCY, TIMERS, OUTBOX, DEAD)
@@ -120,16 +123,20 @@ class Migrations(PipelineObserver):
 
     def _next(self) -> tuple[str, Migration] | None:
         for key, value in self._pipeline.pending.data.with_prefix(MIGRATIONS):
-            name, migration = key[len(MIGRATIONS) :].decode(), Migration.decode(value)
+            name = key[len(MIGRATIONS) :].decode()
+            migration = Migration.decode(value)
             if migration.key is not None and name in self._registry.classes:
                 code = self._check.code
-                return name, migration if migration.code == code else Migration(code=code)
+                if migration.code != code:
+                    migration = Migration(code=code)
+                return name, migration
         return None
 
     def _step(self) -> bool:
         if self._problem or (found := self._next()) is None:
             return False
-        name, pipeline = found[0], self._pipeline
+        name = found[0]
+        pipeline = self._pipeline
         migration, writes = self._rewrite(*found)
         if pipeline.pending.complete(writes) > pipeline.bytes_max:
             writes = Writes()
@@ -143,11 +150,13 @@ class Migrations(PipelineObserver):
         return True
 
     def _rewrite(self, name: str, migration: Migration) -> tuple[Migration, Writes]:
-        """One step: the migration after it, and its other writes."""
+        """Re-encode the next record. Return the updated progress and the writes that store the record."""
         pending = self._pipeline.pending
-        if (key := _first_key(pending.data, name, migration.key or b"")) is None:
+        key = _first_key(pending.data, name, migration.key or b"")
+        if key is None:
             return migration._replace(key=None, row=None), Writes()
-        after, subject = migration._replace(key=key + b"\0", row=None), self._reader.subject(pending.data, key)
+        after = migration._replace(key=key + b"\0", row=None)
+        subject = self._reader.subject(pending.data, key)
         if subject is None or actor_type_of(subject.actor) != name:
             return after, Writes()
         try:
@@ -155,11 +164,13 @@ class Migrations(PipelineObserver):
         except UnreadableError:
             self._check.recheck(subject.key)
             return after._replace(skipped=after.skipped + 1), Writes()
-        return after._replace(done=after.done + 1) if row is None else after._replace(key=key, row=row), writes
+        if row is None:
+            return after._replace(done=after.done + 1), writes
+        return after._replace(key=key, row=row), writes
 
 
 def _first_key(data: SortedMap, name: str, start: bytes) -> bytes | None:
-    """The first key from `start` on that may belong to these actors."""
+    """Return the first key from `start` on, in migration order, that may belong to the actor type `name`."""
     for number in ORDER[ORDER.index(start[0]) :]:
         space = bytes((number,))
         if space == ROWS:

@@ -1,10 +1,11 @@
-"""`StoreScanner` reads what the store holds with the code of this node, and can write it again (ACTOR-96).
+"""Decodes stored records with this node's code, and optionally re-encodes them (ACTOR-96).
 
-The check of each member, `check_backup` and `casty actors migrate` all use it. It calls constructors and
-`migrate`, but never `receive`. One call reads one key, or some rows of one actor, so it is short.
+The compatibility check, `check_backup` and `casty actors migrate` all use the scanner. It calls constructors
+and `migrate`, but never `receive`. Each call is short, covering one key or a few rows of one actor.
 
-What must never happen: code that loops or ends the process does so for each of a million actors. So the reader
-gives up a name after such code has struck twice at one key. A memory-mapped file outlives the process.
+Application code that hangs or crashes must not get to do so once for each of a million actors. The scanner
+gives up on an actor type after two such failures at the same key, and uses a memory-mapped file to remember
+crashes across restarts.
 """
 
 from __future__ import annotations
@@ -61,7 +62,10 @@ from casty.values.stored_errors import require_error_classes
 logger = logger_of(__name__)
 
 FILE: Final = "checked"
-_SAVED, _RUNNING, _CRASHES, _HEADER_SLOTS = 0, 1, 2, 16
+_SAVED = 0
+_RUNNING = 1
+_CRASHES = 2
+_HEADER_SLOTS = 16
 """The 64-bit slots of the file's header: the size and CRC of the fingerprints that follow the header, the key
 that is being read, and the keys that crashed the process."""
 _HEADER_BYTES: Final = 8 * _HEADER_SLOTS
@@ -72,11 +76,11 @@ SEARCH_BYTES: Final = 64 << 10
 
 STEP_ROWS: Final = 32
 STEP_BYTES: Final = 16 << 10
-"""One call reads about so many rows, or bytes of rows."""
+"""Approximate limits on the number and size of the table rows that one call decodes."""
 
 EXAMPLES_MAX: Final = 3
 EXAMPLE_LENGTH: Final = 1000
-"""So many errors are kept for each name and kind, with so many characters."""
+"""The number and maximum length of the sample errors kept for each actor type and kind of record."""
 
 JOBS: Final = "jobs"
 KINDS: Final = {
@@ -92,17 +96,17 @@ NO_CLASS: Final = "setup must call replicate() or retire() with this name"
 
 
 class Subject(NamedTuple):
-    """One thing that is counted. An actor includes its rows."""
+    """One record to check, such as a timer, a job, or an actor together with its table rows."""
 
     name: str
-    """That of its actors; of a job, that of its class."""
+    """The actor type or, for a job, the job class."""
     kind: str
     actor: str
     key: bytes
 
 
 class _Stop(NamedTuple):
-    """Why a name is not read, as long as this key has this value."""
+    """The record that made the scanner give up on an actor type. It tries again once that record changes."""
 
     key: bytes
     value: bytes | None
@@ -110,7 +114,7 @@ class _Stop(NamedTuple):
 
 
 class StoreScanner:
-    """`retired` are the names that it ignores."""
+    """Decodes and re-encodes stored records one at a time, ignoring the actor types in `retired`."""
 
     def __init__(self, executor: Executor, registry: ActorRegistry, retired: set[str]) -> None:
         self._executor = executor
@@ -127,7 +131,7 @@ class StoreScanner:
         self._stops: dict[str, _Stop] = {}
 
     def open(self, directory: Path) -> None:
-        """Reads what the last process has left. The node holds the lock of the directory."""
+        """Load the previous process's fingerprints and crash markers. The directory must already be locked."""
         self._map_file = partial((platform.current().disk or Disk()).map, directory / FILE)
         try:
             self._map(0)
@@ -138,7 +142,7 @@ class StoreScanner:
                 if crc32(data) == checksum:
                     self.saved = Fingerprints.decode(data)
         except OSError as error:
-            logger.warning("the check of the store keeps nothing for the next start: %s", error)
+            logger.warning("cannot open the compatibility check's file, so results will not be kept: %s", error)
             self._map_file = None
             return
         header = self._header
@@ -182,8 +186,9 @@ class StoreScanner:
         self._header[_SAVED] = len(data) << 32 | crc32(data)
 
     def subject(self, data: SortedMap, key: bytes) -> Subject | None:
-        """What has this key in one of the KINDS; None if there is nothing to read."""
-        if (value := data.get(key)) is None:
+        """Return the record that `key` belongs to, or None if there is nothing to check."""
+        value = data.get(key)
+        if value is None:
             return None
         space = key[:1]
         address = key[1:].decode() if space == ACTORS else store_keys.address_in(key)
@@ -200,30 +205,36 @@ class StoreScanner:
         return None
 
     def read(self, view: View, subject: Subject, at: bytes) -> tuple[bytes | None, Writes]:
-        """Reads the subject from `at` on, which is its key or that of one of its rows. Raises UnreadableError.
+        """Decode a record, starting from `at`, which is its own key or the key of one of its table rows.
 
-        Returns where the next call goes on, or None. If the view is writable, the writes store the same values
-        as this code would.
+        Returns:
+            The key at which to continue, or None when done, and the writes that re-encode the decoded values
+            if `view` is writable.
+
+        Raises:
+            UnreadableError: This version cannot decode the record.
         """
         name, kind, actor, key = subject
         if kind != JOBS and name not in self._registry.classes:
             raise UnreadableError("", NO_CLASS, actor)
-        if (stop := self._stops.get(name)) is not None and view.data.get(stop.key) == stop.value:
+        stop = self._stops.get(name)
+        if stop is not None and view.data.get(stop.key) == stop.value:
             raise UnreadableError("", stop.text, actor)
         number = crc32(key) << 32 | crc32(key[::-1], self._code & 0xFFFF_FFFF) | 1
         if number in self._fatal:
-            raise self._stop(view.data, subject, "has ended this process twice")
+            raise self._stop(view.data, subject, "has crashed this process twice")
         self._header[_RUNNING] = number
         try:
             return self._executor.inspect(view, actor, lambda invocation: self._read(invocation, subject, at))
         except InspectionTimeoutError as error:
-            if self._late != at:  # the machine may have paused
+            if self._late != at:  # retry once, because the machine may just have stalled
                 self._late = at
                 return at, Writes()
             raise self._stop(view.data, subject, str(error)) from None
         except BaseException as error:  # the user's code may raise anything
             text = str(error) if isinstance(error, UnreadableError | CastyError | TypeError) else line_of(error)
-            text += "; such a key also expires by itself" if key.startswith(IDEMPOTENCY) else ""
+            if key.startswith(IDEMPOTENCY):
+                text += "; this idempotency key eventually expires by itself"
             raise UnreadableError("", text if actor in text else f"{actor}: {text}", actor) from None
         finally:
             self._header[_RUNNING] = 0
@@ -237,7 +248,8 @@ class StoreScanner:
 
     @require_error_classes()
     def _read(self, invocation: Invocation, subject: Subject, at: bytes) -> tuple[bytes | None, Writes]:
-        data, writes = invocation.data, invocation.writes
+        data = invocation.data
+        writes = invocation.writes
         key = subject.key
         if key.startswith(ACTORS):
             return _read_actor(invocation, self._registry.classes[subject.name], at), writes
@@ -245,12 +257,13 @@ class StoreScanner:
             self._read_open_job(invocation, key)
             return None, writes
         stored = data.get(key) or b""
-        if (value := self._read_value(invocation, key, stored)) != stored:
+        value = self._read_value(invocation, key, stored)
+        if value != stored:
             writes.keys[key] = value
         return None, writes
 
     def _reencode(self, invocation: Invocation, stored: bytes, decode: Callable[[bytes], object]) -> bytes:
-        """Decodes a value. Returns it as this code encodes it, or as it is if nothing may be written."""
+        """Decode a value and return it re-encoded, or unchanged if the invocation is read-only."""
         value = decode(stored)
         return stored if invocation.is_read_only else self._states.encode(value)
 
@@ -268,7 +281,8 @@ class StoreScanner:
                 return value
             message = self._message(invocation, first.message, is_stored=False)  # a client has encoded it
             return pack(first._replace(message=message, data=self._reply(invocation, first)))
-        sent, receiver = _sent(key, value), store_keys.address_in(key)
+        sent = _sent(key, value)
+        receiver = store_keys.address_in(key)
         end = sent.job if isinstance(sent, OutboxMessage) else None
         if receiver.startswith(QUEUES):
             sent = sent._replace(message=self._enqueue(invocation, sent.message))
@@ -279,7 +293,7 @@ class StoreScanner:
         return sent.encode()
 
     def _reply(self, invocation: Invocation, first: IdempotencyRecord) -> bytes:
-        """An error that cannot be read is no fault, because its asker then gets its text."""
+        """Re-encode a stored reply. An undecodable error is tolerated, because callers still get its text."""
 
         def reencode(stored: bytes) -> bytes:
             replies = invocation.environment.replies
@@ -302,23 +316,25 @@ class StoreScanner:
         queue = StoredQueue.at(invocation.data, store_keys.address_in(key))
         job = queue.find(queue.revision_in(invocation.data.get(key) or b""))
         assert job is not None, "it is a subject"
-        entry, progress = self._entry(invocation, job.revision, job.entry), job.progress
+        entry = self._entry(invocation, job.revision, job.entry)
+        progress = job.progress
         if invocation.name in self._registry.classes and _is_awaited(invocation, job.revision):
             result, error = (
                 outcome and self._reencode(invocation, outcome, self._states.decode)
                 for outcome in (progress.result, progress.error)
             )
             progress = replace(progress, result=result, error=error)
-        if (changed := job._replace(entry=entry, progress=progress)) != job:
+        changed = job._replace(entry=entry, progress=progress)
+        if changed != job:
             queue.write(changed, invocation.writes)
 
     def _entry(self, invocation: Invocation, revision: bytes, entry: Entry) -> Entry:
-        """Jobs outlive their actor, also a retired one."""
+        """Check and re-encode a job's queue entry. Its actor may have been deleted or retired since."""
 
         def decode(stored: bytes) -> object:
             job = self._states.decode(stored)
             if Job not in type(job).__mro__:
-                raise TypeError(f"{type(job).__qualname__} is no Job in this version")
+                raise TypeError(f"{type(job).__qualname__} is not a Job in this version")
             actor_class = self._registry.classes.get(invocation.name)
             if actor_class is not None and _is_awaited(invocation, revision):
                 for kind, is_sent in ((Done, entry.takes_done), (Failed, entry.takes_failed)):
@@ -364,15 +380,15 @@ def _sent(key: bytes, value: bytes) -> OutboxMessage | DeadLetterRecord:
 
 
 def _is_awaited(invocation: Invocation, revision: bytes) -> bool:
-    """Whether the actor will get the result of this job."""
+    """Return whether the invocation's actor is still waiting for the result of a job."""
     return invocation.data.get(store_keys.job_key(invocation.address, revision)) is not None
 
 
 def _end_of_step(data: SortedMap, start: bytes, rows: bytes, loaded: int) -> bytes | None:
-    """The first row with this prefix that is too much for one call; None if there is none.
+    """Return the key of the first table row to leave for the next step, or None if all rows fit in this one.
 
-    Each call loads the actor again, which has read `loaded` bytes. It reads as many of rows, or else the time
-    would be quadratic.
+    Every step reloads the actor, which costs `loaded` bytes. A step reads at least that many bytes of rows,
+    or the total time would be quadratic.
     """
     if data.first(rows, start) is None:
         return None
@@ -385,21 +401,21 @@ def _end_of_step(data: SortedMap, start: bytes, rows: bytes, loaded: int) -> byt
 
 
 class ScanResult:
-    """The result of one pass over some keys. The counters are by name and kind."""
+    """Runs one pass over the store, counting checked and unreadable records by actor type and kind."""
 
     def __init__(self, reader: StoreScanner) -> None:
         self.read = Counter[tuple[str, str]]()
         self.failed = Counter[tuple[str, str]]()
         self.examples: dict[tuple[str, str], list[str]] = {}
         self.keys = SortedMap()
-        """Those of the subjects that cannot be read. A dict would block the event loop when it grows."""
+        """The keys of the unreadable records. A large dict would block the event loop when resized."""
         self._reader = reader
         self._visited_keys = 0
         self._total_keys = 0
 
     @property
     def percent(self) -> int:
-        """The share of its keys that `read_all` or `read_changed` has visited."""
+        """The progress of `read_all` or `read_changed`, as a percentage of the keys to visit."""
         return 100 * self._visited_keys // max(1, self._total_keys)
 
     def _visit(self, data: SortedMap, prefixes: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
@@ -410,7 +426,7 @@ class ScanResult:
                 self._visited_keys += 1
 
     def read_all(self, view: View) -> Iterator[None]:
-        """Reads the whole store, and yields after each short step."""
+        """Decode the whole store, yielding after each short step."""
         jobs = [queue.entries_prefix for queue in StoredQueue.all_in(view.data)]
         return self.read_keys(view, self._visit(view.data, [*sorted(KINDS.keys() - {ROWS}), *jobs]))
 
@@ -440,14 +456,15 @@ class ScanResult:
     def read_keys(
         self, view: View, items: Iterable[tuple[bytes, bytes]], *, all_rows: bool = True
     ) -> Iterator[None]:
-        """The same for the keys of these items. Without `all_rows`, it reads only the rows near each key."""
+        """Decode the records that `items` belong to. Unless `all_rows`, read only the rows near each key."""
         reader = self._reader
         for key, _ in items:
             yield
             subject = reader.subject(view.data, key)
             if subject is None or (self.failed and self.keys.get(subject.key) is not None):
                 continue
-            self.read[label := subject[:2]] += 1
+            label = subject[:2]
+            self.read[label] += 1
             at = key
             try:
                 while (rest := reader.read(view, subject, at)[0]) is not None and (all_rows or rest == key):
@@ -456,6 +473,7 @@ class ScanResult:
             except UnreadableError as error:
                 self.keys.set(subject.key, b"")
                 self.failed[label] += 1
-                examples, text = self.examples.setdefault(label, []), str(error)[:EXAMPLE_LENGTH]
+                examples = self.examples.setdefault(label, [])
+                text = str(error)[:EXAMPLE_LENGTH]
                 if len(examples) < EXAMPLES_MAX and text not in examples:
                     examples.append(text)

@@ -142,7 +142,7 @@ async def test_a_cursor_expires_only_if_a_later_deletion_is_forgotten(cluster: C
     await cluster.advance(days=6, hours=23)
     await late.read(system)
     await cluster.advance(days=30)
-    with pytest.raises(CursorExpiredError, match="forgotten"):
+    with pytest.raises(CursorExpiredError, match="no longer recorded"):
         await early.read(system)
     assert not await new.read(system, most=1)
     for copy in (late, new):

@@ -265,7 +265,10 @@ async def test_a_timer_whose_dead_letter_fits_no_entry_waits(world: World, messa
     await asyncio.sleep(5)
     assert await world.ask("it/a", "alive") == "alive"
     [waiting] = (await world.operate("outbox"))["channels"]
-    assert waiting["problem"] == "it has failed, and its dead letter does not fit an entry: 'ValueError: no'"
+    assert (
+        waiting["problem"]
+        == "the message failed, and its dead letter is too large for a log entry: 'ValueError: no'"
+    )
     assert await world.operate("drop", id=waiting["id"]) == {"found": True}
 
 

@@ -150,7 +150,7 @@ async def test_wrong_content_ends_only_its_own_request(
         assert (await raw.request(MESSAGE, *fields, session=session)).status == FAILED
         assert (await raw.request(QUERY, address, message, b"\xc1")).status == FAILED
     assert await raw.message(session, 4, "it", ADD) == (OK, pack(1))
-    assert not [line for line in logged(caplog) if "bug of Casty" in line]
+    assert not [line for line in logged(caplog) if "bug in Casty" in line]
 
 
 @pytest.mark.extended

@@ -106,11 +106,11 @@ def test_a_pause_ends_the_present_turn_and_loses_no_work() -> None:
 
 
 async def test_a_step_that_raises_stops_no_other(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    """It is a bug of Casty, so the log says that."""
+    """It is a bug in Casty, so the log says that."""
     scheduler = Scheduler(client_parts(client))
     scheduler.add(Kind.TIMERS, lambda: 1 // 0 > 0)
     assert await scheduler.run(Kind.TIMERS, lambda: 7) == 7
-    assert logged(caplog)[-1] == "a step of the work for timers has failed, which is a bug of Casty"
+    assert logged(caplog)[-1] == "a scheduler step for timers failed; this is a bug in Casty, please report it"
 
 
 @pytest.mark.slow

@@ -354,7 +354,7 @@ def setup(system: DistributedActorSystem) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("strike", "why"), [("hang", "has taken more than"), ("end", "has ended this process")]
+    ("strike", "why"), [("hang", "has taken more than"), ("end", "has crashed this process")]
 )
 async def test_code_that_hangs_or_ends_the_process_strikes_only_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, strike: str, why: str

@@ -331,7 +331,7 @@ async def test_a_timer_waits_for_a_conversion_that_is_too_slow(world: World) -> 
     await world.deploy(program(version(spin, b=1, notes=[])))
     await asyncio.sleep(120)
     (waiting,) = (await world.operate("outbox"))["channels"]
-    assert "must convert the state of another version: TimeLimitExceeded" in waiting["problem"]
+    assert "must first be migrated from another version: TimeLimitExceeded" in waiting["problem"]
     await world.deploy(program(old))
     assert await world.ask("it", NOTES) == ["rung"]
 

@@ -38,7 +38,12 @@ EXPECTED_ERRORS = (
         "the apply callback raised",
         "cannot be applied on this node",
     ),
-    *("cannot apply the log", "wait, see `casty actors outbox`", "is full", "cannot be decoded on this node"),
+    *(
+        "cannot apply the log",
+        "blocked, see `casty actors outbox`",
+        "is full",
+        "cannot be decoded on this node",
+    ),
     "no space left",
     "replicated actor hostile failed in receive of list",
     "s, at " + hostile.__file__,

@@ -192,7 +192,7 @@ def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[N
 def _sessions(leader: Node) -> set[bytes]:
     """The open sessions of all but the intruder."""
     sessions = engine_of(leader.started).pipeline.sessions._open.values()
-    return {each.id for each in sessions if each.party != leader.world.intruder.address}
+    return {each.id for each in sessions if each.identity != leader.world.intruder.address}
 
 
 class Impostor(Actor[str]):
