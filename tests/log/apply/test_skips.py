@@ -262,7 +262,7 @@ async def test_a_batch_that_cannot_be_read_ends_raft_and_names_the_skip() -> Non
     ("names", "error", "text"),
     [
         ("4711:3:9a0b1c2d", TypeError, "must be a collection of names, not '4711:3:9a0b1c2d'"),
-        (["4711"], ValueError, "is named INDEX:TERM:CHECKSUM, such as 4711:3:9a0b1c2d, not '4711'"),
+        (["4711"], ValueError, "must be INDEX:TERM:CHECKSUM, such as 4711:3:9a0b1c2d, not '4711'"),
         (["0:3:9a0b1c2d"], ValueError, "not '0:3:9a0b1c2d'"),
         (["4711:3:9A0B1C2D"], ValueError, "not '4711:3:9A0B1C2D'"),
         (["4711:3:9a0b1c2d\n"], ValueError, "not '4711:3:9a0b1c2d"),
