@@ -1,1 +1,1 @@
-"""Bytes and peers: connections, the handshake, discovery and TLS."""
+"""Networking between nodes: connections, the handshake, peer discovery, admission control and TLS."""

@@ -1,4 +1,4 @@
-"""`Address`, the host and port of a node, and its text form. Pure."""
+"""Network addresses of nodes, and parsing them from text. Pure."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Address(NamedTuple):
 
     @property
     def is_wildcard(self) -> bool:
-        """Whether it means all interfaces of its machine. Other nodes cannot dial such an address."""
+        """Whether the host stands for all interfaces, such as 0.0.0.0, which other nodes cannot dial."""
         try:
             return ip_address(self.host).is_unspecified
         except ValueError:
@@ -40,10 +40,10 @@ class Address(NamedTuple):
 
 
 def parse_address(text: str) -> Address:
-    """Parses ``host:port`` or ``[v6]:port``. Raises ValueError, which shows the text and the expected form."""
+    """Parse ``host:port`` or ``[v6]:port``. Raise ValueError if the text is not a valid address."""
     host, _, port = text.rpartition(":")
     if not _PORT.fullmatch(port) or not 0 < int(port) < 65536:
-        msg = f"an address is host:port or [v6]:port with a port from 1 to 65535, not {text!r:.80}"
+        msg = f"an address must be host:port or [v6]:port with a port from 1 to 65535, not {text!r:.80}"
         raise ValueError(msg)
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
@@ -54,6 +54,6 @@ def parse_address(text: str) -> Address:
         msg = f"an address needs a host before the port, not {text!r:.80}"
         raise ValueError(msg)
     if len(host.encode()) > HOST_BYTES_MAX:
-        msg = f"a host has at most {HOST_BYTES_MAX} bytes, not {len(host.encode()):,}: {text!r:.80}"
+        msg = f"a host must be at most {HOST_BYTES_MAX} bytes, not {len(host.encode()):,}: {text!r:.80}"
         raise ValueError(msg)
     return Address(host, int(port))

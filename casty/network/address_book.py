@@ -1,8 +1,8 @@
-"""The address book of a node: the addresses of other nodes, and when to dial each. Pure.
+"""Tracks the addresses of other nodes and decides when to dial them. Pure.
 
-An address comes from a seed, a peer list or, most reliably, the hello of the node itself (spec PEER-4). The
-node dials each other node once for each lane: `actor` for all, `raft` between members. It repeats failed
-attempts with growing pauses, and never gives up seeds and members (spec PEER-2).
+Addresses come from seeds, from peer lists or, most reliably, from a node's own hello (spec PEER-4). Each
+peer is dialed once per lane (traffic class): `actor` between all nodes, and `raft` between members. Failed
+attempts are retried with exponential backoff. Seeds and members are retried forever (spec PEER-2).
 """
 
 from __future__ import annotations
@@ -18,33 +18,32 @@ if TYPE_CHECKING:
     from random import Random
 
 PEERS_MAX = 1024
-"""Limit of remembered nodes (spec limit peers_max)."""
+"""Maximum number of nodes in the address book (spec limit peers_max)."""
 
 LANES = ("actor", "raft")
 
 BACKOFF_MIN = 0.1
 BACKOFF_MAX = 10.0
-"""Seconds between attempts: short while a cluster starts, long when a node has been gone for a day."""
+"""Bounds of the delay between connection attempts, in seconds."""
 
 STABLE_AFTER = 5.0
-"""If a connection lasts so many seconds, the pauses between attempts begin at the minimum again."""
+"""Seconds that a connection must stay open before its backoff is reset."""
 
 FORGET_SERVER_AFTER = 3.0
-"""Seconds for which a server still counts as discovered after its last connection has ended (spec FORM-4)."""
+"""Seconds that a server still counts as discovered after its last connection closes (spec FORM-4)."""
 
 DIALS_MAX = 64
-"""Limit of simultaneous attempts, so that many wrong addresses do not use up the file descriptors (spec
-PEER-5)."""
+"""Maximum number of concurrent dials, so that bad addresses cannot exhaust file descriptors (spec PEER-5)."""
 
 FORGET_PEER_AFTER = 600.0
 """Seconds after which an unreachable node is forgotten, unless it is a seed or a member."""
 
 FORGET_CLIENT_AFTER = 30.0
-"""The same for a client that was connected. Most have ended; a client that lives dials the members itself."""
+"""Seconds after which a disconnected non-member is forgotten. If it is still alive, it will reconnect."""
 
 
 class Dial(NamedTuple):
-    """An attempt to make: connect to `address` and offer `lane`."""
+    """A connection attempt: the address to dial and the lane to request."""
 
     address: Address
     lane: str
@@ -64,7 +63,7 @@ class _Attempts:
     hastened_at: float = -STABLE_AFTER
     backoff_skipped_at: float = -STABLE_AFTER
     meant: tuple[NodeId, ...] = ()
-    """The nodes that had this address when the last attempt began."""
+    """The nodes expected at this address when the last attempt began."""
 
 
 @dataclass(slots=True)
@@ -74,15 +73,16 @@ class Peer:
     node_id: NodeId
     address: Address
     other_address: Address | None = None
-    """Where other nodes say that it is, if not at `address`: another process may have its node id."""
+    """A conflicting address from a peer list, which may mean that two processes use this node id."""
     is_confirmed: bool = False
+    """Whether the node has sent a hello, rather than only appearing in peer lists."""
     member: bool = False
     unreachable_since: float | None = None
-    """When it was last reachable; None while a connection that this node dialed to it is open."""
+    """When the node was last reachable, or None while an outgoing connection to it is open."""
 
 
 class AddressBook:
-    """The nodes that this one knows. `member`: whether this node itself takes part in Raft."""
+    """The known peers and their dial schedule. `member` is true if the local node takes part in Raft."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class AddressBook:
         self._keep: frozenset[NodeId] = frozenset()
         self._listed: tuple[ServerId, ...] = ()
         self._last_addresses: dict[ServerId, Address] = {}
-        """Where each server was last connected. One that is not listed yet may be later."""
+        """The last address of each server, including servers that may only join the configuration later."""
         self._open: dict[tuple[NodeId, str], Dial] = {}
         self._attempts: dict[Dial, _Attempts] = {}
         self._servers: dict[ServerId, float | None] = {}
@@ -113,7 +113,7 @@ class AddressBook:
     # ------------------------------------------------------------------------------------------ learning
 
     def learn(self, node_id: NodeId, address: Address, now: float) -> None:
-        """Notes an address from another node's peer list. An address from the node's own hello has priority."""
+        """Record an address from a peer list. It never overrides an address from the node's own hello."""
         if node_id == self.me or address in self._own or address.is_wildcard:
             return
         peer = self._peers.get(node_id)
@@ -126,7 +126,7 @@ class AddressBook:
             peer.other_address = address
 
     def record_hello(self, node_id: NodeId, address: Address, *, member: bool, now: float) -> None:
-        """Notes the address from the node's own hello, and whether it takes part in Raft."""
+        """Record the address in a node's hello, and whether the node takes part in Raft."""
         peer = self._peers.get(node_id)
         if peer is None:
             if not self._evict_if_full():
@@ -134,28 +134,33 @@ class AddressBook:
             peer = self._peers[node_id] = Peer(node_id, address, unreachable_since=now)
         if not address.is_wildcard:
             peer.address = address
-        peer.is_confirmed, peer.member = True, member
+        peer.is_confirmed = True
+        peer.member = member
         self._hasten(peer.address, now)
 
     def is_up(self, node_id: NodeId, now: float) -> None:
-        """Notes that another node is connected with this one."""
-        for lane in LANES if node_id in self._peers else ():
+        """Bring the next dial forward, because a peer reports that `node_id` is running."""
+        if node_id not in self._peers:
+            return
+        for lane in LANES:
             attempts = self._attempts.get(Dial(self._peers[node_id].address, lane))
-            if attempts is not None:  # an early attempt is put off: this is said only once
+            if attempts is not None:
+                # The report is not repeated, so delay a rate-limited attempt instead of dropping it.
                 at = max(now, attempts.hastened_at + STABLE_AFTER)
                 if at < attempts.due:
                     attempts.due = attempts.hastened_at = at
 
     def _hasten(self, address: Address, now: float) -> None:
-        """Makes the next attempt due now, because the node there is back.
+        """Make the next attempt due immediately, because the node at `address` is back.
 
-        Between two such attempts lie STABLE_AFTER seconds. Otherwise two nodes whose connections fail at once
-        would dial each other without a pause.
+        This happens at most once in STABLE_AFTER seconds. Otherwise, two nodes whose connections fail
+        immediately would redial each other in a tight loop.
         """
         for lane in LANES:
             attempts = self._attempts.get(Dial(address, lane))
             if attempts is not None and now - attempts.hastened_at >= STABLE_AFTER:
-                attempts.due, attempts.hastened_at = min(attempts.due, now), now
+                attempts.due = min(attempts.due, now)
+                attempts.hastened_at = now
 
     @property
     def seeds(self) -> Collection[Address]:
@@ -163,11 +168,11 @@ class AddressBook:
         return self._seeds.keys()
 
     def forget_peers(self) -> None:
-        """Forgets all nodes but the seeds, because this node follows another cluster."""
+        """Forget every node except the seeds, after switching to a different cluster."""
         self._peers.clear()
 
     def found_self(self, address: Address) -> None:
-        """Notes that a dialed address is this node's own (spec PEER-3).
+        """Record that a dialed address belongs to the local node (spec PEER-3).
 
         An IP address is not dialed again. A name is, because it may have other addresses, now or later.
         """
@@ -177,7 +182,7 @@ class AddressBook:
         self._seeds.pop(address, None)
 
     def reached_names(self) -> list[Address]:
-        """The seed names that are not being retried, because they led to a node that is still connected."""
+        """Return the seed host names that led to a node that is still connected."""
         return [seed for seed, who in self._seeds.items() if seed.is_name and (who, "actor") in self._open]
 
     def set_alternatives(self, seed: Address, targets: Iterable[Address]) -> None:
@@ -201,49 +206,50 @@ class AddressBook:
             self._alternatives[dial.address][dial] = node_id
 
     def keep(self, servers: Iterable[ServerId]) -> None:
-        """Sets the members of the cluster, which are never forgotten."""
-        self._listed = tuple(sorted(servers))  # so that a seed has one history
+        """Set the cluster members, whose addresses never expire."""
+        self._listed = tuple(sorted(servers))  # a fixed order keeps simulations deterministic
         self._keep = frozenset(server.node_id for server in self._listed)
 
     def address_of(self, node_id: NodeId) -> Address | None:
-        """The address of that node; None if it is not known."""
+        """Return a node's address, or None if it is unknown."""
         peer = self._peers.get(node_id)
         return peer.address if peer is not None else None
 
     def record_contact(self, node_id: NodeId, now: float) -> None:
-        """Notes that the node is connected by a connection that it dialed, so that it is not forgotten."""
+        """Keep a node from expiring while it has an incoming connection to this node."""
         peer = self._peers.get(node_id)
         if peer is not None and peer.unreachable_since is not None:
             peer.unreachable_since = now
 
     def known(self) -> list[tuple[NodeId, Address]]:
-        """All nodes that this one knows, reachable or not."""
+        """Return the id and address of every known node, reachable or not."""
         return [(peer.node_id, peer.address) for peer in self._peers.values()]
 
     def recommended(self, connected: Container[NodeId]) -> list[tuple[NodeId, Address]]:
-        """The nodes for a PEER_LIST of this node: those that are connected with it, and members (spec PEER-1).
+        """Return the nodes to advertise in a PEER_LIST: connected nodes and members (spec PEER-1).
 
-        If nodes passed on what they only heard, the address of a node that has gone would never die out.
+        Passing on secondhand addresses would keep those of dead nodes in circulation forever.
         """
         return [(who, at) for who, at in self.known() if who in connected or who in self._keep]
 
     # ------------------------------------------------------------------------------------------- dialing
 
     def opened(self, node_id: NodeId, dial: Dial, now: float) -> None:
-        """Notes a successful attempt: a connection that this node dialed is open."""
+        """Record that an outgoing connection was established."""
         older = self._open.get((node_id, dial.lane))
         if older is not None:
             self._attempts_at(older).is_open = False
         attempts = self._attempts_at(dial)
-        attempts.in_flight, attempts.is_open, attempts.opened_at = False, True, now
+        attempts.in_flight = False
+        attempts.is_open = True
+        attempts.opened_at = now
         self._open[node_id, dial.lane] = dial
         self.led_to(node_id, dial)
         if node_id in self._peers:
             self._peers[node_id].unreachable_since = None
 
     def closed(self, node_id: NodeId, dial: Dial, now: float) -> None:
-        """Notes that a connection which this node dialed has ended. If it was short, it counts as a failed
-        attempt."""
+        """Record that an outgoing connection closed. A short-lived connection counts as a failed attempt."""
         self._open.pop((node_id, dial.lane), None)
         peer = self._peers.get(node_id)
         if peer is not None and not any(who == node_id for who, _ in self._open):
@@ -255,8 +261,7 @@ class AddressBook:
         self.failed(dial, now)
 
     def failed(self, dial: Dial, now: float) -> None:
-        """Notes a failed attempt. The next pause is twice as long, with jitter so that nodes do not dial at the
-        same time."""
+        """Record a failed attempt and schedule a retry, using exponential backoff with jitter."""
         attempts = self._attempts_at(dial)
         delay = min(BACKOFF_MIN * 2**attempts.failures, BACKOFF_MAX)
         attempts.failures = min(attempts.failures + 1, 16)
@@ -276,7 +281,7 @@ class AddressBook:
         return attempts.due == attempts.backoff_skipped_at
 
     def due(self, now: float) -> list[Dial]:
-        """The attempts to make now. Each counts as running until `opened` or `failed` is called."""
+        """Return the dials to start now. Each is in flight until `opened` or `failed` is called."""
         self._forget(now)
         dials: list[Dial] = []
         room = DIALS_MAX - self._in_flight()
@@ -289,29 +294,29 @@ class AddressBook:
         return dials
 
     def next_due(self) -> float | None:
-        """When `due` will return an attempt, if nothing else happens; None if there is none."""
+        """Return the time of the next scheduled dial, or None if no dial can be scheduled."""
         if self._in_flight() >= DIALS_MAX:
             return None
         waiting = (self._attempts.get(dial, _Attempts()) for dial in self._wanted())
         return min((a.due for a in waiting if not a.in_flight), default=None)
 
     def is_permanent(self, address: Address) -> bool:
-        """Whether this address is never given up, because it is a seed's or a member's."""
+        """Return whether `address` belongs to a seed or a member, and is therefore retried forever."""
         return address in self._seeds or any(
             peer.address == address for peer in self._peers.values() if peer.node_id in self._keep
         )
 
     def is_untrusted(self, dial: Dial) -> bool:
-        """Whether any client may have chosen this address. It can then lead to another node (spec PEER-4)."""
+        """Return whether a client could have supplied this address to misdirect the dial (spec PEER-4)."""
         return dial.lane == "actor" and not self.is_permanent(dial.address)
 
     def may_answer(self, node_id: NodeId, dial: Dial) -> bool:
-        """Whether this attempt may end at that node."""
+        """Return whether it is acceptable for `dial` to have reached the node `node_id`."""
         is_meant = node_id in self._attempts_at(dial).meant or self.address_of(node_id) == dial.address
         return is_meant or not self.is_untrusted(dial)
 
     def forget_address(self, address: Address) -> None:
-        """Forgets the nodes at a doubtful address, because another node is there."""
+        """Forget the nodes listed at an untrusted address, after a different node answered there."""
         for node_id in self._nodes_at(address):
             del self._peers[node_id]
 
@@ -319,7 +324,7 @@ class AddressBook:
         return tuple(peer.node_id for peer in self._peers.values() if peer.address == address)
 
     def is_being_reached(self, node_id: NodeId) -> bool:
-        """Whether the first attempt to dial that node is running."""
+        """Return whether the first attempt to dial the node is still in flight."""
         peer = self._peers.get(node_id)
         attempts = self._attempts.get(Dial(peer.address, "actor")) if peer is not None else None
         return attempts is not None and attempts.in_flight and attempts.failures == 0
@@ -337,12 +342,14 @@ class AddressBook:
         return sum(attempts.in_flight for attempts in self._attempts.values())
 
     def _wanted(self) -> list[Dial]:
-        """The missing connections in order of priority: seeds, members, nodes that have sent a hello, and last,
-        nodes known only from peer lists, because anybody can invent these.
+        """Return the missing connections, most important first.
+
+        Seeds come first, then members, then nodes that have sent a hello. Nodes known only from peer lists
+        come last, because such entries are easy to forge.
 
         An address with an open connection is not dialed again, even if a peer list names another node there.
-        A member that is away is dialed where it was last, or where a peer list has it, even if another process
-        is connected with its node id (spec PEER-18).
+        A disconnected member is dialed at its last address and at any address from a peer list, even while
+        another process is connected under its node id (spec PEER-18).
         """
         wanted: dict[Dial, None] = {}
         for address, node_id in self._seeds.items():
@@ -362,7 +369,7 @@ class AddressBook:
         return [dial for dial in wanted if dial not in leading and dial.address not in self._own]
 
     def _addresses_of(self, server: ServerId) -> list[Address]:
-        """Where that server may be, if another process has its node id."""
+        """Return the addresses to try for a server whose node id another process may be using."""
         peer = self._peers.get(server.node_id)
         targets = self._last_addresses.get(server), peer.other_address if peer is not None else None
         return [address for address in targets if address is not None]
@@ -371,12 +378,11 @@ class AddressBook:
         return peer.node_id not in self._keep, not peer.is_confirmed
 
     def _holds(self, address: Address) -> bool:
-        """Whether a connection to that address is open. A peer list that names another node there is then
-        outdated."""
+        """Return whether an outgoing connection to `address` is open."""
         return any(dial.address == address for dial in self._open.values())
 
     def _evict_if_full(self) -> bool:
-        """Whether there is room for one more node. Nodes known only from peer lists are dropped first."""
+        """Evict an unconfirmed node if the address book is full. Return whether another node now fits."""
         if len(self._peers) < PEERS_MAX:
             return True
         hearsay = (peer for peer in self._peers.values() if not peer.is_confirmed)
@@ -402,7 +408,7 @@ class AddressBook:
     # ------------------------------------------------------------------------------------------ discovery
 
     def arrived(self, server: ServerId) -> None:
-        """Notes that a member is connected."""
+        """Record that a member has connected."""
         self._servers[server] = None
         if server.node_id in self._peers:
             self._last_addresses.pop(server, None)
@@ -416,12 +422,12 @@ class AddressBook:
         return server in self._servers and self._servers[server] is None
 
     def departed(self, server: ServerId, now: float) -> None:
-        """Notes that the last connection with a server has ended."""
+        """Record that the last connection to a server has closed."""
         if server in self._servers:
             self._servers[server] = now
 
     def discovered(self, now: float) -> frozenset[ServerId]:
-        """The connected servers for the formation of a cluster, without this one (spec FORM-4)."""
+        """Return the other servers that are available to form a cluster (spec FORM-4)."""
         for server, since in list(self._servers.items()):
             if since is not None and now - since >= FORGET_SERVER_AFTER:
                 del self._servers[server]

@@ -1,16 +1,16 @@
-"""`AdmissionControl`: the admission layer of a node. It decides what strangers and clients may send and use.
+"""Admission control: limits what clients and unauthenticated peers can send and consume.
 
-A connection passes these checks:
+A connection passes three checks:
 
-1. `arrive`: it gets one of the targets for handshakes (spec HELLO-3).
-2. `open`: after its hello, it gets a target and a `Quota` (spec CLIENT-5).
-3. `admit`, for each frame: the role by type and name (HELLO-15), the name (MSG-11), the cost (CLIENT-6) and
-   the quota. Only then is the frame decoded.
+1. `arrive` assigns it one of a limited number of handshake slots (spec HELLO-3).
+2. `open` assigns it a connection slot and a `Quota` once its hello is accepted (spec CLIENT-5).
+3. `admit` checks each frame before decoding it: the sender's role (HELLO-15), the actor name (MSG-11), the
+   decoding cost (CLIENT-6) and the quota.
 
-Requests for replicated actors use the same `Quota`. Each is weighed in its own turn.
+Requests for replicated actors count against the same quota. Their decoding cost is checked when they run.
 
-What must never happen: a client keeps out a member, an administrator or another client; or it makes
-this node use memory or time without a limit. Each refusal goes through `refuse`.
+A client must never be able to lock out a member, an administrator or a client with a different identity, or
+to consume unbounded memory or CPU time. Every rejection is reported through `refuse`.
 """
 
 from __future__ import annotations
@@ -47,41 +47,45 @@ from casty.wire.messages import ActorMessage, AskRequest, AskResponse, ErrorFram
 logger = logger_of(__name__)
 
 LOGGED: Final = ("add", "learn", "remove", "to", "actor", "id", "name", "prefix", "attribute", "token")
-"""The fields of a call that the log shows. Others may hold data of the application."""
+"""The fields of an administrative call that are safe to log. Others may contain application data."""
 
 CONNECTIONS_MAX = 4096
-"""Of all clients. With few file descriptors it is less, so that members and administrators still get some."""
+"""Maximum number of client connections. Lowered if members would otherwise run out of file descriptors."""
 
 POOL_BYTES = 64 << 20
-"""For the open requests of all clients, and again for their observers. It is four times what Casty's own client
-sends. Like the next limit, it grows with a `max_frame_size` above the default."""
+"""Memory budget for all clients' in-flight requests. Their observers have a second budget of this size.
+
+This is four times what one Casty client keeps in flight. Like BUFFER_BYTES, it scales up with `max_frame_size`.
+"""
 
 BUFFER_BYTES = 256 << 20
-"""For the incomplete frames and the unread replies of all clients."""
+"""Memory budget for all clients' partially received frames and unread replies."""
 
 ASK_BYTES: Final = 1024
 VALUE_BYTES: Final = 64
-"""About what an open ask takes in memory besides its payload, and what each unit of its cost adds."""
+"""Estimated memory overhead of an in-flight ask, and of each unit of its decoding cost."""
 
 THROTTLE_COST: Final = 100_000
 THROTTLE_SECONDS: Final = 0.5e-6
-"""After frames of that cost, the large frames of all clients wait so long for each unit. Otherwise many
-connections could block one iteration of the event loop, and with it the heartbeats."""
+"""Once decoding costs add up to THROTTLE_COST, large client frames wait THROTTLE_SECONDS per unit of cost.
+
+Without this, many connections together could block the event loop and delay Raft heartbeats.
+"""
 
 TURN_SECONDS: Final = 0.02
-"""After the frames of all clients have taken so long, further ones wait for the next iteration of the loop."""
+"""Time budget for client frames. Once it is spent, further frames wait for the next loop iteration."""
 
 _FOR_ACTORS: Final = frozenset({p.ACTOR_MSG, p.ASK_REQ})
 
 
 class AdmissionControl:
-    """Refuses at once, with an answer that says why. `handle` gets the frames that had to wait."""
+    """Enforces roles and resource limits on peers. Throttled frames are passed to `handle` later."""
 
     def __init__(self, node: Node, handle: Callable[[Connection, Frame], None]) -> None:
         self.handshakes = Slots[Connection]()
-        """The accepted connections without a hello."""
+        """Incoming connections that have not completed the handshake."""
         self.clients = Slots[Connection]()
-        """The open connections of all that are neither members nor administrators."""
+        """Open connections from peers that are neither members nor administrators."""
         self._node = node
         self._handle = handle
         self._log = LimitedLogger(logger, node.log_limiter)
@@ -89,18 +93,18 @@ class AdmissionControl:
         self._pools = self._new_pools()
         self._unchecked_bytes = 0
         self._cost = 0
-        """That of the frames since the last rest or tick."""
+        """Total decoding cost of client frames since the last throttling delay or tick."""
         self._seconds = 0.0
         """The time that the frames of clients have taken since the last turn or tick."""
         self._sent: tuple[Quota, int] | None = None
-        """The quota and the size of a client's ACTOR_MSG, while it is handled."""
+        """The quota and size of the client ACTOR_MSG that is currently being handled."""
         self._throttle = Timer(self._end_throttle)
         self._waiting: dict[str, dict[Connection, Frame]] = {}
-        """The frames that wait for the next turn or the end of the rest. The identities take turns."""
+        """Deferred frames by client identity. Identities are served round-robin."""
         node.on_tick(self._tick)
 
     def refuse(self, reason: str, who: str, text: str, identity: str = "") -> None:
-        """Counts a refusal. The log has some lines for each reason and identity."""
+        """Count a rejection and log it, rate-limited per reason and client identity."""
         self._node.refused[reason] += 1
         self._log.warning(f"refused {who}: {text}", key=(reason, identity), burst=20 if reason == "role" else 1)
 
@@ -110,7 +114,7 @@ class AdmissionControl:
     # ------------------------------------------------------------------------------------------ connections
 
     def arrive(self, connection: Connection, host: str) -> Connection | None:
-        """Gives a new connection a target for its handshake. Returns the one that must end for it, if any."""
+        """Assign a handshake slot to a new connection. Return the connection evicted for it, if any."""
         self.handshakes.add(connection, identity_of_host(host))
         if len(self.handshakes) <= p.PENDING_HELLOS_MAX:
             return None
@@ -118,25 +122,29 @@ class AdmissionControl:
         older = candidates[: len(candidates) // 2]  # the first bytes of the others may be on their way
         oldest = min(older, key=lambda each: each.has_begun_tls)
         self.handshakes.discard(oldest)
-        text = f"more than {p.PENDING_HELLOS_MAX} are unfinished; the last one is from {host}"
-        self.refuse("handshakes", "the oldest handshake of the host with the most", text)
+        text = f"more than {p.PENDING_HELLOS_MAX} handshakes are pending; the latest is from {host}"
+        self.refuse("handshakes", "the oldest handshake of the busiest host", text)
         return oldest
 
     def open(self, connection: Connection, *, is_member: bool) -> None:
-        """Gives a connection its quota. `is_member` is what its hello says, which counts only without TLS."""
+        """Assign a quota to a connection. `is_member` comes from its hello, and is ignored under TLS."""
         self.handshakes.discard(connection)
         caller = connection.caller
-        identity = identity_of_host(connection.peer_host) if caller is None else f"{caller.role}:{caller.name}"
+        if caller is None:
+            identity = identity_of_host(connection.peer_host)
+            is_privileged = is_member
+        else:
+            identity = f"{caller.role}:{caller.name}"
+            is_privileged = caller.role >= ADMINISTRATOR
         refuse = partial(self._refuse_peer, connection, identity)
-        if is_member if caller is None else caller.role >= ADMINISTRATOR:
+        if is_privileged:
             connection.quota = self._new_quota(identity, self._new_pools(), refuse, None)
             return
         most = max(1, int(min(CONNECTIONS_MAX, descriptors_for_connections() * 3 / 4 - p.PENDING_HELLOS_MAX)))
         if len(self.clients) >= most:
             idlest = min(self.clients.largest(), key=lambda each: each.heard_at)
-            self._close(
-                idlest, "connections", f"clients have {most:,} connections, and its identity has the most"
-            )
+            text = f"the limit of {most:,} client connections is reached, and this client holds the most"
+            self._close(idlest, "connections", text)
         self.clients.add(connection, identity)
         connection.quota = self._new_quota(
             identity, self._pools, refuse, decoding_cost_limit(self._node.options.max_frame_size)
@@ -144,18 +152,19 @@ class AdmissionControl:
         connection.limit(self._on_buffered)
 
     def own_quota(self) -> Quota:
-        """The quota for the requests of this node itself."""
+        """Create the quota for requests that originate on this node."""
         return self._new_quota(
             "", self._new_pools(), lambda why, text: self.refuse(why, "this node", text), None
         )
 
     def leave(self, connection: Connection) -> None:
-        """Frees all that a connection has had."""
+        """Release the slots and the quota of a closed connection."""
         self.handshakes.discard(connection)
         if connection.is_limited:
             quota = connection.quota
             self.clients.discard(connection)
-            if (frames := self._waiting.get(quota.identity)) is not None:
+            frames = self._waiting.get(quota.identity)
+            if frames is not None:
                 frames.pop(connection, None)
                 if not frames:
                     del self._waiting[quota.identity]
@@ -205,7 +214,7 @@ class AdmissionControl:
             self._check_buffers()
 
     def _check_buffers(self) -> None:
-        """While the buffers are too large, the identity with the most bytes loses its largest connection."""
+        """Close the largest connections of the clients that buffer the most, until the total fits."""
         self._unchecked_bytes = 0
         sizes = {connection: self._buffered(connection) for connection in self.clients}
         excess = sum(sizes.values()) - BUFFER_BYTES * self._scale
@@ -223,29 +232,31 @@ class AdmissionControl:
     # ----------------------------------------------------------------------------------------------- frames
 
     def pass_on(self, connection: Connection, frame: Frame, handler: Callable[[Connection, Any], None]) -> None:
-        """Gives a client's frame to its handler, unless it must wait or is refused. Raises like `admit`."""
+        """Handle, defer or reject a client's frame. Raise ProtocolError if it is malformed."""
         if self._seconds >= TURN_SECONDS or (self._cost >= THROTTLE_COST and _is_large(frame)):
             connection.hold(keeps_reading=False)
             self._waiting.setdefault(connection.quota.identity, {})[connection] = frame
             return
         began = self._node.loop.time()
         try:
-            if (message := self.admit(connection, frame)) is not None:
+            message = self.admit(connection, frame)
+            if message is not None:
                 handler(connection, message)
         finally:
             self._sent = None
             self._spend(self._node.loop.time() - began)
 
     def admit(self, connection: Connection, frame: Frame) -> object:
-        """The decoded frame; None if it is refused. Raises ProtocolError if it is malformed."""
+        """Check and decode a frame. Return None if it is rejected; raise ProtocolError if it is malformed."""
         kind, name, payload = frame
-        size, is_for_actor = len(payload), kind in _FOR_ACTORS
+        size = len(payload)
+        is_for_actor = kind in _FOR_ACTORS
         if connection.role is not MEMBER and not self._has_role(connection, frame):
             return None
         if connection.is_limited:
             quota = connection.quota
             if is_for_actor and not name.isprintable() and CONTROL.search(name):
-                text = f"there is no actor {shown(name)}: a name has no control characters"
+                text = f"there is no actor {shown(name)}: actor names cannot contain control characters"
                 quota.refuse("name", text)
                 self._answer(connection, frame, "ACTOR_NOT_FOUND", text)
                 return None
@@ -270,7 +281,7 @@ class AdmissionControl:
         return message
 
     def _has_role(self, connection: Connection, frame: Frame) -> bool:
-        """Checks the role by the type, the name and the size of a frame. Refuses it if the role is too low."""
+        """Return whether the peer's role permits a frame, without decoding it. Reject the frame if not."""
         needed = FRAMES.get(frame.type, MEMBER)
         if frame.type in _FOR_ACTORS and frame.name[:1] == "$":
             needed = role_for_name(frame.name, len(frame.payload))
@@ -282,7 +293,7 @@ class AdmissionControl:
         return connection.role >= needed
 
     def _admit_call(self, connection: Connection, frame: Frame, call: ActorMessage | AskRequest) -> object:
-        """Checks the role for an operation of one of Casty's own actors."""
+        """Return a call to a built-in actor if the peer's role permits it, and otherwise reject it."""
         if isinstance(call.message, Undecodable):
             return call
         needed = role_for(call.actor, call.message, connection.server and connection.node_id)
@@ -301,7 +312,7 @@ class AdmissionControl:
             connection.send(self._node.wire.encode(ErrorFrame("FRAME_NOT_PERMITTED", "HELLO-15", text)))
 
     def _answer(self, connection: Connection, frame: Frame, code: str, text: str) -> bool:
-        """Answers a refused ask without decoding it. Returns False for any other frame."""
+        """Send an error response to a rejected ask. Return False if the frame is not an ask."""
         number = self._node.wire.ask_id(frame) if frame.type == p.ASK_REQ else None
         if number is not None:
             kind = "OverloadedError" if code == "MAILBOX_FULL" else None
@@ -309,21 +320,22 @@ class AdmissionControl:
         return number is not None
 
     def _reject_expensive(self, connection: Connection, frame: Frame, error: SerializationError) -> object:
-        """What the handler gets instead of a frame that is too heavy."""
+        """Return an `Undecodable` placeholder message for a frame that is too expensive to decode."""
         connection.quota.refuse("decoding", str(error))
         connection.quota.admitted = None
         if frame.type == p.ACTOR_MSG:
             return ActorMessage(frame.name, Undecodable(error))
-        if (number := self._node.wire.ask_id(frame)) is None:
+        number = self._node.wire.ask_id(frame)
+        if number is None:
             raise ProtocolError("BAD_PAYLOAD", "CLIENT-6", str(error))
         if frame.type == p.ASK_REQ:
             return AskRequest(frame.name, number, None, Undecodable(error))
         return AskResponse(number, Undecodable(error))
 
     def charge_send(self) -> Callable[[], None] | None:
-        """Counts the ACTOR_MSG that is being handled as an open request, until the result is called.
+        """Charge the current ACTOR_MSG to its sender's quota, and return a function that releases it.
 
-        Returns None if it is not from a client. Raises OverloadedError if the quota has no room.
+        Return None if the sender is not a client. Raise OverloadedError if the quota is exhausted.
         """
         if self._sent is None:
             return None
@@ -335,7 +347,7 @@ class AdmissionControl:
         return partial(usage.add, -size)
 
     def admit_inner(self, connection: Connection, data: bytes) -> bool:
-        """Whether a value may be decoded that an admitted frame holds in a bin."""
+        """Return whether an encoded value nested in an admitted frame is cheap enough to decode."""
         most = connection.quota.weight_max
         if most is None or self._measure_cost(data, most) <= most:
             return True
@@ -346,7 +358,7 @@ class AdmissionControl:
         cost = decoding_cost(data, weight_max)
         self._cost += cost
         if self._cost >= THROTTLE_COST:
-            # The rest begins after this frame is handled, however long that takes.
+            # Start the delay only after this frame has been handled, however long that takes.
             self._node.loop.call_soon(self._begin_throttle)
         return cost
 
@@ -371,7 +383,8 @@ class AdmissionControl:
     def _handle_waiting(self) -> None:
         while self._seconds < TURN_SECONDS:
             began = self._node.loop.time()
-            if (connection := self._next_waiting()) is None:
+            connection = self._next_waiting()
+            if connection is None:
                 return
             searched = self._node.loop.time() - began
             identity = connection.quota.identity
@@ -384,7 +397,7 @@ class AdmissionControl:
             self._spend(searched)
 
     def _next_waiting(self) -> Connection | None:
-        """During a rest, the large frames keep their targets."""
+        """Return the next connection with a deferred frame, skipping large frames while throttled."""
         for frames in self._waiting.values():
             for connection, frame in frames.items():
                 if self._cost < THROTTLE_COST or not _is_large(frame):
@@ -397,7 +410,7 @@ def _is_large(frame: Frame) -> bool:
 
 
 def log_call(actor: str, message: object, who: str) -> None:
-    """Logs an administrative call. Of a backup it logs only the first part."""
+    """Write an administrative call to the audit log. A backup is logged only for its first chunk."""
     fields = fields_of(message)
     if (actor, fields.get("op")) != ("$cluster", "snapshot") or fields.get("backup") is None:
         logger.info("administrative call of %s: %s", who, _call(actor, message))

@@ -1,7 +1,7 @@
-"""`ClusterBinding`: the cluster that a node without a log belongs to (spec CLIENT-1, CLIENT-2). Pure.
+"""Pins a client or non-member node to one cluster (spec CLIENT-1, CLIENT-2). Pure.
 
-Addresses are used again, and two clusters may have one name. So a client keeps to the first cluster id that it
-meets. Otherwise its commands would be acknowledged by a cluster that it does not mean.
+Addresses get reused, and two clusters can have the same name. A client therefore sticks to the first cluster
+id it sees, so that its commands are never acknowledged by the wrong cluster.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ from casty.wire.messages import Hello
 
 
 class ClusterBinding:
-    """Decides for each member that has a cluster id whether this node belongs to its cluster."""
+    """Remembers which cluster this node belongs to, and decides when it may switch to another."""
 
     def __init__(self) -> None:
         self.cluster_id: ClusterId | None = None
         self.is_confirmed = False
-        """This node has dialed a member. Any cluster may dial this node, if it remembers its address."""
+        """Whether this node has dialed a member. Incoming connections could come from any cluster."""
         self.at_seeds: dict[Address, ClusterId] = {}
-        """The cluster that each seed has last led to."""
+        """The cluster most recently found at each seed."""
         self._is_volatile = True
-        """No member that this node has met has a disk."""
+        """Whether every member seen so far runs without a data directory."""
         self._left: set[ClusterId] = set()
 
     def meet(self, hello: Hello, seed: Address | None, *, is_dialed: bool, has_leader: bool) -> bool:
-        """Whether this node belongs to the member's cluster from now on.
+        """Update the binding from a member's hello, and return whether this node belongs to its cluster.
 
-        `seed` is the seed that has led to the member, if one has. `has_leader`: this node reaches the leader of
-        its present cluster.
+        `seed` is the seed that led to the member, if any. `has_leader` is true if this node can reach the
+        leader of its current cluster.
         """
         theirs = hello.cluster_id
         assert theirs is not None, "the member has a log"
@@ -39,7 +39,8 @@ class ClusterBinding:
                 return False
             if self.cluster_id is not None:
                 self._left.add(self.cluster_id)
-            self.cluster_id, self._is_volatile = theirs, True
+            self.cluster_id = theirs
+            self._is_volatile = True
         self._is_volatile &= hello.volatile
         self.is_confirmed |= is_dialed
         return True

@@ -1,10 +1,10 @@
-"""`Connection`: one TCP connection with a peer, from bytes to frames and back.
+"""A framed TCP connection to a peer.
 
-How it works. `buffer_updated` cuts the bytes into frames and gives each to the owner (`Mesh`). `send` gives a
-frame to the `SendQueue`. The answers to frames that arrived together leave together.
+`buffer_updated` splits incoming bytes into frames and passes them to the connection's owner. `send` puts
+outgoing frames on a `SendQueue`. Replies to frames that arrived together are written together.
 
-What must never happen: a peer makes this node use unlimited memory. So frames are small until the peer's hello
-is accepted, and this node stops reading from a peer that does not read its answers (spec MSG-10).
+A peer must never be able to exhaust this node's memory. Only small frames are accepted before the handshake
+completes, and reading pauses while the peer is not reading its replies (spec MSG-10).
 """
 
 from __future__ import annotations
@@ -35,34 +35,35 @@ HELLO_BYTES_MAX = 4096
 """Frame size limit until the peer's hello is accepted (spec HELLO-3)."""
 
 READ_BYTES = 64 << 10
-"""Limit of one read: about a hundred small frames, or a large part of a large one."""
+"""Size of the read buffer, which holds about a hundred small frames."""
 
 REPORTED_BYTES_MIN = 1024
-"""Smaller reads fill the buffers so slowly that a check once a second is enough."""
+"""Reads up to this size are not reported to admission control. Its periodic check is enough for them."""
 
 BATCH_MAX = 4
-"""Limit of frames that are handled together. Their answers may be sent together, too. With many, a lot would be
-answered before this node notices that the peer does not read (spec MSG-10)."""
+"""Maximum number of frames per batch. Larger batches would delay backpressure (spec MSG-10)."""
 
 FRAMES_MAX = 32
-"""After so many frames of one accepted connection, other work runs. So a peer that sends many asks holds up no
-other one, and this node notices in time that the peer does not read the answers (spec MSG-10)."""
+"""Number of frames after which an incoming connection yields to the event loop.
+
+This keeps a busy peer from starving others, and lets backpressure take effect in time (spec MSG-10).
+"""
 
 COMPLAINTS_MAX = 300
-"""Limit of different mistakes that are remembered of one peer. The peer may invent more."""
+"""Maximum number of distinct errors remembered per connection, since a peer can cause any number."""
 
 TLS_RECORD = b"\x16\x03"
-"""The first bytes of a TLS handshake. Read as a frame, they would wait for bytes that never come."""
+"""The start of a TLS handshake. Parsed as a frame header, it would leave the decoder waiting forever."""
 
 WORDS = re.compile(rb"[A-Z]{3,}[ /-]")
-"""The first bytes of HTTP, SSH, SMTP and the PROXY protocol. Read as a frame, they would only be too large."""
+"""The start of HTTP, SSH, SMTP or PROXY traffic, recognized to give a better error than "too large"."""
 
 LINGER_SECONDS = 2.0
 """How long a closing connection may take to send what is queued."""
 
 
 class Owner(Protocol):
-    """Gets the events of a connection. `Mesh` is the owner."""
+    """Receives the frames and lifecycle events of a connection."""
 
     def connection_started(self, connection: Connection) -> None: ...
     def frame_received(self, connection: Connection, frame: Frame) -> None: ...
@@ -73,14 +74,14 @@ class Owner(Protocol):
 
 
 class Connection(asyncio.BufferedProtocol, Subject):
-    """One connection. `dial` has the address and lane if this node dialed it, and is None if it was accepted.
+    """A connection to a peer. `dial` describes an outgoing connection, and is None for an incoming one.
 
     It reads into its own buffer. With `asyncio.Protocol`, the loop would allocate 256 KiB for each read, which
     can cost more than handling a small frame.
     """
 
     quota: Quota
-    """What the peer uses of this node. `AdmissionControl` sets it when the hello is accepted."""
+    """The peer's resource quota, assigned by `AdmissionControl` when the hello is accepted."""
 
     def __init__(self, owner: Owner, dial: Dial | None = None) -> None:
         self.dial = dial
@@ -93,46 +94,45 @@ class Connection(asyncio.BufferedProtocol, Subject):
         """The id of the peer's cluster, once the peer has announced it (spec FORM-7)."""
         self.node_id = NodeId("")
         self.server: ServerId | None = None
-        """None before the hello, and for a light client."""
+        """The peer's server id. None before the handshake, and for clients."""
         self.caller: Caller | None = None
-        """Set by `identify`, like `role`; None without TLS."""
+        """The identity in the peer's certificate, set by `identify`. None without TLS."""
         self.role = MEMBER
         """Without TLS, every peer may do everything."""
         self.is_limited = False
-        """The peer is neither a member nor an administrator, so it shares this node with the other clients."""
+        """Whether client limits apply, because the peer is neither a member nor an administrator."""
         self._on_buffered: Callable[[int], None] | None = None
         self.heard_at = 0.0
         """When bytes last arrived, on the loop's clock."""
         self.pinged_at: float | None = None
-        """When a ping was sent, if no bytes have arrived since; else None."""
+        """When the unanswered ping was sent. Reset to None whenever data arrives."""
         self.is_open = False
         """Both hellos are accepted, and neither side has closed the connection."""
         self.has_listed = False
         """The peer has sent a PEER_LIST after its hello."""
         self.lost = False
         self.has_failed = False
-        """One side has sent an ERROR, so the end of the connection needs no other explanation."""
+        """Whether either side has sent an ERROR, in which case the disconnect is not logged again."""
         self.cause: Exception | None = None
-        """The system's error when the connection was lost; None if there was none."""
+        """The operating system error that broke the connection, if any."""
         self._has_begun = False
         self.has_begun_tls = False
         """The peer of an accepted connection has sent the first bytes of its TLS handshake."""
         self.ends_batch = True
-        """The frame that is being handled is the last of those that arrived together."""
+        """Whether the current frame is the last of its batch."""
         self.is_single = False
-        """The frame that is being handled arrived alone. So no other answer can leave with its own."""
+        """Whether the current frame arrived alone, so that there is nothing to batch its reply with."""
         self.complaints: set[str] = set()
-        """The mistakes that were already reported to the peer or in the log."""
+        """The protocol errors that have already been logged or reported to the peer."""
         self._owner = owner
         self._loop = asyncio.get_running_loop()
         self._decoder = FrameDecoder(HELLO_BYTES_MAX)
         self._read_buffer = memoryview(bytearray(HELLO_BYTES_MAX))
-        """The buffer for one read."""
         self._transport: asyncio.Transport | None = None
         self._held = False
         self._held_bytes = 0
         self._is_throttled = False
-        """It has handled FRAMES_MAX frames in this loop iteration."""
+        """Whether the connection has used up its FRAMES_MAX frames for this loop iteration."""
         self._ended = asyncio.Event()
 
     def __repr__(self) -> str:
@@ -142,12 +142,11 @@ class Connection(asyncio.BufferedProtocol, Subject):
 
     @property
     def is_closed(self) -> bool:
-        """Whether one side has closed it. Nothing more is sent."""
+        """Whether either side has closed the connection."""
         return self.out.is_closed
 
     def is_new(self, complaint: str) -> bool:
-        """Whether this mistake is new on this connection. False after COMPLAINTS_MAX, because a peer may invent
-        some."""
+        """Remember an error, and return whether it is new. Return False once COMPLAINTS_MAX is reached."""
         is_new = complaint not in self.complaints and len(self.complaints) < COMPLAINTS_MAX
         if is_new:
             self.complaints.add(complaint)
@@ -156,15 +155,16 @@ class Connection(asyncio.BufferedProtocol, Subject):
     # -------------------------------------------------------------------------------------------- sending
 
     def send(self, data: bytes, *, flush: bool = False) -> None:
-        """Queues an encoded frame; see `SendQueue.send`."""
+        """Queue an encoded frame without blocking. With `flush`, write it immediately."""
         self.out.send(data, flush=flush)
 
     def _on_progress(self) -> None:
-        """Counts progress in sending as a sign of life of the peer.
+        """Treat progress in sending as proof that the peer is alive.
 
         On a slow network, a large frame can delay the answer to a ping for longer than DEAD_SECONDS.
         """
-        self.heard_at, self.pinged_at = self._loop.time(), None
+        self.heard_at = self._loop.time()
+        self.pinged_at = None
 
     def _overflow(self) -> None:
         self._owner.peer_stalled(self)
@@ -173,28 +173,31 @@ class Connection(asyncio.BufferedProtocol, Subject):
     # ---------------------------------------------------------------------------------------------- ending
 
     def open(self, hello: Hello, frame_bytes_max: int) -> None:
-        """Notes that the peer's hello is accepted."""
-        self.hello, self.node_id, self.cluster_id = hello, hello.node_id, hello.cluster_id
-        self.out.peer, self.is_open = hello.node_id, True
+        """Mark the connection as open after accepting the peer's hello."""
+        self.hello = hello
+        self.node_id = hello.node_id
+        self.cluster_id = hello.cluster_id
+        self.out.peer = hello.node_id
+        self.is_open = True
         self.accept_frames_up_to(frame_bytes_max)
 
     def limit(self, on_buffered: Callable[[int], None]) -> None:
-        """Marks the peer as a client. `on_buffered` gets the bytes by which the buffers may have grown."""
+        """Apply client limits. `on_buffered` is called with a byte count when the buffers may have grown."""
         self.is_limited = True
         self._on_buffered = on_buffered
 
     @property
     def buffered_bytes(self) -> int:
-        """The bytes of incomplete frames, and those that the peer has not read."""
+        """The number of bytes held in partially received frames and unsent output."""
         return self._decoder.buffered_bytes + self.out.backlog
 
     def accept_frames_up_to(self, frame_bytes_max: int) -> None:
-        """Allows frames that are larger than a hello."""
+        """Raise the frame size limit, which starts out just large enough for a hello."""
         self._decoder.frame_bytes_max = frame_bytes_max
         self._read_buffer = memoryview(bytearray(READ_BYTES))
 
     def close(self) -> None:
-        """Ends the connection after its queued frames are sent, or after LINGER_SECONDS."""
+        """Close gracefully, allowing up to LINGER_SECONDS to send queued frames."""
         if self.is_closed or self._transport is None:
             return
         self.out.flush()
@@ -206,44 +209,45 @@ class Connection(asyncio.BufferedProtocol, Subject):
             self._loop.call_later(LINGER_SECONDS, self.abort)
 
     def abort(self) -> None:
-        """Ends the connection at once. The owner hears of it in the next loop iteration."""
+        """Close immediately, discarding queued frames. The owner is notified in the next loop iteration."""
         self.out.is_closed = True
         self.is_open = False
         if self._transport is not None:
             self._transport.abort()
 
     def disown(self) -> None:
-        """Ends the connection at once. The owner hears of it now."""
+        """Abort the connection and notify the owner synchronously."""
         self.abort()
         self._end()
 
     def retire(self) -> None:
-        """Ends the connection like `close`. The owner hears of it now."""
+        """Close the connection gracefully and notify the owner synchronously."""
         self.close()
         self._end()
 
     async def closed(self) -> None:
-        """Waits until the connection has ended."""
+        """Wait until the connection is closed."""
         await self._ended.wait()
 
     @property
     def location(self) -> Address | str:
-        """Where the peer is, before its hello: the dialed address, or the host that it came from."""
+        """The dialed address of an outgoing connection, or the remote host of an incoming one."""
         return self.dial.address if self.dial is not None else self.peer_host
 
     @property
     def peer(self) -> str:
-        """The peer's id, or its target before its hello."""
+        """The peer's node id, or its network location if it has not sent a hello yet."""
         return self.node_id or str(self.location)
 
     def log_fields(self) -> Fields:
         return {"peer": self.peer}
 
     def is_other_end_of(self, other: Connection) -> bool:
-        """Whether both objects are the two ends of one connection, because this node dialed itself."""
+        """Return whether `other` is the opposite end of this connection, as when a node dials itself."""
         if self._transport is None or other._transport is None:
             return False
-        here, there = self._transport.get_extra_info, other._transport.get_extra_info
+        here = self._transport.get_extra_info
+        there = other._transport.get_extra_info
         ends = here("sockname"), here("peername")
         return None not in ends and ends == (there("peername"), there("sockname"))
 
@@ -267,7 +271,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
         return cast("dict[str, Any] | None", self._transport.get_extra_info("peercert"))
 
     def identify(self) -> Caller:
-        """Reads the peer's certificate under TLS. Raises ProtocolError if the handshake has verified none."""
+        """Read the peer's identity and role from its TLS certificate. Raise ProtocolError on failure."""
         assert self._transport is not None, "a hello has arrived"
         tls = self._transport.get_extra_info("ssl_object")
         if sys.version_info >= (3, 13):
@@ -299,7 +303,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
         return self._read_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Takes bytes from the peer, and handles the frames that are complete."""
+        """Consume received bytes and handle any complete frames."""
         self.heard_at = self._loop.time()
         self.pinged_at = None
         data = bytes(self._read_buffer[:nbytes])
@@ -318,8 +322,10 @@ class Connection(asyncio.BufferedProtocol, Subject):
             self._handle_frames()
 
     def _handle_frames(self) -> None:
-        """Handles the frames that are complete, unless the connection is held."""
-        decoder, owner, out = self._decoder, self._owner, self.out
+        """Pass complete frames to the owner until none are left or the connection must pause."""
+        decoder = self._decoder
+        owner = self._owner
+        out = self.out
         was_due = out.cork()
         count = 0
         try:
@@ -357,24 +363,23 @@ class Connection(asyncio.BufferedProtocol, Subject):
             self._read_or_wait()
 
     def hold(self, *, keeps_reading: bool = True) -> None:
-        """Stops handling frames until `release`. If it keeps reading, the end of the stream drops them."""
+        """Suspend frame handling until `release`. With `keeps_reading`, EOF discards the held frames."""
         self._held = True
         if not keeps_reading:
             self._held_bytes = HELLO_BYTES_MAX + 1
             self._read_or_wait()
 
     def release(self) -> None:
-        """Handles the frames that have waited, and continues."""
+        """Resume frame handling after `hold`."""
         self._held = False
         self._held_bytes = 0
         self._read_or_wait()
 
     def _should_pause_reading(self) -> bool:
-        """Whether to stop reading: because the peer is not accepted yet, or does not read its answers (spec
-        MSG-10).
+        """Return whether the connection is throttled, held with a full buffer, or under backpressure.
 
-        On a connection that this node dialed, the second reason does not count. Otherwise two busy nodes could
-        wait for each other for ever.
+        Backpressure (spec MSG-10) only pauses incoming connections. If both ends stopped reading, two busy
+        nodes could deadlock.
         """
         return (
             self._is_throttled
@@ -429,7 +434,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
 
 
 def _other_protocol(start: bytes) -> ProtocolError | None:
-    """The error for a connection that begins like TLS or a text protocol; None for any other beginning."""
+    """Return an error if a connection's first bytes look like TLS or a text protocol, otherwise None."""
     if start.startswith(TLS_RECORD):
         return ProtocolError("HELLO_EXPECTED", "HELLO-1", "it uses TLS, and this node does not")
     if WORDS.match(start):

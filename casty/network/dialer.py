@@ -1,11 +1,10 @@
-"""Connects to a host by the first of its addresses that answers (after RFC 8305).
+"""Connects to a host by racing its IP addresses ("Happy Eyeballs", RFC 8305).
 
-A name may have many addresses, and each may fail in another way: it refuses, drops packets, hangs in TLS, or
-never sends a hello. So the next attempt begins shortly after the last one, the first success wins, and
-addresses that failed are tried last the next time.
+Any address of a host may refuse connections, drop packets, hang during TLS or never send a hello. Attempts are
+therefore staggered, the first success wins, and addresses that failed are tried last next time.
 
-asyncio's own `happy_eyeballs_delay` is not enough. It looks names up in the loop's few threads, which a process
-waits for at exit, and a TLS handshake that hangs blocks all other addresses.
+asyncio's `happy_eyeballs_delay` is not enough. It resolves names in the loop's small thread pool, which delays
+process exit, and one hanging TLS handshake blocks all other addresses.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ from casty.base.threads import run_in_thread
 from casty.network.address import Address
 
 NEXT_AFTER = 0.25
-"""Seconds until the next address is tried as well (RFC 8305 section 5)."""
+"""Seconds to wait before also trying the next address (RFC 8305 section 5)."""
 
 ADDRESSES_MAX = 4
-"""Limit of addresses of one host in one attempt. The others follow when these have failed."""
+"""Maximum number of a host's IP addresses to try per dial. Later dials try the rest."""
 
 REMEMBERED_MAX = 1024
-"""Limit of hosts whose failed addresses are remembered, and of finished DNS lookups that were not used."""
+"""Maximum number of hosts with a failure history, and of completed but unused DNS lookups."""
 
 
 class Dialer:
@@ -38,15 +37,15 @@ class Dialer:
 
     def __init__(self) -> None:
         self._lookups: dict[Address, asyncio.Future[list[Any]]] = {}
-        """DNS lookups by host: running ones, and those that ended after the attempt that began them."""
+        """DNS lookups that are in flight, or that completed after their dial had timed out."""
         self._failed: OrderedDict[Address, dict[str, int]] = OrderedDict()
-        """The addresses of each host. A higher number means a later failure, and 0 means none."""
+        """When each IP address of a host last failed, as a sequence number. 0 means never."""
         self._order = count(1)
 
     async def connect(
         self, address: Address, seconds: float, context: ssl.SSLContext | None, via: Address | None = None
     ) -> asyncio.Transport:
-        """A new connection, with TLS if `context` is given. It reads nothing before `attach_protocol`.
+        """Connect, with TLS if `context` is given. Reading stays paused until `attach_protocol`.
 
         `via` selects one IP address of the host. Without it, a name is resolved again on every call.
 
@@ -63,7 +62,7 @@ class Dialer:
             raise TimeoutError(f"{stage} took longer than {seconds:g} s") from None
 
     def record_failure(self, address: Address, host: str) -> None:
-        """Notes that the connection to this address failed: it leads to no node that this one can talk to."""
+        """Record that the IP address `host` did not lead to a usable node, so that it is tried last."""
         self._failures(address)[host] = next(self._order)
 
     def has_alternatives(self, address: Address) -> bool:
@@ -99,12 +98,11 @@ class Dialer:
     # --------------------------------------------------------------------------------------------- addresses
 
     async def resolve(self, address: Address) -> list[Address]:
-        """The addresses of a host.
+        """Return the IP addresses of a host.
 
-        DNS lookups run in threads of their own. Each may take long, and invented names must neither use up the
-        loop's few threads nor delay the end of the process (spec PEER-5). If an attempt ends before its lookup,
-        the next one uses the result. So a name that hangs has one thread, and a slow name is reached in the
-        end.
+        Each DNS lookup gets its own thread, so that slow or bogus names cannot exhaust the loop's thread pool
+        or delay process exit (spec PEER-5). A lookup that outlives its dial is reused by the next dial: a
+        hanging name ties up only one thread, and a slow name is eventually reached.
         """
         if not address.is_name:
             return [address]
@@ -131,7 +129,7 @@ class Dialer:
                 del self._lookups[address]
 
     def _in_order(self, address: Address, targets: Sequence[Address]) -> list[Address]:
-        """The addresses to try now: IPv4 and IPv6 alternate, and failed ones come last."""
+        """Return the IP addresses to try, alternating IPv4 and IPv6, with failed addresses last."""
         failed = self._failures(address)
         for target in targets:
             failed.setdefault(target.host, 0)
@@ -141,16 +139,16 @@ class Dialer:
 
 
 def describe_failure(address: Address, error: Exception) -> str:
-    """Why `Dialer.connect` has failed, for people."""
+    """Return a readable explanation of an error raised by `Dialer.connect`."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{address} cannot be a peer: its certificate is not trusted: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
-        return f"TLS with {address} fails: {error}; check that the node there uses TLS"
+        return f"TLS with {address} failed: {error}; check that the node there uses TLS"
     return f"{address} cannot be reached: {_reason(error)}"
 
 
 def _reason(error: Exception) -> str:
-    """The system's error text. asyncio replaces it by the arguments of the call."""
+    """Return the operating system's error message, which asyncio hides behind "Connect call failed"."""
     said = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
     if isinstance(error, OSError) and error.errno and said.startswith("Connect call failed"):
         return os.strerror(error.errno)
@@ -172,7 +170,7 @@ def unconnected(targets: Sequence[Address], connected: Container[Address]) -> li
 
 
 def interleaved(targets: Sequence[Address]) -> list[Address]:
-    """The same addresses, with IPv4 and IPv6 alternating (RFC 8305 section 4)."""
+    """Reorder addresses so that IPv4 and IPv6 alternate (RFC 8305 section 4)."""
     families: dict[bool, list[Address]] = {}
     for target in dict.fromkeys(targets):
         families.setdefault(":" in target.host, []).append(target)
@@ -182,11 +180,11 @@ def interleaved(targets: Sequence[Address]) -> list[Address]:
 async def first_of[T](
     attempts: Iterable[Callable[[], Coroutine[Any, Any, T]]], delay: float, discard: Callable[[T], object]
 ) -> T:
-    """The result of the attempt that succeeds first.
+    """Race staggered attempts and return the first successful result.
 
-    Each attempt begins `delay` seconds after the one before, or when one has failed. After a success the others
-    are cancelled. If one of them succeeds at the same moment, `discard` gets its result. If all fail, the most
-    informative error is raised: a TLS error, else the first.
+    Each attempt starts `delay` seconds after the previous one, or as soon as one fails. The losers are
+    cancelled, and any result they still produce is passed to `discard`. If all attempts fail, raise the most
+    informative error: a TLS error if there is one, otherwise the first.
     """
     waiting = list(reversed(list(attempts)))
     running: list[asyncio.Task[T]] = []
@@ -221,7 +219,7 @@ async def first_of[T](
 
 
 def _discard_result[T](discard: Callable[[T], object], attempt: asyncio.Task[T]) -> None:
-    """Discards the result of an attempt that succeeded although it was cancelled."""
+    """Dispose of the result of an attempt that succeeded despite being cancelled."""
     if not attempt.cancelled() and attempt.exception() is None:
         discard(attempt.result())
 
@@ -232,9 +230,9 @@ def _error_rank(error: OSError) -> int:
 
 
 def attach_protocol(transport: asyncio.Transport, protocol: asyncio.BufferedProtocol) -> None:
-    """Gives a connection of `Dialer.connect` to its protocol. Raises OSError if the connection has ended."""
+    """Attach a protocol to a transport from `Dialer.connect`. Raise OSError if it has already closed."""
     if transport.is_closing():
-        raise ConnectionResetError("the connection was closed at once")
+        raise ConnectionResetError("the peer closed the connection immediately after accepting it")
     early = cast("_PausedProtocol", transport.get_protocol()).early
     transport.set_protocol(protocol)
     protocol.connection_made(transport)
@@ -249,12 +247,14 @@ def attach_protocol(transport: asyncio.Transport, protocol: asyncio.BufferedProt
 
 
 class _PausedProtocol(asyncio.Protocol):
-    """The protocol of a connection until one of several attempts has won. It writes nothing, and reads no more
-    than it must: uvloop begins to read after `connection_made`, whatever that has said."""
+    """A placeholder protocol that keeps a connection idle until one attempt has won the race.
+
+    uvloop starts reading even if `connection_made` pauses the transport, so some data may need buffering.
+    """
 
     def __init__(self) -> None:
         self.early = b""
-        """What was read, for the next protocol."""
+        """Data received so far, to be replayed to the real protocol."""
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -269,4 +269,4 @@ class _PausedProtocol(asyncio.Protocol):
 
 def _retrieve_exception(lookup: asyncio.Future[list[Any]]) -> None:
     if not lookup.cancelled():
-        lookup.exception()  # marks it as seen: its attempt may have ended
+        lookup.exception()  # avoids asyncio's "never retrieved" warning if the dial has timed out

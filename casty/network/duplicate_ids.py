@@ -1,4 +1,4 @@
-"""`DuplicateIds`: the processes that were refused because their node id is in use (spec HELLO-7). Pure."""
+"""Tracks processes that were rejected because their node id is already in use (spec HELLO-7). Pure."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from casty.network.address_book import BACKOFF_MAX
 from casty.wire.messages import Hello
 
 FORGET_SECONDS: Final = BACKOFF_MAX + 3.0
-"""A process that still runs has dialed again within this time."""
+"""A rejected process that has not redialed within this time is assumed to have stopped."""
 
 SURE_SECONDS: Final = 1.0
-"""A process must dial for so long. A single hello may be the last one of a node that has restarted since."""
+"""How long a process must keep dialing to be reported. One hello could predate an ordinary restart."""
 
 DUPLICATES_MAX: Final = 64
 
@@ -25,21 +25,26 @@ class _Duplicate(NamedTuple):
 
 
 class DuplicateIds:
-    """Remembers them for `casty status`, which cannot find them itself: no node passes their addresses on."""
+    """Remembers processes with duplicate node ids for `casty status`, since peer lists omit them."""
 
     def __init__(self) -> None:
         self._by_boot: dict[bytes, _Duplicate] = {}
 
     def record(self, hello: Hello, address: str, now: float, *, was_dialed: bool) -> None:
-        """Notes a refusal. A process that answers when it is dialed certainly runs."""
+        """Record a rejected hello. A process that answered an outgoing dial is known to be running."""
         before = self._by_boot.pop(hello.boot_id, None)
-        sure_from = now if was_dialed else now + SURE_SECONDS if before is None else before.sure_from
+        if was_dialed:
+            sure_from = now
+        elif before is None:
+            sure_from = now + SURE_SECONDS
+        else:
+            sure_from = before.sure_from
         self._by_boot[hello.boot_id] = _Duplicate(hello.node_id, address, sure_from, now)
         if len(self._by_boot) > DUPLICATES_MAX:
             del self._by_boot[next(iter(self._by_boot))]
 
     def running(self, now: float, accepted: Container[bytes | None]) -> list[tuple[str, str]]:
-        """Their node ids and addresses, except for the boots that are `accepted` by now."""
+        """Return the node id and address of each live duplicate whose boot id is not in `accepted`."""
         return [
             (duplicate.node_id, duplicate.address)
             for boot_id, duplicate in self._by_boot.items()

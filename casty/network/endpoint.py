@@ -1,4 +1,4 @@
-"""`Endpoint`: what a node and a light client have in common. The code for calls to the leader needs no more."""
+"""The common base of nodes and clients, which provides everything needed to call the leader."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TICK_SECONDS = 1.0
 
 
 class Identity(NamedTuple):
-    """What every hello of this node says. Lane, address and cluster id are added when the hello is sent."""
+    """The fields of a node's hello that stay constant for the life of the process."""
 
     node_id: NodeId
     store_id: StoreId
@@ -35,14 +35,14 @@ class Identity(NamedTuple):
     expected_size: int
     member: bool
     boots: tuple[Boot, ...] = ()
-    """The latest boots of its data directory, newest first; empty if it has none."""
+    """The most recent starts recorded in the data directory, newest first. Empty without a directory."""
 
 
 class Endpoint(ABC):
-    """The identity, event loop, codec and tasks of one node or light client."""
+    """The identity, event loop, codec and background tasks of a node or client."""
 
     loop: asyncio.AbstractEventLoop
-    """Set at the start, like `identity`."""
+    """Set at startup, as is `identity`."""
     identity: Identity
     known_as: NodeId | None = None
 
@@ -54,45 +54,44 @@ class Endpoint(ABC):
         self.log_limiter = LogLimiter(self.log_name)
         self.is_started = False
         self.is_ending = False
-        """It is closing its connections and makes no new ones."""
+        """Whether the endpoint is shutting down and no longer opens connections."""
         self._tasks: OrderedSet[asyncio.Task[Any]] = OrderedSet()
         self._on_tick: list[Callable[[], None]] = []
         self._tick_timer = Timer(self.tick)
 
     def log_name(self) -> str | None:
-        """The field `node` of its log records."""
+        """Return the value for the `node` field of log records."""
         return self.known_as
 
     @abstractmethod
     def check_loop(self) -> None:
-        """Raises RuntimeError outside its event loop."""
+        """Raise RuntimeError if called outside the endpoint's event loop."""
 
     @abstractmethod
     def require_not_stopped(self, call: str) -> None:
-        """Raises the error that has ended it, and RuntimeError outside its event loop."""
+        """Raise an error if the endpoint has stopped, or if called outside its event loop."""
 
     @abstractmethod
     def crash(self, what: str, error: Exception) -> None:
         """Log an unexpected exception in `what`, and fail all pending and future calls to the cluster."""
 
     async def require_running(self, call: str) -> None:
-        """Like `require_not_stopped`, and raises RuntimeError before the start."""
+        """Raise an error if the endpoint has not started, has stopped, or belongs to another event loop."""
         try:
             self.require_not_stopped(call)
             if not self.is_started:
                 msg = f"{call} needs a started node: call it in its `async with` block or during serve()"
                 raise RuntimeError(msg)
         except Exception:
-            await asyncio.sleep(0)  # a loop of retries must let others run
+            await asyncio.sleep(0)  # keep a caller's retry loop from starving other tasks
             raise
 
     def on_tick(self, callback: Callable[[], None]) -> None:
-        """Calls the function once a second, from the start of this node to its end, in the order of these
-        calls."""
+        """Register a callback to run once a second. Callbacks run in registration order."""
         self._on_tick.append(callback)
 
     def tick(self) -> None:
-        """Calls the functions of `on_tick` now, and again every second.
+        """Run the `on_tick` callbacks and schedule the next tick.
 
         A callback that raises is reported to `crash` and dropped. The others keep running, because connections
         need their pings until the shutdown is complete.
@@ -110,7 +109,7 @@ class Endpoint(ABC):
         self.deadlines.cancel()
 
     def create_task(self, work: Coroutine[Any, Any, object], *, eager: bool = False) -> asyncio.Task[Any]:
-        """Runs a coroutine in a task that ends with this node. With `eager`, it begins in this call."""
+        """Start a background task that is cancelled at shutdown. With `eager`, it starts synchronously."""
         context = copy_context()
         context.run(current_node.set, self.log_name)
         task = asyncio.Task(work, loop=self.loop, context=context, eager_start=eager)
@@ -124,7 +123,7 @@ class Endpoint(ABC):
             logger.error("a task of this node failed", exc_info=for_log(error), extra={"node": self.known_as})
 
     async def end_tasks(self) -> None:
-        """Cancels the tasks of this node, and waits until they have ended."""
+        """Cancel all background tasks and wait for them to finish."""
         for task in self._tasks:
             task.cancel()
         if self._tasks:

@@ -1,4 +1,4 @@
-"""The hello handshake: which peers this node accepts, and why it or they refuse (spec HELLO-*)."""
+"""The hello handshake: decides which peers to accept, and records rejections (spec HELLO-*)."""
 
 from __future__ import annotations
 
@@ -38,36 +38,36 @@ PERMANENT_REFUSALS = frozenset(
         "STALE_DATA",
     }
 )
-"""Codes of refusals that stay until an operator changes the options of one of the nodes."""
+"""Error codes of rejections that persist until an operator reconfigures one of the nodes."""
 
 TEXT_MAX = 300
-"""Characters of a peer's text that are quoted in an error of this node."""
+"""Maximum number of characters quoted from a peer's error message."""
 
 STALE_MAX = 64
-"""Limit of peers whose STALE_DATA reports are remembered: the length of the longest member list."""
+"""Maximum number of STALE_DATA reports to remember, which equals the maximum cluster size."""
 
 PROBLEMS_MAX = 16
-"""Limit of hosts whose connection problems are remembered."""
+"""Maximum number of hosts whose connection problems are remembered."""
 
 FAULT_CHARS_MAX = 500
-"""Limit for the text of an ERROR: it must fit into a frame that only has room for a hello."""
+"""Maximum length of an ERROR's text, which must fit the small frames allowed during the handshake."""
 
 
 def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> ProtocolError | None:
-    """Why this node refuses the sender of that hello; None if it accepts it (spec HELLO-4 to HELLO-6).
+    """Return the reason to reject a hello, or None if it is acceptable (spec HELLO-4 to HELLO-6).
 
     Both nodes log the text, so it never says "this node".
     """
     if hello.version != PROTOCOL_VERSION:
         text = (
             f"node {hello.node_id} speaks version {hello.version} of the protocol, "
-            f"node {me.node_id} version {PROTOCOL_VERSION}"
+            f"but node {me.node_id} speaks version {PROTOCOL_VERSION}; run compatible versions of Casty"
         )
         return ProtocolError("VERSION_MISMATCH", "HELLO-4", text)
     if hello.light and hello.requests != REQUESTS_VERSION:
-        theirs = "those of Casty 0.2" if hello.requests is None else f"of version {hello.requests}"
+        theirs = "of Casty 0.2" if hello.requests is None else f"version {hello.requests}"
         text = (
-            f"the requests of {hello.node_id} are {theirs}, those of {me.node_id} of version "
+            f"{hello.node_id} uses the request format {theirs}, but {me.node_id} uses version "
             f"{REQUESTS_VERSION}: use one version of Casty for both"
         )
         return ProtocolError("VERSION_MISMATCH", "CLIENT-3", text)
@@ -77,34 +77,39 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
     try:
         parse_address(hello.address)
     except ValueError as error:
-        return ProtocolError("BAD_PAYLOAD", "HELLO-5", f"the address of node {hello.node_id}: {error}")
+        return ProtocolError("BAD_PAYLOAD", "HELLO-5", f"invalid address of node {hello.node_id}: {error}")
     if hello.cluster != me.cluster:
-        text = f"node {hello.node_id} belongs to cluster {hello.cluster!r}, node {me.node_id} to {me.cluster!r}"
+        text = (
+            f"node {hello.node_id} belongs to cluster {hello.cluster!r}, node {me.node_id} to {me.cluster!r}; "
+            "check the seeds and cluster names"
+        )
         return ProtocolError("CLUSTER_MISMATCH", "HELLO-4", text)
-    if (mismatch := cluster_mismatch(hello.node_id, hello.cluster_id, cluster_id, "HELLO-4")) is not None:
+    mismatch = cluster_mismatch(hello.node_id, hello.cluster_id, cluster_id, "HELLO-4")
+    if mismatch is not None:
         return mismatch
     if hello.boot_id == me.boot_id:
         return ProtocolError("SELF_CONNECTION", "HELLO-6", f"node {me.node_id} dialed itself")
     if hello.node_id == me.node_id and not hello.light:
-        text = f"both nodes have the node id {me.node_id}"
+        text = f"both nodes have the node id {me.node_id}; give each node a unique id"
         return ProtocolError("NODE_ID_IN_USE", "HELLO-6", text)
     is_formation = hello.cluster_id is None and cluster_id is None
     if is_formation and hello.member and me.member and hello.expected_size != me.expected_size:
         text = (
             f"node {hello.node_id} expects a cluster of {hello.expected_size}, "
-            f"node {me.node_id} one of {me.expected_size}: give all the same expected_cluster_size"
+            f"but node {me.node_id} expects {me.expected_size}: give all nodes the same expected_cluster_size"
         )
         if JOIN_ONLY in (hello.expected_size, me.expected_size):
-            joining, other = hello.node_id, me.node_id
+            joining = hello.node_id
+            other = me.node_id
             if me.expected_size == JOIN_ONLY:
                 joining, other = other, joining
-            text = f"node {joining} only joins a cluster, and node {other} is in none yet"
+            text = f"node {joining} can only join an existing cluster, and node {other} is not in one yet"
         return ProtocolError("SIZE_MISMATCH", "HELLO-4", text)
     return None
 
 
 def check_certificate(tls: TLS | None, connection: Connection, hello: Hello) -> None:
-    """Raises ProtocolError if the peer's certificate does not allow its hello (spec HELLO-9, HELLO-14)."""
+    """Raise ProtocolError if a hello claims more than its certificate allows (spec HELLO-9, HELLO-14)."""
     if tls is None:
         return
     caller = connection.identify()
@@ -120,7 +125,7 @@ def check_certificate(tls: TLS | None, connection: Connection, hello: Hello) -> 
 def cluster_mismatch(
     node_id: NodeId, theirs: ClusterId | None, mine: ClusterId | None, rule: str
 ) -> ProtocolError | None:
-    """The error for a node that belongs to another cluster of the same name; None if its id shows nothing."""
+    """Return an error if both cluster ids are known and differ, otherwise None."""
     if theirs is None or mine is None or theirs == mine:
         return None
     text = f"node {node_id} belongs to the cluster with id {theirs.hex()}, its peer to {mine.hex()}"
@@ -142,29 +147,28 @@ class ClusterView(Protocol):
         ...
 
     def complete(self, hello: Hello) -> Hello:
-        """This node's hello, with the optional fields about its cluster and its clock."""
+        """Return `hello` with the optional cluster and clock fields filled in."""
         ...
 
     def check_cluster(self, connection: Connection, hello: Hello) -> None:
-        """Raises ProtocolError if this node is a client of another cluster than the sender (spec CLIENT-1)."""
+        """Raise ProtocolError if this non-member node is bound to a different cluster (spec CLIENT-1)."""
 
     def is_preferred(self, hello: Hello, incumbent: Connection) -> bool:
-        """Whether the cluster needs the sender more than a connected process with its node id (spec
-        HELLO-12)."""
+        """Return whether the sender should replace a connected process with its node id (spec HELLO-12)."""
         ...
 
     @property
     def revision(self) -> int | None: ...
     def stale_data_reason(self, hello: Hello) -> str | None:
-        """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
+        """Return why the sender's data directory is stale, or None if it seems current (spec HELLO-11)."""
         ...
 
 
 class Handshakes:
-    """Reads the first frame of each connection, and decides which of two processes owns a node id.
+    """Validates the hello on each new connection, and resolves conflicts over node ids.
 
-    `accept` is called for each accepted hello, `refuse` ends a connection, and `found_own` gets an address that
-    this node dialed and that turned out to be its own.
+    `accept` is called for each accepted hello, and `refuse` to close a rejected connection. `found_own` is
+    called when a dialed address turns out to belong to this node.
     """
 
     def __init__(
@@ -187,7 +191,7 @@ class Handshakes:
         self._refuse = refuse
         self._found_own = found_own
         self._members_met: set[NodeId] = set()
-        """A node that is no member has no configuration. So it remembers the members that it has met."""
+        """The members seen so far. A non-member node has no configuration to look them up in."""
 
     def hello(self, lane: str, *, light: bool = False) -> bytes:
         me = self._node.identity
@@ -212,7 +216,7 @@ class Handshakes:
         )
 
     def read(self, connection: Connection, frame: Frame) -> None:
-        """Reads the first frame of a connection, which must be a hello (spec HELLO-1 to HELLO-8).
+        """Handle the first frame of a connection, which must be a hello (spec HELLO-1 to HELLO-8).
 
         Raises ProtocolError if the hello is refused.
         """
@@ -235,8 +239,10 @@ class Handshakes:
         self._admit(connection, hello)
 
     def _check_claim(self, connection: Connection, hello: Hello) -> None:
-        """Raises ProtocolError if the hello has the ids of a node with a higher role, or with another
-        certificate (spec HELLO-14)."""
+        """Raise ProtocolError if the sender is impersonating another node (spec HELLO-14).
+
+        A peer may not use the ids of a node with a higher role or with a different certificate.
+        """
         if connection.role is MEMBER or (hello.light and connection.dial is None):
             return
         me = self._node.identity
@@ -246,7 +252,7 @@ class Handshakes:
         if is_taken or any(hello.node_id == each.node_id or hello.boot_id == each.boot_id for each in higher):
             text = f"the id of node {hello.node_id} belongs to a node with a higher role than {connection.role}"
             raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", text)
-        # A boot id is no secret. With another one, the connected node keeps its id by HELLO-7.
+        # Boot ids are not secret, so compare certificates. HELLO-7 covers peers with a different boot id.
         same = (other for other in self._routes.of(hello.node_id) if other.boot_id == hello.boot_id)
         names = {
             each.caller.name for each in (connection, *same) if each.caller and each.role is connection.role
@@ -256,7 +262,7 @@ class Handshakes:
             raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", text)
 
     def _found_self(self, connection: Connection) -> None:
-        """Finds the dialed address that is this node's own, by the other end of the connection."""
+        """Report which dialed address led back to this node."""
         for pending in self._routes.pending:
             if pending.dial is not None and pending.is_other_end_of(connection):
                 self._found_own(pending.dial.address)
@@ -277,10 +283,10 @@ class Handshakes:
             self._accept(connection, hello)
 
     def _replace(self, incumbents: Iterable[Connection], hello: Hello) -> None:
-        """Closes the connections of other processes with this node id, because the cluster needs the sender."""
+        """Disconnect other processes that use the sender's node id."""
         text = (
-            f"the server that the cluster knows as {hello.node_id} is here, and this process has another "
-            "store: stop it, or give it another node id"
+            f"the server that the cluster knows as {hello.node_id} has connected, and this process has a "
+            "different storage id: stop it, or give it another node id"
         )
         for incumbent in incumbents:
             incumbent.send(self._node.wire.encode(ErrorFrame("NODE_ID_IN_USE", "HELLO-12", text)))
@@ -289,7 +295,7 @@ class Handshakes:
             self._log.warning(said, key=("replaced", hello.node_id), peer=hello.node_id)
 
     def _begin_id_conflict(self, connection: Connection, hello: Hello, incumbents: list[Connection]) -> None:
-        """Pings the other process with this node id. It keeps the id if it is alive (spec HELLO-7)."""
+        """Ping the current holder of a node id, which keeps the id if it answers (spec HELLO-7)."""
         connection.hold()
         self._routes.in_id_conflict.add(connection)
         # The clock of uvloop counts milliseconds, so the answer may have the same time as the ping.
@@ -309,7 +315,7 @@ class Handshakes:
             return
         if any(not incumbent.lost and incumbent.heard_at > since for incumbent in incumbents):
             self._routes.record_duplicate(connection, hello, self._node.loop.time())
-            text = f"another running node has the node id {hello.node_id}"
+            text = f"another running node has the node id {hello.node_id}; give each node a unique id"
             self._refuse(connection, ProtocolError("NODE_ID_IN_USE", "HELLO-7", text))
             return
         try:
@@ -325,13 +331,12 @@ class Handshakes:
 
 
 class Refusals:
-    """The reasons why nodes refuse to talk to this one, or this one to them.
+    """Records why connections to other nodes fail, for diagnostics and startup errors.
 
-    It holds the last answer of each seed; a refusal by either side counts. For other hosts it holds the last
-    connection problem, which may be temporary. And it holds the peers, seeds or not, that report that this
-    node's data is an older copy: one such peer is enough for an error.
+    It tracks the latest handshake rejection for each seed (by either side), the latest connection problem for
+    each host, and reports that this node's data directory is stale. A single stale report is an error.
 
-    A node that only joins a cluster (`join_only`) waits for seeds that are in none yet.
+    With `join_only`, a seed that has not formed a cluster yet is not treated as a permanent rejection.
     """
 
     def __init__(self, seeds: Iterable[Address], *, join_only: bool = False) -> None:
@@ -342,7 +347,7 @@ class Refusals:
         self._stale: dict[str, str] = {}
 
     def record(self, seed: Address, code: str, text: str) -> bool:
-        """Notes that this node and a seed refuse each other. Returns whether that is new."""
+        """Record a rejected handshake with a seed. Return whether the recorded reason changed."""
         before = self._why.get(seed)
         if seed in self._seeds and code in self._permanent:
             self._why[seed] = _quoted(text)
@@ -351,26 +356,25 @@ class Refusals:
         return self._why.get(seed) != before
 
     def forget(self, seed: Address) -> None:
-        """Forgets the refusal, because the connection is accepted now."""
+        """Clear the errors recorded for a seed after a successful handshake."""
         if seed in self._seeds:
             self._why[seed] = None
         self._problems.pop(seed, None)
 
     def record_problem(self, where: object, text: str) -> None:
-        """Notes why the node at this address or host cannot be reached for now."""
+        """Record why an address or host is currently unreachable."""
         self._problems.pop(where, None)
         if len(self._problems) >= PROBLEMS_MAX:
             del self._problems[next(iter(self._problems))]
         self._problems[where] = text[:TEXT_MAX].encode("unicode_escape").decode()
 
     def problems(self) -> list[str]:
-        """A clause for each problem, except for seeds whose refusal is among the `reasons`."""
+        """Return the connection problems, omitting seeds that `reasons` already covers."""
         refusing = {seed for seed, why in self._why.items() if why}
         return [text for where, text in self._problems.items() if where not in refusing]
 
     def record_stale(self, who: str, text: str) -> str | None:
-        """Notes that a peer reports this node's data as an older copy. Returns the text for the log; None if it
-        is not new."""
+        """Record a peer's report that this node's data is stale. Return a log message if it is new."""
         before = self._stale.get(who)
         if before is None and len(self._stale) >= STALE_MAX:
             return None
@@ -379,25 +383,26 @@ class Refusals:
 
     @property
     def stale(self) -> str | None:
-        """Why a peer says that this node's data is an older copy; None if none does."""
+        """A peer's explanation of why this node's data directory is stale, if any peer has sent one."""
         return next(iter(self._stale.values()), None)
 
     def forget_stale(self, *whos: str) -> None:
-        """Forgets the reports of a peer that now accepts this node's data."""
+        """Clear the stale data reports of a peer that now accepts this node."""
         for who in whos:
             self._stale.pop(who, None)
 
     def reasons(self) -> list[str]:
-        """A clause for each current refusal."""
+        """Return a description of each current rejection."""
         stale = [_stale(who, said) for who, said in self._stale.items()]
         refused = [(seed, why) for seed, why in self._why.items() if why]
         return stale + [f"{seed} and this node refuse each other: {why}" for seed, why in refused]
 
     def fatal_error(self) -> HandshakeError | None:
-        """The error if all seeds and this node refuse each other, or if a peer reports this node's data as an
-        older copy; else None."""
-        are_all = bool(self._why) and all(self._why.values())
-        return HandshakeError("; ".join(self.reasons())) if are_all or self._stale else None
+        """Return an error if every seed's handshake was rejected, or if this node's data is reported stale."""
+        all_refused = bool(self._why) and all(self._why.values())
+        if all_refused or self._stale:
+            return HandshakeError("; ".join(self.reasons()))
+        return None
 
 
 def _quoted(text: str) -> str:
@@ -409,13 +414,13 @@ def _stale(who: str, said: str) -> str:
 
 
 def level_of(code: str) -> int:
-    """The log level for a connection that ends with this error. SELF_CONNECTION is normal: all nodes may have
-    the same seeds, including their own address."""
+    """Return the log level for a connection that closes with this error code."""
+    # Dialing itself is normal for a node when the whole cluster uses one seed list.
     return logging.DEBUG if code == "SELF_CONNECTION" else logging.WARNING
 
 
 def shown_error(said: ErrorFrame) -> str:
-    """The text of a peer's ERROR, shortened and escaped for the log."""
+    """Format a peer's ERROR for the log, truncated and escaped."""
     text = said.text[:FAULT_CHARS_MAX].encode("unicode_escape").decode()
     code, rule = (part[:40].encode("unicode_escape").decode() for part in (said.code, said.rule))
     return f"{text} [{code}, {rule}]"

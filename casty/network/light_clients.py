@@ -1,7 +1,6 @@
-"""`LightClients`: the connections of light clients to this node (spec CLIENT-3).
+"""The server side of `casty.connect` connections, whose hello has the `light` flag (spec CLIENT-3).
 
-They are no part of the mesh. This node never dials them, tells no other node of them, and takes only requests
-from them.
+Clients are not part of the mesh. A node never dials or advertises them, and accepts only requests from them.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ FRAME_TYPES: Final = frozenset({p.REQUESTS, p.ASK_REQ, p.PING, p.ERROR})
 
 PING_SECONDS = 10.0
 DEAD_SECONDS = 20.0
-"""A client is pinged when it is silent for so long, and dropped when it does not answer for so long."""
+"""A client is pinged after PING_SECONDS of silence, and has DEAD_SECONDS to answer."""
 
 
 class LightClients:
-    """`view` returns what the clients must know: the members and the leader."""
+    """Pings connected clients, and keeps them informed of the members and leader that `view` returns."""
 
     def __init__(self, node: Node, view: Callable[[], Peers]) -> None:
         self.connections: OrderedSet[Connection] = OrderedSet()
@@ -33,7 +32,7 @@ class LightClients:
         node.on_tick(self._tick)
 
     def accept(self, connection: Connection, hello: Hello, answer: bytes) -> None:
-        """Opens the connection. `answer` is the hello of this node."""
+        """Complete a client's handshake by sending `answer`, this node's encoded hello."""
         self.announce()
         connection.open(hello, self._node.options.max_frame_size)
         connection.send(answer)
@@ -42,9 +41,13 @@ class LightClients:
         self.connections.add(connection)
 
     def announce(self) -> None:
-        """Tells all clients if the members or the leader have changed."""
-        if self.connections and (view := self._view()) != self._announced:
-            self._announced, frame = view, self._node.wire.encode(view)
+        """Notify all clients if the members or the leader have changed."""
+        if not self.connections:
+            return
+        view = self._view()
+        if view != self._announced:
+            self._announced = view
+            frame = self._node.wire.encode(view)
             for connection in self.connections:
                 connection.send(frame)
 

@@ -1,7 +1,7 @@
-"""The listening sockets of a node. They accept connections while there is room for more.
+"""Accepts incoming connections without exhausting file descriptors.
 
-asyncio's own server logs a traceback and starts a retry for each waiting connection when no file descriptor is
-left. This one keeps descriptors free for the disk and for dialing, and logs one line.
+When descriptors run out, asyncio's server logs a traceback and schedules a retry for every waiting connection.
+This listener instead reserves descriptors for storage and outgoing connections, and logs a single line.
 """
 
 from __future__ import annotations
@@ -27,19 +27,17 @@ BACKLOG = 1024
 """Length of the kernel's queue of new connections."""
 
 ACCEPTS_MAX = 8
-"""So many connections are accepted in one loop iteration. In a burst, each handshake then has several
-iterations before a later one can replace it."""
+"""Maximum number of accepts per loop iteration, so that a burst cannot instantly evict a handshake."""
 
 RETRY_SECONDS = 0.5
-"""How long nothing is accepted after the last file descriptor is used."""
+"""How long to stop accepting after running out of file descriptors."""
 
 RESERVE_MIN = 16
-"""Minimum of file descriptors kept free for the log, snapshots and dialing. An eighth of all, if that is
-more."""
+"""Minimum number of file descriptors reserved for the log, snapshots and outgoing connections."""
 
 
 class Admission(Protocol):
-    """Decides which connections may have a handshake. `AdmissionControl` does this."""
+    """The part of `AdmissionControl` that the listener uses to limit pending handshakes."""
 
     def arrive(self, connection: Connection, host: str) -> Connection | None: ...
     def leave(self, connection: Connection) -> None: ...
@@ -47,7 +45,7 @@ class Admission(Protocol):
 
 
 class Listener:
-    """Listens on an address, and makes a `Connection` of each new socket."""
+    """Listens on an address and wraps each accepted socket in a `Connection`."""
 
     def __init__(
         self,
@@ -65,10 +63,10 @@ class Listener:
         self._sockets: list[socket.socket] = []
         self._retries: set[asyncio.TimerHandle] = set()
         self._joining: dict[Connection, asyncio.Task[None]] = {}
-        """Connections that are not made yet, for example because TLS takes long."""
+        """Connections whose transport is still being set up, usually during the TLS handshake."""
 
     async def listen(self, address: Address) -> Address:
-        """Binds to the address, and returns it with the real port. Raises OSError if that fails."""
+        """Bind to `address` and return it with the actual port. Raise OSError on failure."""
         host, port = address
         try:
             found = await run_in_thread(
@@ -93,7 +91,7 @@ class Listener:
         return Address(host, port)
 
     def start(self) -> None:
-        """Begins to accept. Raises OSError if another process has begun to listen on the address."""
+        """Start accepting connections. Raise OSError if another process is now listening on the address."""
         for listening in self._sockets:
             try:
                 listening.listen(BACKLOG)
@@ -102,7 +100,7 @@ class Listener:
             self._loop.add_reader(listening, self._accept, listening)
 
     async def close(self) -> None:
-        """Stops accepting. On return, each socket that was being accepted has a `Connection` or is closed."""
+        """Stop accepting. On return, every accepted socket is closed or owned by a `Connection`."""
         for retry in self._retries:
             retry.cancel()
         for listening in self._sockets:
@@ -125,21 +123,24 @@ class Listener:
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:  # no descriptor or memory left: the connection waits in the kernel
-                self._warn(f"accepts nothing for now: {error}")
+                self._warn(f"has paused accepting connections: {error}")
                 self._pause(listening)
                 return
             self._admit_socket(sock, str(target[0]))
 
     def _admit_socket(self, sock: socket.socket, host: str) -> None:
-        if (used := sock.fileno()) >= (most := descriptors_for_connections()):
+        used = sock.fileno()
+        most = descriptors_for_connections()
+        if used >= most:
             sock.close()
             self._warn(
-                f"closes new connections: {used} descriptors are open, of {most} that connections may use"
+                f"is rejecting new connections: {used} descriptors are open, and connections may use {most}"
             )
             return
         sock.setblocking(False)
         connection = self._make()
-        if (replaced := self._admission.arrive(connection, host)) is not None:
+        replaced = self._admission.arrive(connection, host)
+        if replaced is not None:
             replaced.abort()
             if replaced in self._joining:
                 self._joining[replaced].cancel()
@@ -157,15 +158,15 @@ class Listener:
                 await self._first_bytes(sock)
                 connection.has_begun_tls = True
                 await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=self._tls())
-        except OSError as error:  # of TLS, too
+        except OSError as error:  # includes TLS errors
             self._admission.leave(connection)
             if isinstance(error, ssl.SSLError):
-                text = f"the TLS handshake of {host} fails: {error}"
+                text = f"the TLS handshake with {host} failed: {error}"
                 self._admission.refuse("certificate", "a connection", text, identity_of_host(host))
-            logger.debug("a connection was not made: %r", error, extra={"peer": host})
+            logger.debug("could not set up an incoming connection: %r", error, extra={"peer": host})
 
     async def _first_bytes(self, sock: socket.socket) -> None:
-        """Waits until the socket can be read. Closes it if the wait is cancelled."""
+        """Wait until the socket is readable, and close it if the wait is cancelled."""
         readable = asyncio.Event()
         self._loop.add_reader(sock.fileno(), readable.set)
         try:
@@ -190,12 +191,12 @@ class Listener:
         self._retries.add(retry)
 
     def _warn(self, what: str) -> None:
-        text = f"this node {what}; see the limit of open files (ulimit -n)"
+        text = f"this node {what}; raise the limit on open files (ulimit -n)"
         self._admission.refuse("descriptors", "a connection", text)
 
 
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-"""Errors for an address of another machine, and for IPv6 if it is disabled."""
+"""Bind errors meaning that the address is not local, or that IPv6 is disabled."""
 
 
 def _bound(family: int, target: tuple[Any, ...]) -> socket.socket:
@@ -225,8 +226,10 @@ def _cannot_listen(address: Address, error: OSError | UnicodeError) -> OSError:
 
 
 def descriptors_for_connections() -> float:
-    """The limit for descriptors of connections. The system uses the lowest free number, so a number tells how
-    many are open."""
+    """Return the file descriptor number at which new connections are rejected.
+
+    The kernel assigns the lowest free number, so a new descriptor's number shows how many are in use.
+    """
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit == resource.RLIM_INFINITY:
         return float("inf")

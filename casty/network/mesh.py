@@ -1,24 +1,24 @@
-"""The connections of one node: it dials, accepts, greets and pings them, and dials again when they are lost.
+"""Manages a node's connections: dialing, accepting, handshakes, keepalive pings and reconnection.
 
-How it works. Two nodes have one connection for each lane (`actor`, `raft`) and direction. A node sends its own
-frames on the connections that it dialed, and its answers on the connection of the question (spec PEER-6). If
-it cannot dial the other node, it uses a connection that the other one dialed (spec PEER-13).
+Two nodes have one connection per lane (`actor`, `raft`) and direction. A node sends requests on its outgoing
+connections, and replies on the connection that carried the request (spec PEER-6). If it cannot dial a peer,
+it falls back to that peer's incoming connection (spec PEER-13).
 
-A connection passes through these steps:
+The lifecycle of a connection:
 
-- `connection_started`: it exists, and is `pending`. If this node dialed, it sends its hello.
-- `Handshakes` reads the peer's hello: it accepts it, refuses it, or finds out which process owns a node id.
-- `_accept`: it is open. `AddressBook` notes it, and the observers hear of it.
-- `_tick`: once a second, it pings silent peers; after five silent seconds the connection ends.
-- `connection_ended`: it is gone. `AddressBook` says when to dial again.
+- `connection_started` marks it as pending. The dialing side sends its hello.
+- `Handshakes` accepts or rejects the peer's hello, resolving any node id conflict first.
+- `_accept` opens it, updates the `AddressBook` and notifies the observers.
+- `_tick` pings an idle peer every second, and disconnects after five seconds of silence.
+- `connection_ended` removes it, and the `AddressBook` schedules the next dial.
 
-What must never happen:
+Invariants:
 
-- a frame is handled, or anything but a hello is sent, before the peer's hello is accepted;
-- a frame of a client, or any frame under TLS, reaches its handler without passing `AdmissionControl`;
-- a mistake of a peer costs more than its connection: no input of a peer may raise an exception here.
+- Only handshake frames are sent or handled until the peer's hello is accepted.
+- Frames from clients, and all frames under TLS, pass `AdmissionControl` before reaching their handler.
+- A misbehaving peer loses at most its connection. No input may cause an unhandled exception.
 
-`handle` sets a function for each frame type, and subscribers hear of peers that come and go.
+Other components register frame handlers with `handle`, and follow connection events with `subscribe`.
 """
 
 from __future__ import annotations
@@ -67,35 +67,34 @@ logger = logger_of(__name__)
 
 CONNECT_SECONDS = 5.0
 HELLO_SECONDS = 5.0
-"""Limits for making a connection, and for the peer's hello (spec HELLO-3)."""
+"""Timeouts for connecting and for receiving the peer's hello (spec HELLO-3)."""
 
 PING_SECONDS = 1.0
 DEAD_SECONDS = 5.0
-"""A silent connection is pinged every second, and ended after five (spec PEER-9)."""
+"""An idle connection is pinged every second, and closed after five seconds of silence (spec PEER-9)."""
 
 ONE_WAY_SECONDS = 1.0
-"""If a node is connected, but could not be dialed for so long, its own connections are used (spec PEER-13)."""
+"""How long to try dialing a peer before falling back to its incoming connections (spec PEER-13)."""
 
 REDIAL_SECONDS = 0.05
-"""Attempts that fail within this time are repeated together, so that many dead addresses cost little (spec
-PEER-5)."""
+"""Dials that fail within this window are rescheduled together, to keep dead addresses cheap (spec PEER-5)."""
 
 FLAPS_MAX = 10
-"""Log lines about one peer that connects and disconnects, before `LogLimiter` leaves them out."""
+"""Number of log lines about a flapping peer before rate limiting begins."""
 
 KEEPS_CONNECTION = frozenset({"BAD_PAYLOAD"})
 """Errors that concern one frame only. The connection stays open."""
 
 
 type Handler = Callable[[Connection, Any], None]
-"""Takes a decoded frame."""
+"""A function that handles a decoded frame."""
 
 
 class Mesh:
-    """Owns every connection of one node. All of it runs on the node's event loop."""
+    """Owns all connections of a node. Must only be used on the node's event loop."""
 
     address_book: AddressBook
-    """Set by `start`, like the next three."""
+    """Set by `start`, as are the next three attributes."""
     refusals: Refusals
     _cluster: ClusterView
     _handshakes: Handshakes
@@ -129,7 +128,7 @@ class Mesh:
         self._observers.append(observer)
 
     def handle(self, handlers: Mapping[int, Handler]) -> None:
-        """Sets the functions that get the frames of these types."""
+        """Register handlers by frame type."""
         self._handlers |= handlers
 
     def handler_of(self, frame_type: int) -> Handler:
@@ -138,7 +137,7 @@ class Mesh:
     # ------------------------------------------------------------------------------- the start and the end
 
     async def listen(self, address: Address) -> Address:
-        """Binds to the address, and returns it with the real port. Raises OSError if that fails."""
+        """Bind to `address` and return it with the actual port. Raise OSError on failure."""
         if self._tls is not None:
             self.certificates = Certificates(self._tls, self._on_certificates_changed)
         elif not is_loopback(address.host):
@@ -154,7 +153,7 @@ class Mesh:
         return await self.listener.listen(address)
 
     def start(self, cluster: ClusterView) -> None:
-        """Begins to accept connections and to dial the seeds."""
+        """Start accepting connections and dialing the seeds."""
         self._cluster = cluster
         self._handshakes = Handshakes(
             self.node,
@@ -165,7 +164,8 @@ class Mesh:
             refuse=self.close_with_error,
             found_own=self._found_own,
         )
-        me, advertise = self.node.identity, self.node.advertise
+        me = self.node.identity
+        advertise = self.node.advertise
         random = random_from(self.node.options.random_seed, me.node_id, "attempts")
         self.address_book = AddressBook(
             me.node_id, advertise, self.node.options.seeds, member=me.member, random=random
@@ -177,7 +177,7 @@ class Mesh:
         self._dial_due()
 
     async def end(self) -> None:
-        """Closes all connections after their queued frames have been sent."""
+        """Close all connections gracefully."""
         self._dial_timer.cancel()
         self.admission.end()
         if self.listener is not None:
@@ -185,7 +185,7 @@ class Mesh:
         await self.routes.close(self.clients.connections)
 
     def _check_certificates(self) -> None:
-        """Closes the connections of peers that are no longer trusted (spec HELLO-16)."""
+        """Disconnect peers whose certificates are no longer trusted (spec HELLO-16)."""
         if self.certificates is None:
             return
         self.certificates.check()
@@ -205,7 +205,7 @@ class Mesh:
     # -------------------------------------------------------------------------------------------- dialing
 
     def keep(self, members: frozenset[ServerId]) -> None:
-        """Sets the members of the cluster. Their addresses are dialed for ever."""
+        """Set the cluster members, which are redialed indefinitely."""
         self.address_book.keep(members)
         self._dial_due()
 
@@ -217,7 +217,7 @@ class Mesh:
             self._dial_timer.set(self.node.loop, now)
 
     def _dial_due(self) -> None:
-        """Starts the attempts that are due, and sets the timer for the next."""
+        """Start the dials that are due, and set the timer for the next one."""
         if self.node.is_ending:
             return
         for dial in self.address_book.due(self.node.loop.time()):
@@ -225,7 +225,6 @@ class Mesh:
         self._dial_timer.set(self.node.loop, self.address_book.next_due())
 
     async def _dial(self, dial: Dial) -> None:
-        """Connects to the host's address that answers first."""
         context = self.certificates.for_dialing() if self.certificates is not None else None
         try:
             transport = await self._dialer.connect(dial.address, CONNECT_SECONDS, context, dial.via)
@@ -235,10 +234,8 @@ class Mesh:
 
     def _on_failed_dial(self, dial: Dial, error: Exception) -> None:
         where = dial.address
-        level, said = (
-            logging.WARNING if isinstance(error, ssl.SSLError) else logging.INFO,
-            describe_failure(where, error),
-        )
+        level = logging.WARNING if isinstance(error, ssl.SSLError) else logging.INFO
+        said = describe_failure(where, error)
         if self.address_book.is_permanent(where):
             self.refusals.record_problem(where, said)
             self._log.log(level, said, key=("dial", where), on_change=True, peer=str(where))
@@ -255,7 +252,7 @@ class Mesh:
             self._record_refusal(dial, "CERTIFICATE_MISMATCH", why)
 
     def _fail_dial(self, dial: Dial) -> None:
-        """Notes a failed attempt. If the node there has dialed this one, that connection may now be used."""
+        """Record a failed dial, and fall back to the peer's incoming connection if there is one."""
         self.address_book.failed(dial, self.node.loop.time())
         for node_id in dict.fromkeys(who for who, _ in self.routes.accepted):
             if self.address_book.address_of(node_id) == dial.address:
@@ -298,7 +295,7 @@ class Mesh:
     # -------------------------------------------------------------------------------------------- greeting
 
     def connection_started(self, connection: Connection) -> None:
-        """A connection is made, but its peer is not known yet. If this node dialed, it says hello."""
+        """Begin the handshake on a new connection. The dialing side sends its hello first."""
         if self.node.is_ending or connection.is_closed:
             connection.abort()
             return
@@ -331,7 +328,7 @@ class Mesh:
         return False
 
     def _drop_address(self, connection: Connection, dial: Dial) -> None:
-        """Ends a dial that has led to another node than the one that was meant (spec PEER-4)."""
+        """Abort a dial that reached the wrong node, and forget the address (spec PEER-4)."""
         logger.debug("%s is the address of another node", dial.address, extra={"peer": connection.peer})
         self.address_book.forget_address(dial.address)
         connection.abort()
@@ -347,8 +344,9 @@ class Mesh:
         self.address_book.found_self(address)
 
     def _accept(self, connection: Connection, hello: Hello) -> None:
-        """Opens the connection: the peer's hello is accepted."""
-        loop, dial = self.node.loop, connection.dial
+        """Open and register a connection whose hello has been accepted."""
+        loop = self.node.loop
+        dial = connection.dial
         if (
             dial is not None
             and address_of(connection, hello) != dial.address
@@ -366,8 +364,12 @@ class Mesh:
         self.address_book.record_hello(
             hello.node_id, address_of(connection, hello), member=hello.member, now=loop.time()
         )
-        table = self.routes.accepted if connection.dial is None else self.routes.dialed
-        lane = hello.lane if connection.dial is None else connection.dial.lane
+        if dial is None:
+            table = self.routes.accepted
+            lane = hello.lane
+        else:
+            table = self.routes.dialed
+            lane = dial.lane
         older = table.get((hello.node_id, lane))
         table[hello.node_id, lane] = connection
         if older is not None:
@@ -397,11 +399,12 @@ class Mesh:
         self._dial_due()
 
     def _peers_known(self) -> bytes:
-        """A PEER_LIST with the nodes that can be reached, or with as many as fit into a frame (spec PEER-1)."""
+        """Encode a PEER_LIST of members and connected nodes, truncated to fit in a frame (spec PEER-1)."""
         connected = {connection.node_id for connection in self.routes.all() if connection.is_open}
         recommended = self.address_book.recommended(connected)
         known = tuple(Peer(who, str(address)) for who, address in recommended)
-        me, cluster = self.node.identity.node_id, self._cluster
+        me = self.node.identity.node_id
+        cluster = self._cluster
         state = cluster.cluster_id, cluster.leader_id, cluster.readable_commands  # perhaps newer than the hello
         while True:
             try:
@@ -410,8 +413,9 @@ class Mesh:
                 known = known[: len(known) * 3 // 4]
 
     def _view_for_clients(self) -> Peers:
-        """A PEER_LIST with the other members and the leader (spec CLIENT-4)."""
-        me, cluster = self.node.identity.node_id, self._cluster
+        """Build the PEER_LIST that tells clients about the other members and the leader (spec CLIENT-4)."""
+        me = self.node.identity.node_id
+        cluster = self._cluster
         addresses = {who: self.address_book.address_of(who) for who in cluster.member_ids if who != me}
         members = tuple(Peer(who, str(address)) for who, address in addresses.items() if address is not None)
         return Peers(me, members, None, cluster.cluster_id, cluster.leader_id)
@@ -419,7 +423,7 @@ class Mesh:
     # ------------------------------------------------------------------------------------- one-way dialing
 
     def _go_reverse(self, node_id: NodeId) -> None:
-        """PEER-13: uses connections that the other node dialed if this node cannot dial it."""
+        """Route frames over the incoming connections of a peer that cannot be dialed (spec PEER-13)."""
         self.routes.dial_limits.pop(node_id, None)
         for lane in LANES:
             connection = self.routes.reverse_to(node_id, lane)
@@ -431,19 +435,20 @@ class Mesh:
                 continue
             self.routes.reverse[node_id, lane] = connection
             level = logging.INFO if connection.hello is not None and connection.hello.member else logging.DEBUG
-            text = f"node {node_id} cannot be dialed: frames for it go on a connection that it dialed"
+            text = f"node {node_id} cannot be dialed; using its incoming connection instead"
             self._log.log(level, text, key=("reverse", node_id), peer=node_id)
             self._announce_route(connection, lane)
 
     def await_dial(self, node_id: NodeId) -> None:
-        """Gives this node ONE_WAY_SECONDS to dial that one, from its last accepted or lost connection on."""
-        if (timer := self.routes.dial_limits.get(node_id)) is not None:
+        """Restart the timer after which this node falls back to the peer's incoming connections."""
+        timer = self.routes.dial_limits.get(node_id)
+        if timer is not None:
             timer.cancel()
         limit = self.node.loop.call_later(ONE_WAY_SECONDS, self._go_reverse, node_id)
         self.routes.dial_limits[node_id] = limit
 
     def _leave_reverse(self, connection: Connection) -> None:
-        """Replaces a connection that has ended by another one that the same node dialed."""
+        """Reroute from a closed connection to another incoming connection from the same peer, if any."""
         for lane in LANES:
             if remove_connection(self.routes.reverse, (connection.node_id, lane), connection):
                 self._go_reverse(connection.node_id)
@@ -459,7 +464,7 @@ class Mesh:
     # ----------------------------------------------------------------------------------------------- frames
 
     def frame_received(self, connection: Connection, frame: Frame) -> None:
-        """Gives a frame to its handler. Raises ProtocolError if the frame ends the connection."""
+        """Dispatch a frame to its handler. Raise ProtocolError if the connection must be closed."""
         if connection.hello is None:
             if frame.type == p.ERROR:
                 self._on_refusal(connection, frame)
@@ -472,7 +477,7 @@ class Mesh:
             return
         try:
             if frame.type in NODE_NAMED and frame.name != connection.node_id:
-                text = f"a frame of {frame.name!r:.80} on the connection of {connection.node_id}"
+                text = f"received a frame from {frame.name!r:.80} on the connection of {connection.node_id}"
                 raise ProtocolError("IDENTITY_CHANGED", "HELLO-8", text)
             if connection.is_limited:
                 self.admission.pass_on(connection, frame, handler)
@@ -488,7 +493,7 @@ class Mesh:
                 self._answer_ask(connection, frame, fault)
 
     def _handle_waiting(self, connection: Connection, frame: Frame) -> None:
-        """Handles a frame that `AdmissionControl` has let wait."""
+        """Handle a frame that admission control had deferred."""
         try:
             if not connection.is_closed:
                 self.frame_received(connection, frame)
@@ -496,15 +501,14 @@ class Mesh:
             self.close_with_error(connection, fault)
 
     def _answer_ask(self, connection: Connection, frame: Frame, fault: ProtocolError) -> None:
-        """Answers an ask whose message is nested too deep. Otherwise the asker would wait until its timeout
-        (spec MSG-3)."""
+        """Reject an ask whose message is nested too deeply, so its caller need not time out (spec MSG-3)."""
         number = self.node.wire.ask_id(frame) if frame.type == p.ASK_REQ else None
         if number is not None:
             response = AskResponse(number, code="BAD_MESSAGE", error_type="SerializationError", text=fault.text)
             connection.send(self.node.wire.encode(response))
 
     def _skip(self, connection: Connection, kind: int) -> None:
-        """Skips a frame of an unknown type. The peer gets one ERROR for each type (spec FRAME-6, FRAME-7)."""
+        """Skip a frame of an unknown type, sending one ERROR per type (spec FRAME-6, FRAME-7)."""
         about = f"type {kind}"
         if kind != p.HEARTBEAT and about not in connection.complaints:
             self._complain(
@@ -514,9 +518,9 @@ class Mesh:
     def _complain(
         self, connection: Connection, fault: ProtocolError, about: str, *, silently: bool = False
     ) -> None:
-        """Answers a wrong frame with ERROR; a wrong ERROR gets no answer (spec ERROR-1).
+        """Log an invalid frame and, unless `silently` is set, reply with an ERROR (spec ERROR-1).
 
-        The log has one line of each kind, however often the peer repeats the mistake.
+        Each kind of error produces only one warning, however often the peer repeats it.
         """
         if about not in connection.complaints:
             connection.complaints.add(about)
@@ -535,7 +539,7 @@ class Mesh:
         self.learn(message.peers)
 
     def learn(self, peers: Iterable[tuple[str, str]]) -> None:
-        """Dials the nodes of these ids and addresses, unless it is connected with them."""
+        """Add (node id, address) pairs to the address book, and dial the nodes that are not connected."""
         now = self.node.loop.time()
         for node_id, text in peers:
             try:
@@ -565,7 +569,7 @@ class Mesh:
             self._on_stale_data(connection.node_id, message.text)
 
     def _on_refusal(self, connection: Connection, frame: Frame) -> None:
-        """The peer rejected our hello with ERROR. An ERROR is not answered (spec ERROR-1)."""
+        """Handle an ERROR sent in response to this node's hello, without replying (spec ERROR-1)."""
         said = self._refusal_in(frame)
         where = connection.location
         text = f"{where} refuses this node: {shown_error(said) if said else 'it gives no reason'}"
@@ -584,7 +588,7 @@ class Mesh:
             self._record_refusal(connection.dial, code, said.text, connection.peer_host)
 
     def _refusal_in(self, frame: Frame) -> ErrorFrame | None:
-        """The content of an ERROR frame; None if it is malformed."""
+        """Decode an ERROR frame, or return None if it is malformed."""
         try:
             said = self.node.wire.decode(frame)
         except ProtocolError:
@@ -592,11 +596,14 @@ class Mesh:
         return said if isinstance(said, ErrorFrame) else None
 
     def _on_stale_data(self, who: str, text: str) -> None:
-        """A peer reports that this node's data directory is an older copy. The node continues, because the peer
-        may be wrong. Its operator must check (spec HELLO-11)."""
+        """Log a peer's report that this node's data directory is stale (spec HELLO-11).
+
+        The peer may be wrong, so the node keeps running and leaves the decision to the operator.
+        """
         if not self.node.identity.member:
             return
-        if (line := self.refusals.record_stale(who, text)) is not None:
+        line = self.refusals.record_stale(who, text)
+        if line is not None:
             logger.error("%s: %s", self.node.known_as, line)
         self._announce_refusal()
 
@@ -611,8 +618,9 @@ class Mesh:
             observer.refused()
 
     def close_with_error(self, connection: Connection, fault: ProtocolError) -> None:
-        """Ends a connection whose peer broke a rule. The node continues (spec ERROR-2, ERROR-3)."""
-        where, connection.has_failed = connection.location, True
+        """Send an ERROR to a peer that violated the protocol, and disconnect it (spec ERROR-2, ERROR-3)."""
+        where = connection.location
+        connection.has_failed = True
         if fault.code == "CERTIFICATE_MISMATCH":
             self.node.refused["role" if fault.rule == "HELLO-14" else "certificate"] += 1
         said = ErrorFrame(fault.code, fault.rule, fault.text[:FAULT_CHARS_MAX])
@@ -628,16 +636,16 @@ class Mesh:
             self._record_refusal(connection.dial, fault.code, fault.text, connection.peer_host)
 
     def frame_truncated(self, connection: Connection, what: str) -> None:
-        """Logs a connection that ended in the middle of a frame."""
+        """Log that a connection closed in the middle of a frame."""
         self._log.info(f"{connection!r}: {what}", key=("cut", connection.location), peer=connection.peer)
 
     def peer_stalled(self, connection: Connection) -> None:
-        """MSG-10: logs that the connection ends because the peer does not read the answers to its asks."""
+        """Log that a peer is being disconnected for not reading its replies (spec MSG-10)."""
         text = f"{connection!r} does not read: {connection.out.backlog:,} unsent bytes; closing it"
         self._log.warning(text, key=("unread", connection.node_id), peer=connection.peer)
 
     def connection_ended(self, connection: Connection) -> None:
-        """Removes a connection that has ended. If this node dialed it, it dials again."""
+        """Unregister a closed connection, and schedule a redial if it was outgoing."""
         self.routes.pending.discard(connection)
         self.clients.connections.discard(connection)
         self.admission.leave(connection)
@@ -668,7 +676,7 @@ class Mesh:
             observer.connection_ended(connection)
 
     def _report_missing_hello(self, connection: Connection, dial: Dial) -> None:
-        """Logs a dialed connection that ended without a hello and without an ERROR."""
+        """Warn that a dialed peer disconnected without sending a hello or an ERROR."""
         if connection.has_failed or not self.address_book.is_permanent(dial.address) or self.node.is_ending:
             return
         if self.address_book.has_skipped_backoff(dial):
@@ -677,14 +685,15 @@ class Mesh:
             hint = f"check that it trusts this node's certificate. {connection.cause or ''}".rstrip()
         else:
             hint = "check that a node listens there; if it uses TLS, this side needs a certificate"
-        text = f"{dial.address} closes the connection without a hello: {hint}"
+        text = f"{dial.address} closed the connection without a hello: {hint}"
         self.refusals.record_problem(dial.address, text)
         self._log.warning(text, key=("dial", dial.address), on_change=True, peer=connection.peer)
 
     def _tick(self) -> None:
-        """Pings silent peers, and ends the connections of those that stay silent. Runs once a second."""
+        """Ping idle peers and disconnect unresponsive ones. Runs once a second."""
         now = self.node.loop.time()
-        blocked, self._next_tick = now - self._next_tick, now + TICK_SECONDS
+        blocked = now - self._next_tick
+        self._next_tick = now + TICK_SECONDS
         ping = self.node.wire.encode(Ping(id=0, pong=False))  # `Pings` uses the other numbers
         for connection in self.routes.all():
             if not connection.is_open:

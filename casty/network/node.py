@@ -1,4 +1,4 @@
-"""The state that all parts of a node quota: its options, actors and fatal error."""
+"""State shared by all components of a node: its options, actors and fatal error."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ logger = logger_of(__name__)
 
 
 class Failure:
-    """The first error that ended Raft on this node; None while Raft runs. Listeners get it."""
+    """Holds the first fatal error of a node, and notifies listeners when it occurs."""
 
     def __init__(self) -> None:
         self.error: StorageError | None = None
@@ -37,7 +37,7 @@ class Failure:
                 listener(error)
 
     def crash(self, what: str, error: BaseException) -> None:
-        """Ends Raft after an exception of the disk or a bug. A stopped server is better than a wrong one."""
+        """Stop Raft after a disk error or a bug, because continuing could corrupt replicated state."""
         if isinstance(error, StorageError):
             self.set_error(error)
             return
@@ -47,8 +47,7 @@ class Failure:
 
 
 async def finish_shutdown(shutdown: Callable[[], Awaitable[None]]) -> None:
-    """Shuts down completely. A cancellation is raised only afterwards; otherwise sockets and locks would stay
-    open."""
+    """Run `shutdown` to completion before propagating a cancellation, so that no sockets or locks leak."""
     try:
         await shutdown()
     except asyncio.CancelledError:
@@ -64,7 +63,7 @@ class CancelScope:
         self._interrupted: asyncio.Task[Any] | None = None
 
     def interrupt(self) -> None:
-        """Cancels the body of the block, unless the task is already leaving it."""
+        """Cancel the body of the block, unless the task is already leaving it."""
         if self._task is not None:
             self._interrupted = self._task
             self._task.cancel()
@@ -72,9 +71,9 @@ class CancelScope:
     async def leave(
         self, exc: BaseException | None, failure: Failure, shutdown: Callable[[], Awaitable[None]]
     ) -> None:
-        """Shuts the node down. Raises the node's failure, unless the body has raised another error.
+        """Shut the node down, then raise its fatal error, if any, unless the body raised its own.
 
-        `exc` is the exception of the body. A cancellation from elsewhere is raised again.
+        `exc` is the exception raised by the body. Cancellations not caused by `interrupt` propagate.
         """
         self._task = None
         interrupted = self._interrupted
@@ -91,18 +90,18 @@ class CancelScope:
 
 
 class Node(Endpoint):
-    """The shared state of one node. Each of its parts holds it."""
+    """The state shared by all components of a node."""
 
     advertise: Address
     """Set when the node starts."""
     server: ServerId
-    """This node together with its store. Set by `identify`."""
+    """The node id paired with the storage id. Set by `identify`."""
 
     def __init__(self, options: NodeOptions, registry: Registry, wire: MessageCodec) -> None:
         super().__init__(wire, registry.dead_letters, registry.tracing)
         self.options = options
         self.listen = options.listen
-        """After the start, it has the real port."""
+        """The listening address, which includes the actual port once the node has started."""
         self.registry = registry
         self.refused = registry.refused
         self.known_as = None if options.node_id is None else NodeId(options.node_id)
@@ -112,28 +111,28 @@ class Node(Endpoint):
         """Set when the start has succeeded or failed."""
 
     def begin(self) -> None:
-        """Notes that the start begins, in the running event loop."""
+        """Mark the node as started and bind it to the running event loop."""
         self.is_started = True
         self.loop = asyncio.get_running_loop()
 
     def identify(self, identity: Identity) -> None:
-        """Takes the identity that the data directory has."""
+        """Adopt the identity loaded from storage."""
         self.identity = identity
         self.server = ServerId(identity.node_id, identity.store_id)
         self.known_as = identity.node_id
 
     def set_bound_address(self, bound: Address) -> None:
-        """Takes the address that the node really listens on."""
+        """Record the listening address, which is also the default address to advertise."""
         self.listen = bound
         self.advertise = self.options.advertise or bound
 
     def begin_shutdown(self) -> None:
-        """Notes that the node closes its connections, and takes no more calls."""
+        """Mark the node as shutting down, so that it rejects further calls."""
         self.is_ending = True
 
     @property
     def is_running(self) -> bool:
-        """Whether its start has succeeded, and it does not close its connections yet."""
+        """Whether the node has finished starting and is not shutting down."""
         return self.start_finished.is_set() and not self.is_ending
 
     def crash(self, what: str, error: Exception) -> None:
@@ -143,8 +142,7 @@ class Node(Endpoint):
             logger.error("%s has failed", what, exc_info=for_log(error), extra={"node": self.known_as})
 
     def require_not_stopped(self, call: str) -> None:
-        """Raises the error that ended Raft here, SystemStoppedError after the end, and RuntimeError outside the
-        loop."""
+        """Raise the node's fatal error, SystemStoppedError after shutdown, or RuntimeError off its loop."""
         if self.failure.error is not None:
             raise self.failure.error
         if self.is_ending or (self.registry.is_closed and not self.is_started):

@@ -9,28 +9,28 @@ from casty.wire.messages import Peers
 
 
 class MeshObserver:
-    """Gets the events of `Mesh`. Every method does nothing unless it is overridden."""
+    """Receives connection events from `Mesh`. All methods do nothing by default."""
 
     def peer_up(self, connection: Connection) -> None:
-        """This connection is open: the peer's hello was accepted."""
+        """Called when a peer's hello has been accepted."""
 
     def route_opened(self, connection: Connection, lane: str) -> None:
-        """This node's own frames to that peer now go on this connection, in that lane."""
+        """Called when `connection` becomes the route for sending to its peer on `lane`."""
 
     def route_lost(self, node_id: NodeId) -> None:
-        """This node's own frames to that peer no longer go on the connection they went on."""
+        """Called when a connection that may have been the route to a peer is closed or replaced."""
 
     def connection_ended(self, connection: Connection) -> None:
-        """The connection has ended. Its hello may or may not have been accepted."""
+        """Called when a connection closes, whether or not its handshake completed."""
 
     def dial_failed(self) -> None:
-        """An attempt to dial a node has failed."""
+        """Called when an attempt to dial a node fails."""
 
     def dial_refused(self, dial: Dial) -> None:
-        """The dialed host refused the connection, or closed it without a hello or an ERROR."""
+        """Called when a dialed host refuses the connection, or closes it without a hello or an ERROR."""
 
     def refused(self) -> None:
-        """A peer refused this node, or this node a peer; `refusals` has the reason."""
+        """Called when either side rejects a handshake. `Mesh.refusals` has the reason."""
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        """A peer has sent its list of peers, and perhaps the revision of its data directory."""
+        """Called when a peer sends a PEER_LIST, which may also carry its storage revision."""

@@ -1,4 +1,4 @@
-"""`NodeOptions`: the checked options of a node, and the options of Raft and random numbers that follow."""
+"""Validates a node's options, and derives its Raft options and random number generators from them."""
 
 from __future__ import annotations
 
@@ -25,32 +25,39 @@ FRAME_BYTES_MAX = 1 << 30
 """The largest allowed frame size limit. A frame is decoded in one step on the event loop."""
 
 INTERVAL_SECONDS_MIN = 0.001
-"""The core counts in whole milliseconds."""
+"""The Raft core measures time in whole milliseconds."""
 
 ANNOUNCE_MS = 2
-"""New entries within this time carry the commit index, so that it needs no request of its own, which costs each
-node as much as the entries do. A busy leader waits longer."""
+"""How long the leader waits to piggyback a new commit index on new entries. A busy leader waits longer.
+
+Announcing the index in a separate request costs each node as much as replicating entries does.
+"""
 
 INTERVAL_SECONDS_MAX = 3600.0
 """An hour. A longer election timeout is probably in the wrong unit."""
 
 STORE_BYTES_MAX = 1 << 62
-"""A report can tell such a limit."""
+"""Upper bound for `max_store_size`, so that it fits the integers in status reports."""
 
 STORE_SHARE = 0.25
-"""By default the store may take this quota of the memory. While a member saves or installs a snapshot, it may
-hold the store twice. The rest is for the newest entries of the log, the connections and the application."""
+"""The default store size limit, as a fraction of memory.
+
+A member may hold two copies of the store while it saves or installs a snapshot. It also needs memory for
+recent log entries, connections and the application.
+"""
 
 ERASE_SECONDS_MIN = 10
-"""An erasure takes some seconds, and a snapshot on each member."""
+"""Lower bound for `erase_every`. Each erasure takes several seconds and a snapshot on every member."""
 
 CLUSTER_BYTES_MAX = 255
-"""A hello has at most 4096 bytes (spec limit hello_bytes_max), and an error may quote the name."""
+"""Maximum size of a cluster name, which must fit in a hello or an error (spec limit hello_bytes_max)."""
 
 
 JOIN_ONLY = p.MEMBERS_MAX + 1
-"""The expected size of a node that only joins a cluster. No cluster forms with so many members, and nodes that
-form one refuse this size (spec HELLO-4)."""
+"""The `expected_size` advertised by a node that may only join an existing cluster.
+
+No cluster can be this large, so nodes that are still forming a cluster reject it (spec HELLO-4).
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,7 +113,7 @@ class NodeOptions:
             checked_seconds("erase_every", self.erase_every, least=ERASE_SECONDS_MIN)
         if self.scrub_rate is not None:
             checked_count("scrub_rate", self.scrub_rate, least=1, unit=" bytes a second")
-        _ = self.raft  # the core checks how its options fit together
+        _ = self.raft  # building the Raft options checks that they are consistent
         if not self.accepts_connections:
             self._check_standalone()
 
@@ -130,7 +137,7 @@ class NodeOptions:
 
     @property
     def transaction_seconds(self) -> float:
-        """The time limit of a transaction; 0 for none. On a busy machine, any code may take 0.1 s."""
+        """The transaction time limit, or 0 if disabled. At least 0.2 s, since busy machines stall briefly."""
         if self.transaction_timeout == 0:
             return 0.0
         return max(0.2, self.transaction_timeout or self.election_timeout / 2)
@@ -152,39 +159,39 @@ class NodeOptions:
 
 
 def default_store_size() -> int:
-    """The value of `max_store_size` for a node that has got none."""
+    """Return the default `max_store_size` for this machine, in bytes."""
     return int(STORE_SHARE * platform.current().memory())
 
 
 def listen_address(host: str, port: int) -> Address:
-    """The address to listen on. An empty host means all interfaces. Raises TypeError and ValueError."""
+    """Validate the host and port to listen on. An empty host means all interfaces."""
     checked_count("port", port, least=0, most=65535)
     return Address(checked_text("host", host).removeprefix("[").removesuffix("]") or "0.0.0.0", port)
 
 
 EVERY_MEMBER: Final = ":"
-"""The id of no node. It stands for the node in a ref to a replicated actor (spec REPLICA-13)."""
+"""A reserved node id, used in references to replicated actors (spec REPLICA-13)."""
 
 
 def checked_node_id(text: str) -> NodeId:
-    """The same text as a node id. Raises ValueError if it is invalid (spec HELLO-5)."""
+    """Return `text` as a node id, or raise ValueError if it is invalid (spec HELLO-5)."""
     if not is_node_id(text) or text == EVERY_MEMBER:
         limit = p.NODE_ID_BYTES_MAX
-        msg = f"a node id is 1 to {limit} of the characters A-Z a-z 0-9 . _ : -, not {text!r:.100}"
+        msg = f"a node id must be 1 to {limit} of the characters A-Z a-z 0-9 . _ : -, not {text!r:.100}"
         raise ValueError(msg)
     return NodeId(text)
 
 
 def checked_cluster_name(text: str) -> str:
-    """The same text. Raises ValueError if it is no valid cluster name (spec HELLO-3)."""
+    """Return `text`, or raise ValueError if it is not a valid cluster name (spec HELLO-3)."""
     if not text or not text.isprintable() or len(text.encode()) > CLUSTER_BYTES_MAX:
-        msg = f"a cluster's name is 1 to {CLUSTER_BYTES_MAX} bytes of printable characters, not {text!r:.100}"
+        msg = f"a cluster's name must be 1 to {CLUSTER_BYTES_MAX} bytes of printable text, not {text!r:.100}"
         raise ValueError(msg)
     return text
 
 
 def default_node_id(address: Address, machine: str) -> NodeId:
-    """A node id made of the address. The machine's name replaces a wildcard host."""
+    """Derive a node id from an address, using the machine's name if the host is a wildcard."""
     host = machine if address.is_wildcard else address.host
     return NodeId(re.sub(r"[^A-Za-z0-9._:-]", "-", f"{host}:{address.port}")[-p.NODE_ID_BYTES_MAX :])
 
@@ -198,16 +205,14 @@ def is_loopback(host: str) -> bool:
 
 
 def random_from(seed: int | None, node_id: str, purpose: str) -> Random:
-    """Random numbers for one purpose of one node. They are repeatable if `seed` is given, and differ for each
-    node and purpose."""
+    """Return an independent random generator for a node and purpose, reproducible if `seed` is given."""
     if seed is None:  # a system call for each number would be slow: a follower needs one for each request
         return _Seeded(platform.current().random.randbytes(32))
     return _Seeded(f"{seed} {node_id} {purpose}")
 
 
 class _Seeded(Random):
-    """The same numbers for the same seed. Bytes are always real random ones, because identities must never
-    repeat."""
+    """A seeded generator whose `randbytes` ignores the seed, because generated ids must never repeat."""
 
     def randbytes(self, n: int) -> bytes:
         return platform.current().random.randbytes(n)

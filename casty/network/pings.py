@@ -14,10 +14,10 @@ from casty.wire.messages import Ping
 
 
 class Pings:
-    """The pings whose pongs are awaited.
+    """Tracks pings that are waiting for a pong.
 
-    Frames keep their order. So when the pong arrives, the peer has read all that was sent before the ping, and
-    all that it had sent until then has arrived here.
+    Frames are delivered in order. A pong therefore proves that the peer has read everything sent before the
+    ping, and that everything the peer sent before the pong has arrived.
     """
 
     def __init__(self, node: Node) -> None:
@@ -28,22 +28,23 @@ class Pings:
         return len(self._open)
 
     def send(self, connection: Connection, then: Callable[[], None]) -> int:
-        """Pings the peer, and calls `then` when the pong arrives or the connection ends. Returns the number."""
+        """Send a ping and return its id. Call `then` when the pong arrives or the connection closes."""
         number = self._open.open(connection, then)
         connection.send(self._node.wire.encode(Ping(number, pong=False)))
         return number
 
     async def reach(self, connections: Iterable[Connection]) -> None:
-        """Waits until these peers have read what this node has sent."""
+        """Wait until each peer has read everything sent to it so far, or has disconnected."""
         pongs: list[asyncio.Future[None]] = []
         for connection in connections:
             if connection.is_open:
-                pongs.append(pong := self._node.loop.create_future())
+                pong = self._node.loop.create_future()
+                pongs.append(pong)
                 self.send(connection, partial(resolve, pong, None))
         await asyncio.gather(*pongs)
 
     def drop(self, connection: Connection, number: int) -> None:
-        """Forgets a ping, because its pong is no longer awaited."""
+        """Stop waiting for a pong, without running its callback."""
         self._open.close(connection, number)
 
     def on_pong(self, connection: Connection, number: int) -> None:

@@ -1,10 +1,10 @@
-"""How a node divides what is scarce among its clients (spec CLIENT-5). Pure.
+"""Divides a node's connection slots and memory fairly among its clients (spec CLIENT-5). Pure.
 
-A *identity* is a certificate, or a host if there is none. It may use everything while no other needs
-it. So many processes behind one certificate, one NAT or the loopback address are no special case.
+A client's *identity* is its certificate, or its host if it has none. One identity may use all resources while
+nobody else needs them, so many processes behind one certificate or NAT need no special treatment.
 
-- `Slots` are counted. If none is free, the identity with the most loses one.
-- A `Pool` has bytes. If it is full, only a identity or a connection below its equal part gets more.
+- `Slots` counts connections. When none is free, the identity with the most loses one.
+- `Pool` counts bytes. When it is full, only identities and connections below their fair share get more.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Final, Protocol
 from casty.base.containers import OrderedSet
 
 IPV6_PREFIX_BITS: Final = 64
-"""One machine usually has all addresses of such a network."""
+"""IPv6 clients are grouped by this prefix length, because one machine often owns a whole /64."""
 
 
 def identity_of_host(host: str) -> str:
-    """The identity of an IP address."""
+    """Return the client identity for an IP address: the address for IPv4, or its /64 network for IPv6."""
     try:
         address = ip_address(host.partition("%")[0])
     except ValueError:
@@ -32,7 +32,7 @@ def identity_of_host(host: str) -> str:
 
 
 class Slots[T]:
-    """The holders of targets, by identity, in the order of their arrival."""
+    """The holders of connection slots, grouped by client identity, in arrival order."""
 
     def __init__(self) -> None:
         self._identity_of: dict[T, str] = {}
@@ -49,23 +49,28 @@ class Slots[T]:
         self._identities.setdefault(identity, OrderedSet()).add(holder)
 
     def discard(self, holder: T) -> None:
-        if (identity := self._identity_of.pop(holder, None)) is not None:
+        identity = self._identity_of.pop(holder, None)
+        if identity is not None:
             self._identities[identity].discard(holder)
             if not self._identities[identity]:
                 del self._identities[identity]
 
     def of_largest(self) -> list[T]:
-        """The holders of all identities with the most targets, the oldest first."""
+        """Return the holders of every identity that is tied for the most slots, oldest first."""
         most = max(map(len, self._identities.values()))
         return [
             holder for holder, identity in self._identity_of.items() if len(self._identities[identity]) == most
         ]
 
     def largest(self, size: Callable[[T], int] | None = None) -> list[T]:
-        """The holders of the identity with the most targets, or with the highest sum of `size`. In a tie,
-        it is the oldest."""
+        """Return the holders of the identity with the most slots, or the largest total `size` if given.
+
+        Ties go to the oldest identity.
+        """
         identities = self._identities.values()
-        return list(max(identities, key=len if size is None else lambda holders: sum(map(size, holders))))
+        if size is None:
+            return list(max(identities, key=len))
+        return list(max(identities, key=lambda holders: sum(map(size, holders))))
 
 
 @dataclass(slots=True)
@@ -76,7 +81,7 @@ class _IdentityUsage:
 
 @dataclass(slots=True)
 class Pool:
-    """Bytes that connections quota. `reason` is the label of its refusals in the metrics."""
+    """A memory budget shared by connections, in bytes. `reason` labels its rejections in the metrics."""
 
     reason: str
     limit: int
@@ -89,7 +94,7 @@ class Pool:
         return Usage(self, identity)
 
     def sweep(self) -> None:
-        """Forgets the identities that have gone. Their requests count until they have run."""
+        """Forget identities that have no connections and no requests in flight."""
         self.identities = {
             name: identity
             for name, identity in self.identities.items()
@@ -99,28 +104,30 @@ class Pool:
 
 @dataclass(slots=True, eq=False)
 class Usage:
-    """The bytes that one connection has of a pool."""
+    """The number of bytes that one connection uses in a `Pool`."""
 
     pool: Pool
     _identity: _IdentityUsage
     _used: int = 0
 
     def add(self, size: int) -> None:
-        """A negative size gives bytes back."""
+        """Charge `size` bytes to the connection, or release them if `size` is negative."""
         self._used += size
         self._identity.used += size
         self.pool.used += size
 
     def has_room(self, size: int) -> bool:
-        pool, identity = self.pool, self._identity
+        pool = self.pool
+        identity = self._identity
         if pool.used + size <= pool.limit:
             return True
-        quota = pool.limit // max(1, len(pool.identities))
-        if identity.used + size <= quota:
+        fair_share = pool.limit // max(1, len(pool.identities))
+        if identity.used + size <= fair_share:
             return True
-        # One process must not stop the others of its identity. But new connections must not give it ever more.
+        # One process must not starve others with the same identity, so each connection is guaranteed a part.
+        # The overall cap keeps a client from gaining unlimited memory by opening more connections.
         return (
-            self._used + size <= quota // max(1, identity.connections)
+            self._used + size <= fair_share // max(1, identity.connections)
             and identity.used + size <= 2 * pool.limit
         )
 
@@ -129,32 +136,33 @@ class Usage:
 
 
 class Ask(Protocol):
-    """An ask of an ordinary actor."""
+    """An in-flight ask to a non-replicated actor."""
 
     def done(self) -> bool: ...
 
 
 @dataclass(slots=True, eq=False)
 class Quota:
-    """What one connection uses. A member or an administrator has pools of its own."""
+    """The resource limits and usage of a connection. Members and administrators get private pools."""
 
     identity: str
     requests: Usage
     observers: Usage
     refuse: Callable[[str, str], None]
-    """Counts and logs a refusal. It takes the reason and a text."""
+    """Counts and logs a rejection, given its metric label and a message."""
     weight_max: int | None
     """The limit for decoding one value (spec CLIENT-6); None for a member or an administrator."""
     unsent_bytes: int = 0
-    """Responses that wait outside the connection, because the peer does not read."""
+    """The size of the responses held back because the peer is not reading."""
     admitted: tuple[Usage, int] | None = None
-    """The usage and the size of the last ask that was admitted."""
+    """Where to charge the most recently admitted ask, and its size in bytes."""
     asks: dict[Ask, tuple[Usage, int]] = field(default_factory=dict[Ask, tuple[Usage, int]])
     """The asks that have no answer yet."""
 
     def refuse_more(self, usage: Usage) -> str:
-        """Counts and logs that an usage has no room. Returns the text for the client."""
-        text = f"too many {'observers' if usage is self.observers else 'requests'} of this client wait"
+        """Count and log a rejection for an exhausted quota, and return the error message for the client."""
+        kind = "observers" if usage is self.observers else "requests"
+        text = f"too many {kind} from this client are pending; reduce concurrency or retry later"
         self.refuse(usage.pool.reason, text)
         return text
 
@@ -162,7 +170,7 @@ class Quota:
         self.unsent_bytes = size
 
     def begin_ask(self, ask: Ask) -> None:
-        """Counts the last admitted ask, until `end_ask`."""
+        """Charge the most recently admitted ask to the quota until `end_ask` is called."""
         if self.admitted is not None:
             usage, size = self.asks[ask] = self.admitted
             usage.add(size)
@@ -173,6 +181,6 @@ class Quota:
             usage.add(-size)
 
     def sweep(self) -> None:
-        """Ends the asks whose time is over, or whose connection has ended."""
+        """Release the quota held by asks that timed out or lost their connection."""
         for ask in [ask for ask in self.asks if ask.done()]:
             self.end_ask(ask)

@@ -1,7 +1,7 @@
-"""What each role may send: the one table of frames and operations (spec HELLO-15). Pure.
+"""Authorization: the minimum role required for each frame type and operation (spec HELLO-15). Pure.
 
-Default deny: what the table does not name is for members only. Actors of the application
-are open to all roles. Their names do not begin with `$`.
+Anything not listed is restricted to members. Application actors, whose names do not start with `$`, are open
+to all roles.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from casty.base import _protocol as p
 
 
 class Role(IntEnum):
-    """Each role may send all that the lower ones may. A member holds the log, so no limit could bind it.
+    """A peer's privilege level. Each role may send everything that lower roles may.
 
-    Only workers and members take jobs.
+    Members are unrestricted, because they hold the log anyway. Only workers and members may run jobs.
     """
 
     CLIENT = 1
@@ -76,28 +76,28 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
 }
 
 OPEN_ACTORS: Final = frozenset({"$counter", "$echo", "$kv", "$sleep"})
-"""The application of `casty node`."""
+"""The built-in sample actors of `casty node`, which every role may call."""
 
 OF_MEMBERS: Final = frozenset(OPERATIONS) - {"$actors", "$probes"}
-"""Only a member's answer for these actors is true."""
+"""Built-in actors whose replies are trusted only if they come from a member."""
 
 
 CALL_BYTES_MAX: Final = 4096
-"""No operation that a client may call needs a larger payload."""
+"""Maximum payload size of a client's call to a restricted built-in actor."""
 
 
 def is_open(name: object) -> bool:
-    """Whether all roles may send anything to this actor."""
+    """Return whether the named actor accepts any message from any role."""
     return type(name) is str and (not name.startswith("$") or name in OPEN_ACTORS)
 
 
 def fields_of(message: object) -> dict[str, object]:
-    """The message if it is a dict; else an empty one."""
+    """Return the message if it is a dict, and an empty dict otherwise."""
     return cast("dict[str, object]", message) if isinstance(message, dict) else {}
 
 
 def role_for_name(actor: str, size: int) -> Role:
-    """The lowest role that may send this actor any payload of `size` bytes. It needs no decoding."""
+    """Return the minimum role for sending `size` bytes to an actor, for use before decoding."""
     if is_open(actor):
         return CLIENT
     lowest = min(OPERATIONS.get(actor, {}).values(), default=MEMBER)
@@ -105,12 +105,13 @@ def role_for_name(actor: str, size: int) -> Role:
 
 
 def role_for(actor: str, message: object, sender: str | None) -> Role:
-    """The lowest role that may send this message. `sender` is a node id; None for a light client."""
+    """Return the minimum role for sending a message. `sender` is a node id, or None for a client."""
     if is_open(actor):
         return CLIENT
     fields = fields_of(message)
-    if type(op := fields.get("op")) is not str:
+    op = fields.get("op")
+    if type(op) is not str:
         return MEMBER
     if actor == "$actors" and op in ("watch", "group") and fields.get("node") != sender:
-        return MEMBER  # it replaces an ask of that node
+        return MEMBER  # the request would replace another node's subscription
     return OPERATIONS.get(actor, {}).get(op, MEMBER)

@@ -25,37 +25,35 @@ class Routes:
     reverse: dict[tuple[NodeId, str], Connection] = field(
         default_factory=dict["tuple[NodeId, str]", Connection]
     )
-    """The accepted connections that carry this node's own frames, because it cannot dial the other node
-    (PEER-13)."""
+    """Incoming connections used for sending, because their peer cannot be dialed (spec PEER-13)."""
     pending: OrderedSet[Connection] = field(default_factory=OrderedSet["Connection"])
     """The connections whose hello is not accepted yet."""
     in_id_conflict: set[Connection] = field(default_factory=set[Connection])
     """The pending connections that claim a node id which another connection has (spec HELLO-7)."""
     dial_limits: dict[NodeId, asyncio.TimerHandle] = field(default_factory=dict["NodeId", asyncio.TimerHandle])
-    """Until when this node may try to dial each connected node before it uses the connections of that one."""
+    """Per-peer timers that trigger the fallback to incoming connections if dialing takes too long."""
     duplicates: DuplicateIds = field(default_factory=DuplicateIds)
 
     def record_duplicate(self, connection: Connection, hello: Hello, now: float) -> None:
-        """Notes that the sender is refused because another process has its node id."""
+        """Record that a peer was rejected because another process has its node id."""
         self.duplicates.record(
             hello, str(address_of(connection, hello)), now, was_dialed=connection.dial is not None
         )
 
     def running_duplicates(self, now: float) -> list[tuple[str, str]]:
-        """The node ids and addresses of the processes that are refused for that reason."""
+        """Return the node id and address of each live process rejected for a duplicate node id."""
         return self.duplicates.running(now, {each.boot_id for each in self.all() if each.is_open})
 
     def all(self) -> list[Connection]:
         return [*self.pending, *self.dialed.values(), *self.accepted.values()]
 
     def of(self, node_id: NodeId) -> list[Connection]:
-        """The connections with that node, dialed and accepted."""
+        """Return all incoming and outgoing connections with a node."""
         both = [*self.dialed.items(), *self.accepted.items()]
         return [connection for (who, _), connection in both if who == node_id]
 
     async def close(self, others: Iterable[Connection] = ()) -> None:
-        """Closes all connections, and the others. Waits up to LINGER_SECONDS until their queued frames are
-        sent."""
+        """Close all connections, including `others`, allowing LINGER_SECONDS to send queued frames."""
         connections = [*self.all(), *others]
         for connection in connections:
             connection.close()
@@ -67,12 +65,10 @@ class Routes:
                 connection.disown()
 
     def to(self, node_id: NodeId, lane: str) -> Connection | None:
-        """The open connection for this node's own frames to that node; None if there is none (spec PEER-6,
-        PEER-13).
+        """Return the open connection for sending to a node, or None (spec PEER-6, PEER-13).
 
-        In the lane `actor`, a reverse connection stays in use while it is open, even if the node can be dialed
-        now. Otherwise a later frame could overtake an earlier one. The Raft core begins anew on a new
-        connection (LEADER-7), so it always uses the one that this node dialed.
+        On the `actor` lane, a reverse connection stays in use until it closes, because switching could reorder
+        frames. Raft resynchronizes on each new connection (LEADER-7), so it always prefers the outgoing one.
         """
         dialed = self.dialed.get((node_id, lane))
         if dialed is not None and not dialed.is_open:
@@ -84,21 +80,20 @@ class Routes:
         return dialed
 
     def to_all(self, lane: str) -> list[Connection]:
-        """The connections for this node's own frames to all nodes, one for each node."""
+        """Return one connection for sending to each reachable node on `lane`."""
         nodes = {who: None for who, each in [*self.dialed, *self.reverse] if each == lane}
         connections = (self.to(who, lane) for who in nodes)
         return [connection for connection in connections if connection is not None]
 
     def reverse_to(self, node_id: NodeId, lane: str) -> Connection | None:
-        """An open connection that the other node dialed for this lane or for all lanes; None if there is
-        none."""
+        """Return an open incoming connection from a node that can carry `lane`, or None."""
         connections = (self.accepted.get((node_id, each)) for each in (lane, "all"))
         return next(
             (connection for connection in connections if connection is not None and connection.is_open), None
         )
 
     def clusters(self) -> dict[ServerId, ClusterId]:
-        """The clusters to which connected members have announced to belong."""
+        """Return the cluster id that each connected member has advertised."""
         members = (
             connection for connection in self.all() if connection.hello is not None and connection.hello.member
         )
@@ -110,8 +105,7 @@ class Routes:
 
 
 def address_of(connection: Connection, hello: Hello) -> Address:
-    """The address in a hello. A wildcard host is replaced by the host that the node connects from (spec
-    PEER-4)."""
+    """Return the address in a hello, replacing a wildcard host with the peer's IP address (spec PEER-4)."""
     address = parse_address(hello.address)  # `check_hello` has checked it
     return Address(connection.peer_host, address.port) if address.is_wildcard else address
 
@@ -119,7 +113,7 @@ def address_of(connection: Connection, hello: Hello) -> Address:
 def remove_connection(
     table: dict[tuple[NodeId, str], Connection], key: tuple[NodeId, str], connection: Connection
 ) -> bool:
-    """Removes the connection from the table, unless a newer one has replaced it. Returns whether it did."""
+    """Remove a connection unless a newer one has replaced it. Return whether it was removed."""
     if table.get(key) is not connection:
         return False
     del table[key]

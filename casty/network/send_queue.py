@@ -1,18 +1,16 @@
-"""`SendQueue`: the frames that a connection has not sent yet, and the senders that wait for room.
+"""Write batching and backpressure for a connection.
 
-How it works. `send` queues a frame. The frames of one loop iteration leave together, and so do the answers to
-frames that arrived together. If they are many, some leave earlier (`FLUSH_FRAMES`): the peer then handles these
-while this node continues. Otherwise each of the two would wait while the other one works.
+Frames queued in one loop iteration are written together, as are the replies to frames that arrived together.
+Large batches are flushed early (`FLUSH_FRAMES`), so that both nodes can work in parallel.
 
-What must never happen: a peer that does not read makes this node use unlimited memory. So the unsent bytes (the
-backlog) are bounded:
+A peer that stops reading must not exhaust this node's memory, so the backlog of unsent bytes is bounded:
 
-- From `HIGH_WATER` on, senders that can wait do so, in the order in which they came (`wait_writable`). Each
-  keeps its own message meanwhile, so the backlog holds at most `HIGH_WATER` and one frame of them.
-- From `CONGESTED_AT` on, Raft messages are dropped. Raft sends them again.
-- Answers can neither wait nor be dropped. Instead, `Connection` stops reading from the peer until the peer
-  reads (spec MSG-10). So the backlog holds only the answers to asks that were already here.
-- From `DISCONNECT_AT` on, the connection ends if the peer reads nothing, and at `BACKLOG_MAX` in any case.
+- At `HIGH_WATER`, senders that can wait do so in FIFO order (`wait_writable`). They hold on to their own
+  messages, so they exceed `HIGH_WATER` by at most one frame.
+- At `CONGESTED_AT`, Raft messages are dropped. Raft retransmits them.
+- Replies can neither wait nor be dropped. Instead, `Connection` stops reading new requests until the peer
+  catches up (spec MSG-10).
+- At `DISCONNECT_AT`, the connection is closed if the peer makes no progress. At `BACKLOG_MAX`, it always is.
 """
 
 from __future__ import annotations
@@ -25,40 +23,36 @@ from casty.base.futures import fail
 from casty.errors import NodeUnreachableError
 
 HIGH_WATER = 1 << 20
-"""Unsent bytes from which senders wait. From here on, a peer that does not read its answers is not read from
-(spec MSG-10)."""
+"""Backlog in bytes at which senders wait and incoming connections stop being read (spec MSG-10)."""
 
 CONGESTED_AT = 16 << 20
-"""Unsent bytes from which messages that can be dropped are dropped. A frame of the largest size still fits."""
+"""Backlog in bytes at which Raft messages are dropped. Large enough for one maximum-size frame."""
 
 DISCONNECT_AT = 64 << 20
 DISCONNECT_SECONDS = 2.0
-"""Unsent bytes at which the connection ends if the peer has read nothing for so many seconds. Answers cannot be
-dropped, but a peer must not fill this node's memory by asking without reading (spec MSG-10)."""
+"""A peer with this backlog in bytes is disconnected if it reads nothing for this long (spec MSG-10)."""
 
 BACKLOG_MAX = 256 << 20
-"""Unsent bytes at which the connection ends, even if the peer reads."""
+"""Backlog in bytes at which the peer is disconnected even if it is still reading."""
 
 STALL_SECONDS = 10.0
-"""If a peer reads nothing for so long, senders no longer wait for it: messages become dead letters, and asks
-fail, until it reads again."""
+"""If a peer reads nothing for this long, asks fail and messages become dead letters until it resumes."""
 
 BLOCKED_SECONDS = 3.0
-"""`check_progress` runs once a second. If it did not for so long, this node's event loop was blocked."""
+"""A gap this long between calls to `check_progress` means that the local event loop was blocked."""
 
 FLUSH_FRAMES = 16
-"""`send` writes so many queued frames before the end of the loop iteration. Each write costs about as much as a
-tenth of their handling."""
+"""Number of queued frames that triggers an early write, which costs about a tenth of handling them."""
 
 ITERATION_BYTES_MAX = 64 << 10
-"""A sender that has queued so many bytes in one loop iteration lets other tasks run."""
+"""Number of bytes that a sender may queue before yielding to the event loop."""
 
 
 class SendQueue:
     """The sending half of a connection.
 
-    `on_progress` is called when the peer has read bytes that had waited, and `on_overflow` when the connection
-    must end because the backlog is too large.
+    `on_progress` is called when the peer reads part of the backlog, and `on_overflow` when the backlog is so
+    large that the connection must be closed.
     """
 
     def __init__(self, on_progress: Callable[[], None], on_overflow: Callable[[], None]) -> None:
@@ -66,25 +60,24 @@ class SendQueue:
         """The peer's node id, for errors."""
         self.transport: asyncio.Transport | None = None
         self.is_closed = False
-        """Nothing more is sent."""
         self.is_paused = False
-        """The peer reads too slowly."""
+        """Whether the transport has paused writing because the peer reads too slowly."""
         self.is_busy = False
-        """Senders must call `wait_writable`."""
+        """Whether senders must go through `wait_writable`."""
         self.queued_bytes = 0
-        """All bytes that were ever queued."""
+        """The total number of bytes queued over the life of the connection."""
         self._on_progress = on_progress
         self._on_overflow = on_overflow
         self._loop = asyncio.get_running_loop()
         self._frames: list[bytes] = []
         self._handed = 0
-        """Of `queued_bytes`, those that the transport got."""
+        """The total number of bytes passed to the transport."""
         self._iteration_start = 0
         """The value of `queued_bytes` when the last loop iteration ended."""
         self._flush_due = False
         self._checked_at = 0.0
         self._taken = self._left = 0
-        """The bytes that the kernel had taken at the last `check_progress`, and those that it had not."""
+        """Bytes accepted by the kernel, and bytes still in the transport, at the last `check_progress`."""
         self._moved_at = 0.0
         """When the peer last read some of the unsent bytes, or when they began to wait."""
         self._is_stalled = False
@@ -96,9 +89,9 @@ class SendQueue:
     # -------------------------------------------------------------------------------------------- sending
 
     def send(self, data: bytes, *, flush: bool = False) -> None:
-        """Queues an encoded frame. It leaves at the latest at the end of this loop iteration. Never waits.
+        """Queue an encoded frame, to be written by the end of this loop iteration. Never blocks.
 
-        `flush` sends now, which is faster if no other frame follows. Does nothing after the end.
+        `flush` writes immediately, which is faster if no other frame follows. A closed queue drops the frame.
         """
         if self.is_paused and not self.is_closed and self.backlog >= DISCONNECT_AT:
             self.check_progress()
@@ -114,7 +107,7 @@ class SendQueue:
             self._loop.call_soon(self.uncork, False)
 
     def flush(self) -> None:
-        """Writes all queued frames now, unless the socket is closed."""
+        """Write all queued frames now, unless the socket is closed."""
         # A broken socket is reported only in the next loop iteration. Until then, asyncio logs the writes.
         if self._frames and self.transport is not None and not self.transport.is_closing():
             data = b"".join(self._frames)  # copies nothing if it is one frame
@@ -123,12 +116,13 @@ class SendQueue:
             self.transport.write(data)
 
     def cork(self) -> bool:
-        """Collects the next frames until `uncork`, which needs the result."""
-        was_due, self._flush_due = self._flush_due, True
+        """Start batching frames. Pass the return value to `uncork`."""
+        was_due = self._flush_due
+        self._flush_due = True
         return was_due
 
     def uncork(self, was_due: bool) -> None:
-        """Writes the collected frames."""
+        """Stop batching and write the queued frames."""
         self._flush_due = was_due
         self._iteration_start = self.queued_bytes
         if self._frames:
@@ -143,7 +137,7 @@ class SendQueue:
         return self.transport.get_write_buffer_size() if self.transport is not None else 0
 
     def has_left(self, queued_bytes: int) -> bool:
-        """Whether the kernel has taken everything up to this value of `queued_bytes`."""
+        """Return whether the kernel has accepted the first `queued_bytes` bytes of the stream."""
         return self._handed - self._unwritten() >= queued_bytes
 
     @property
@@ -153,17 +147,16 @@ class SendQueue:
 
     @property
     def is_congested(self) -> bool:
-        """Whether messages that can be dropped should be dropped."""
+        """Whether the backlog is large enough that Raft messages should be dropped."""
         return self.is_paused and self.backlog >= CONGESTED_AT
 
     # ------------------------------------------------------------------------------------ waiting to send
 
     async def wait_writable(self, put: Callable[[], object]) -> None:
-        """Waits until the peer has read enough and all earlier senders have sent. Then calls `put`, which
-        sends.
+        """Wait for buffer space and for earlier senders, then call `put` to send a message.
 
-        A cancelled sender has sent all or nothing. Raises the exceptions of `put`. Raises NodeUnreachableError
-        if the connection has ended or the peer has read nothing for STALL_SECONDS; nothing was sent then.
+        Cancellation never sends a partial message, and exceptions from `put` propagate. If the connection
+        closes or the peer reads nothing for STALL_SECONDS, raise NodeUnreachableError without sending.
         """
         if self._is_stalled:
             raise self._stalled()
@@ -175,12 +168,12 @@ class SendQueue:
             self._senders.pop(sent, None)
 
     def pause(self) -> None:
-        """The transport has more than `HIGH_WATER` bytes."""
+        """Make senders wait, because the transport's buffer has exceeded `HIGH_WATER`."""
         self.is_paused = self.is_busy = True
         self._moved_at = self._loop.time()
 
     def resume(self) -> None:
-        """The transport has room again, so the waiting senders continue."""
+        """Wake the waiting senders, because the transport's buffer has drained."""
         self.is_paused = self._is_stalled = False
         self.is_busy = bool(self._senders)
         if self.is_busy and not self._is_serving:
@@ -188,7 +181,7 @@ class SendQueue:
             self._loop.call_soon(self._serve)
 
     def _serve(self) -> None:
-        """Lets waiting senders send, in order, until the queue pauses or other tasks should run."""
+        """Run waiting senders in order until the queue pauses or it is time to yield."""
         self._is_serving = False
         limit = self.queued_bytes + ITERATION_BYTES_MAX
         while self._senders and not (self.is_paused or self.is_closed) and self.queued_bytes < limit:
@@ -206,8 +199,7 @@ class SendQueue:
             self.resume()
 
     def check_progress(self) -> None:
-        """Finds out whether the peer reads. If it does not, fails the waiting senders or ends the
-        connection."""
+        """Detect a peer that has stopped reading, and fail the waiting senders or disconnect it."""
         now = self._loop.time()
         left = self._unwritten()
         taken = self._handed - left
@@ -216,10 +208,13 @@ class SendQueue:
             self._on_progress()
         elif now - self._checked_at >= BLOCKED_SECONDS:
             self._moved_at = now  # this node was blocked, and could not write
-        self._checked_at, self._taken, self._left = now, taken, left
+        self._checked_at = now
+        self._taken = taken
+        self._left = left
         if not self.is_paused:
             return
-        idle, backlog = now - self._moved_at, self.backlog
+        idle = now - self._moved_at
+        backlog = self.backlog
         self._is_stalled = idle >= STALL_SECONDS
         if self._is_stalled:
             self._fail_senders(self._stalled())
@@ -227,11 +222,12 @@ class SendQueue:
             self._on_overflow()
 
     def end(self) -> None:
-        """Drops the queued frames and fails the waiting senders, because the connection has ended."""
+        """Drop queued frames and fail waiting senders after the connection has closed."""
         self.is_closed = True
         self._frames.clear()
         self.queued_bytes = self._handed
-        self._fail_senders(NodeUnreachableError(f"the connection with node {self.peer} ended before this left"))
+        text = f"the connection with node {self.peer} closed before the message was sent; it is safe to retry"
+        self._fail_senders(NodeUnreachableError(text))
 
     def _fail_senders(self, error: NodeUnreachableError) -> None:
         while self._senders:

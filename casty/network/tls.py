@@ -1,4 +1,4 @@
-"""`TLS`, the option for encrypted connections in which both nodes show certificates, and its SSL contexts."""
+"""Mutual TLS (mTLS): configuration, certificate reloading and expiry warnings."""
 
 from __future__ import annotations
 
@@ -18,18 +18,29 @@ from casty.network.x509 import Caller, Certificate, read_pem
 
 @dataclass(frozen=True, slots=True)
 class TLS:
-    """The certificate files of a node. Each side demands a certificate of the other.
+    """Certificate files for mutual TLS (mTLS), in which both sides of a connection authenticate.
 
-    `cert` and `key` are this node's PEM files. `cert` may hold the whole chain, and the key must not be
-    encrypted. `ca` is the PEM file of the authority that signs all nodes' certificates.
-    Each certificate has a role: member, administrator or client. `casty certificates` makes them.
+    Each certificate grants a role: member, administrator, worker or client. Create certificates with
+    `casty certificates`. The files are reloaded when they change, so renewal needs no restart. Relative paths
+    are resolved against the working directory when this object is created.
 
-    `check_hostname` demands that the certificate of a dialed node has the dialed host's name. It is off by
-    default, because nodes are often known by IP address only. `check_node_id` demands that the certificate has
-    the node id (spec HELLO-9).
+    Args:
+        cert: Path to this process's PEM certificate, optionally followed by the rest of its chain.
+        key: Path to the PEM private key, which must not be encrypted.
+        ca: Path to the PEM file of the trusted certificate authorities.
+        check_hostname: Require a dialed node's certificate to match the dialed host name. Off by default,
+            because nodes are often known only by IP address.
+        check_node_id: Require each peer's certificate to name its node id (spec HELLO-9).
 
-    Relative paths start at the working directory of this call. Raises TypeError and ValueError for an invalid
-    path or flag.
+    Raises:
+        TypeError: A path or flag has the wrong type.
+        ValueError: A path is invalid.
+
+    Example:
+        Pass this object as the `tls` argument of a node or client:
+
+        >>> from casty import TLS
+        >>> tls = TLS("certs/n1.pem", "certs/n1.key", "certs/ca.pem", check_node_id=True)
     """
 
     cert: str | os.PathLike[str]
@@ -45,12 +56,25 @@ class TLS:
             object.__setattr__(self, name, absolute(getattr(self, name), name))
 
     def server_context(self) -> ssl.SSLContext:
-        """The context for accepted connections. Raises ssl.SSLError, which names the file, if one cannot be
-        used."""
+        """Create an SSL context for incoming connections.
+
+        Returns:
+            A context that requires TLS 1.2 or later and a trusted client certificate.
+
+        Raises:
+            ssl.SSLError: A file is missing or invalid. The message names the file.
+        """
         return self._context(ssl.PROTOCOL_TLS_SERVER)
 
     def client_context(self) -> ssl.SSLContext:
-        """The context for dialed connections. Raises ssl.SSLError like `server_context`."""
+        """Create an SSL context for outgoing connections.
+
+        Returns:
+            A context that presents `cert`, and requires TLS 1.2 or later and a trusted server certificate.
+
+        Raises:
+            ssl.SSLError: A file is missing or invalid. The message names the file.
+        """
         context = self._context(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = self.check_hostname
         return context
@@ -78,25 +102,26 @@ class TLS:
 
 
 def _no_password() -> str:
-    """Refuses an encrypted key. OpenSSL would ask for the password at the terminal, and block the event
-    loop."""
+    """Reject an encrypted key. Otherwise OpenSSL would block the event loop with a password prompt."""
     raise OSError("the key is encrypted; store it without a password")
 
 
 def certificate_names(certificate: dict[str, Any] | None) -> set[str]:
-    """The names in a peer's certificate: its common name and every alternative name."""
+    """Return the common name and all subject alternative names of a certificate."""
     fields = certificate or {}
     names = {value for group in fields.get("subject", ()) for kind, value in group if kind == "commonName"}
     return names | {value for _, value in fields.get("subjectAltName", ())}
 
 
 SETTLED_AFTER = 2.0
-"""Seconds after which every change of a file shows in its times. Younger files are read each time."""
+"""Files modified within this many seconds are always reread, because coarse timestamps can hide a change."""
 
 WARNING_DAYS = 14
 WARNING_SHARE = 0.25
-"""The warning begins so many days before the expiry, but only in this last part of the lifetime. Tools such as
-cert-manager renew when a third is left."""
+"""Warn WARNING_DAYS before a certificate expires, but only in the last quarter of its lifetime.
+
+Tools such as cert-manager renew when a third is left, so a routine renewal causes no warning.
+"""
 DAY_SECONDS = 86_400
 
 
@@ -112,20 +137,20 @@ class _Contexts(NamedTuple):
 
 
 class Certificates:
-    """The contexts for new connections. `note` gets the text of each change, and whether it is a problem.
+    """Provides SSL contexts for new connections, reloading the certificate files when they change.
 
-    An operator renews certificates by replacing files one after the other. So the files are checked before each
-    connection, and read again if they have changed. If they cannot be used, the last usable ones stay.
+    Files are replaced one at a time during a renewal, so they may briefly be inconsistent. The last working
+    contexts then stay in use. `report` is called with a message for each change, and whether it is a problem.
     """
 
-    def __init__(self, tls: TLS, note: Callable[[str, bool], None]) -> None:
-        """Raises ssl.SSLError, which names the file, if one cannot be used."""
+    def __init__(self, tls: TLS, report: Callable[[str, bool], None]) -> None:
+        """Load the certificate files. Raise ssl.SSLError if one is missing or invalid."""
         self._tls = tls
-        self._report = note
+        self._report = report
         self._fingerprint: object = None
-        """The identities, sizes and times of the files when they were read."""
+        """The inodes, sizes and timestamps of the files when they were last read."""
         self._is_settled = False
-        """Whether any later change of the files changes that fingerprint."""
+        """Whether the files are old enough that any further change will alter the fingerprint."""
         self._is_broken = False
         self._warned: str | None = None
         self._in_use = self._read()
@@ -138,16 +163,16 @@ class Certificates:
 
     @property
     def name(self) -> str:
-        """The common name of the own certificate."""
+        """The common name in this process's certificate."""
         return self._in_use.own[0].name
 
     @property
     def own(self) -> Caller:
-        """This process, as its peers see it."""
+        """The name and role that peers see in this process's certificate."""
         return Caller.of(self._in_use.own)
 
     def _first_to_expire(self) -> dict[str, Certificate]:
-        """The own certificate ("node"), and the one of its "authority" that ends its chain first."""
+        """Return this process's certificate ("node") and its first CA certificate to expire ("authority")."""
         _, _, own, trusted = self._in_use
         signers = [each for each in trusted.values() if each.subject == own[-1].issuer]
         root = max(signers or trusted.values(), key=_expiry)
@@ -155,12 +180,12 @@ class Certificates:
 
     @property
     def expires(self) -> dict[str, float]:
-        """When the own certificate ("node") and its "authority" expire, in seconds since 1970."""
+        """The expiry times of the "node" and "authority" certificates, as Unix timestamps."""
         return {which: each.expires for which, each in self._first_to_expire().items()}
 
     @property
     def warns(self) -> dict[str, float]:
-        """When the warning for each of them begins."""
+        """When expiry warnings start for the "node" and "authority" certificates, as Unix timestamps."""
         return {
             which: each.expires - min(WARNING_DAYS * DAY_SECONDS, WARNING_SHARE * (each.expires - each.begins))
             for which, each in self._first_to_expire().items()
@@ -168,9 +193,11 @@ class Certificates:
 
     @property
     def warning(self) -> str | None:
-        """What expires soon; None if nothing does."""
-        now, expires = platform.current().time(), self.expires
-        if not (due := [which for which, time in self.warns.items() if time < now]):
+        """A description of the certificate that has expired or is about to, or None."""
+        now = platform.current().time()
+        expires = self.expires
+        due = [which for which, time in self.warns.items() if time < now]
+        if not due:
             return None
         which = min(reversed(due), key=expires.__getitem__)
         end = expires[which]
@@ -181,14 +208,15 @@ class Certificates:
         return f"has {what} {when} ({date})"
 
     def check(self) -> None:
-        """Reads the files if they have changed, and warns once a day before the expiry. Call it regularly."""
+        """Reload changed files, and warn daily about an approaching expiry. Call this periodically."""
         self._latest()
-        before, self._warned = self._warned, self.warning
+        before = self._warned
+        self._warned = self.warning
         if self._warned not in (before, None):
             self._report(f"{self._warned}: renew it", True)
 
     def distrust(self, caller: Caller | None) -> str | None:
-        """Why a connection with this peer must end; None if it may stay (spec HELLO-16)."""
+        """Return why a peer's certificate is no longer valid, or None if it still is (spec HELLO-16)."""
         if caller is not None and caller.authority not in self._in_use.trusted:
             return f"the authority of its certificate {caller.name!r} is no longer trusted"
         if caller is not None and caller.expires < platform.current().time():
@@ -196,12 +224,14 @@ class Certificates:
         return None
 
     def _latest(self) -> _Contexts:
-        before, was_broken = self._fingerprint, self._is_broken
+        before = self._fingerprint
+        was_broken = self._is_broken
         try:
             if not self._is_settled or self._stat_files()[0] != before:
                 self._in_use = self._read()
         except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
-            self._is_settled, self._is_broken = False, True
+            self._is_settled = False
+            self._is_broken = True
             self._report(
                 f"keeps its current TLS certificate, because the new one cannot be used: {error}", True
             )
@@ -214,7 +244,8 @@ class Certificates:
     def _read(self) -> _Contexts:
         started = time.time()
         fingerprint, changed = self._stat_files()
-        server, client = self._tls.server_context(), self._tls.client_context()
+        server = self._tls.server_context()
+        client = self._tls.client_context()
         own, trusted = (read_pem(Path(path).read_bytes()) for path in (self._tls.cert, self._tls.ca))
         if not own or not trusted:
             raise ssl.SSLError(
@@ -226,7 +257,7 @@ class Certificates:
         return contexts
 
     def _stat_files(self) -> tuple[object, float]:
-        """The fingerprint of the files now (None if one is missing), and the time of the last change."""
+        """Return the files' fingerprint (None if one is missing) and the time of their latest change."""
         try:
             found = [os.stat(path) for path in (self._tls.cert, self._tls.key, self._tls.ca)]
         except OSError:

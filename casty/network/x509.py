@@ -1,6 +1,6 @@
-"""What Casty reads of a certificate: names, role and expiry. OpenSSL has checked its form before. Pure.
+"""A minimal X.509 parser for the names, role and expiry of certificates that OpenSSL has validated. Pure.
 
-`ssl` decodes only the certificate of a peer. A node also needs its own, and those of the authorities.
+The `ssl` module only decodes a peer's certificate, but a node also needs to read its own and its CA's.
 """
 
 from __future__ import annotations
@@ -13,23 +13,28 @@ from typing import Final, NamedTuple
 from casty.network.roles import CLIENT, Role
 
 _PEM: Final = re.compile(rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.M)
-_COMMON_NAME, _UNIT = b"\x55\x04\x03", b"\x55\x04\x0b"
-_VERSION, _UTC_TIME, _BMP_STRING = 0xA0, 0x17, 0x1E
+# DER-encoded object identifiers of the CN and OU attributes.
+_COMMON_NAME = b"\x55\x04\x03"
+_UNIT = b"\x55\x04\x0b"
+# DER tags.
+_VERSION = 0xA0
+_UTC_TIME = 0x17
+_BMP_STRING = 0x1E
 
 
 class Certificate(NamedTuple):
-    """`issuer` and `subject` are encoded names."""
+    """The fields that Casty uses from an X.509 certificate. `issuer` and `subject` are DER-encoded."""
 
     signed: bytes
-    """All that its issuer has signed. It identifies the certificate."""
+    """The signed portion (TBSCertificate), which identifies the certificate."""
     issuer: bytes
     subject: bytes
     begins: float
     expires: float
-    """Both in seconds since 1970."""
+    """The validity period runs from `begins` to `expires`, both Unix timestamps."""
 
     def values(self, kind: bytes) -> list[str]:
-        """The attributes of one kind in the subject."""
+        """Return the values of the subject attributes with the object identifier `kind`."""
         pairs = (_items(pair) for _, group in _items(self.subject) for _, pair in _items(group))
         return [
             text.decode("utf-16-be" if tag == _BMP_STRING else "utf-8", "replace")
@@ -49,33 +54,33 @@ class Caller(NamedTuple):
     name: str
     role: Role
     has_role: bool
-    """False if the certificate names none. It is then that of a client."""
+    """Whether the certificate names a role. If not, the role defaults to client."""
     expires: float
-    """When the first certificate of its chain expires, in seconds since 1970."""
+    """The earliest expiry in the certificate chain, as a Unix timestamp."""
     authority: bytes
-    """`Certificate.signed` of the trusted end of the chain."""
+    """`Certificate.signed` of the chain's trusted root."""
 
     @classmethod
     def of(cls, chain: list[Certificate]) -> Caller:
-        """The chain begins with the peer's own certificate. Of several roles, the highest counts."""
+        """Identify a peer from its certificate chain, leaf first. If it has several roles, use the highest."""
         roles = [role for role in Role if role.unit in chain[0].values(_UNIT)]
         expires = min(each.expires for each in chain)
         return cls(chain[0].name, max(roles, default=CLIENT), bool(roles), expires, chain[-1].signed)
 
     def missing_role(self, role: Role) -> str:
-        """The end of a sentence about something that needs a higher role."""
+        """Return the part of an error message that explains which role is missing and how to get it."""
         has = f"the role {self.role}" if self.has_role else "no role"
         how = f"make one with `casty certificates DIR --{role} NAME`, or with OU={role.unit}"
         return f"needs the role {role}, and the certificate {self.name!r} has {has}: {how}"
 
 
 def read_pem(data: bytes) -> list[Certificate]:
-    """All certificates in a file. Raises ValueError for a malformed one."""
+    """Parse all certificates in a PEM file. Raise ValueError if one is malformed."""
     return [read_der(base64.b64decode(text)) for text in _PEM.findall(data)]
 
 
 def read_der(data: bytes) -> Certificate:
-    """Reads a certificate (RFC 5280, 4.1). Raises ValueError for a malformed one."""
+    """Parse a DER certificate (RFC 5280 section 4.1). Raise ValueError if it is malformed."""
     (_, whole), *_ = _items(data)
     (_, signed), *_ = _items(whole)
     _, _, (_, issuer), (_, validity), (_, subject), *_ = (
@@ -86,12 +91,14 @@ def read_der(data: bytes) -> Certificate:
 
 
 def _seconds(tag: int, time: bytes) -> float:
-    century = "" if tag != _UTC_TIME else "20" if time < b"50" else "19"
+    century = ""
+    if tag == _UTC_TIME:  # two-digit years cover 1950 to 2049
+        century = "20" if time < b"50" else "19"
     return datetime.strptime(century + time.decode(), "%Y%m%d%H%M%S%z").timestamp()
 
 
 def _items(data: bytes) -> list[tuple[int, bytes]]:
-    """The tags and contents of the DER values that follow each other."""
+    """Split consecutive DER values into (tag, content) pairs."""
     items: list[tuple[int, bytes]] = []
     while data:
         tag, size = data[:2]

@@ -195,7 +195,7 @@ def test_the_places_of_many_servers_do_not_displace_those_of_members() -> None:
         known.arrived(one if number else server(A))
         known.departed(one if number else server(A), 0.0)
     assert Dial(ONE, "raft") in known.due(10.0)
-    assert len(known._places) == PEERS_MAX
+    assert len(known._last_addresses) == PEERS_MAX
 
 
 def test_nodes_that_said_hello_are_dialled_before_those_from_peer_lists() -> None:

@@ -211,7 +211,7 @@ def test_failed_addresses_come_last_and_removed_ones_are_forgotten() -> None:
     assert dialler._in_order(name, places) == [*places[ADDRESSES_MAX:], *places[: ADDRESSES_MAX - 2]]
     dialler.record_failure(name, places[0].host)
     assert dialler._in_order(name, places[:2]) == [places[1], places[0]]
-    assert len(dialler._useless[name]) == 2
+    assert len(dialler._failed[name]) == 2
 
 
 # The first of several.

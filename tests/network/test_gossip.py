@@ -67,7 +67,7 @@ async def test_malformed_addresses_in_gossip_are_ignored() -> None:
         peer.say(p.PEER_LIST, "x", {"peers": [*wrong, ["good", listener.address]]})
         await listener.greeted("good")
         assert {who for who, _ in address_book_of(a).known()} == {"x", "c", "d", "good"}
-        await until(lambda: all(not tried.under_way for tried in address_book_of(a)._attempts.values()))
+        await until(lambda: all(not tried.in_flight for tried in address_book_of(a)._attempts.values()))
         assert await peer.ask("nobody", 1)
 
 
