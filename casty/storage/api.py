@@ -1,4 +1,4 @@
-"""`Storage`: the interface of durable storage for one Raft server: hard state, log and snapshot."""
+"""The storage interface for a Raft server's hard state, log and snapshot."""
 
 from __future__ import annotations
 
@@ -10,47 +10,54 @@ from casty.raft.types import Entry, Index, Recovered, Snapshot, Write
 
 
 class Storage(Protocol):
-    """All methods block. Call them from one thread at a time, except `save_snapshot`, `read_entries` and
-    `read_chunk`.
+    """Durable storage for one Raft server.
 
-    An error of a write or an fsync is final: `write` raises `StorageError`, and so does every later call. A
-    failed fsync is never retried, because the kernel may have dropped the pages that it could not write.
+    All methods block. Only `save_snapshot`, `read_entries` and `read_chunk` may run concurrently with others.
+
+    A failed write or fsync is fatal: `write` and all later calls raise `StorageError`. A failed fsync is never
+    retried, because the kernel may already have dropped the dirty pages.
     """
 
     @property
     def revision(self) -> int:
-        """A durable number that rises with each `write` and each `load`.
+        """The storage revision: a durable counter that increases with every `write` and `load`.
 
-        A directory whose revision is not higher than one that was announced before is an older copy. Any thread
-        may read this.
+        A data directory is stale if it starts at a revision no higher than one it has already advertised.
+        Safe to read from any thread.
         """
         ...
 
     def load(self, log_bytes_max: int = UNLIMITED) -> Recovered:
-        """The stored state, verified and synced again. Call it once, before all other methods.
+        """Verify, sync and return the stored state. Call this once, before any other method.
 
-        It contains the newest entries that take about `log_bytes_max` on the wire, and a summary of the others.
+        The result has roughly the last `log_bytes_max` bytes of entries, and a summary of the older ones.
 
-        Raises `UnusableStorageError` if the directory cannot be used; then nothing was changed, and the
-        operator must act. Raises `StorageError` if the disk fails.
+        Raises:
+            UnusableStorageError: The directory needs an operator's attention. It was not modified.
+            StorageError: The disk failed.
         """
         ...
 
     def write(self, writes: Sequence[Write]) -> None:
-        """Makes all `writes` durable, in order, with one fsync. On return they survive a power cut.
+        """Apply `writes` in order and make them durable with a single fsync.
 
-        After a crash before the return, none of them, the first few or all are there. The data of a snapshot
-        was saved before with `save_snapshot`, or has come in `Write.chunks`. Raises ValueError if a write does
-        not fit: its entries would leave a gap, or its snapshot is not newer or has no data. It then changes
-        nothing, except that it may have taken chunks. Raises `StorageError` if the disk fails.
+        A crash during the call preserves some prefix of the writes. A snapshot's data must already have been
+        saved with `save_snapshot`, or have arrived in `Write.chunks`.
+
+        Raises:
+            ValueError: A write would leave a gap in the log, or its snapshot is outdated or has no data.
+                Nothing has changed, except that snapshot chunks may have been consumed.
+            StorageError: The disk failed.
         """
         ...
 
     def read_entries(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries of the log from `first` on: at least one, until they take `bytes_max` on the wire, or more.
+        """Read log entries starting at index `first`, until their encoded size reaches `bytes_max`.
 
-        Returns none if the log does not have the first one, or no longer. Other threads may call this while
-        `write` runs. Raises StorageError if the entries are damaged or cannot be read, and after `close`.
+        Return an empty tuple if `first` is not in the log. May run concurrently with `write`.
+
+        Raises:
+            StorageError: The entries are corrupt or unreadable, or the storage is closed.
         """
         ...
 
@@ -60,25 +67,27 @@ class Storage(Protocol):
         chunks: Iterable[bytes],
         first: Callable[[], bytes | None] | None = None,
     ) -> Snapshot:
-        """Makes the data of a snapshot durable, and returns the snapshot with its size and checksum.
+        """Durably save a snapshot's data, and return the snapshot with its size and checksum filled in.
 
-        `first` is called after the last chunk. If it returns bytes, they replace the first chunk, which has the
-        same length. The log does not refer to the snapshot before the `write` that contains it.
+        `first` is called after the last chunk, and may return a same-length replacement for the first chunk.
+        The snapshot takes effect only when a later `write` refers to it.
 
-        Another thread may call this while `write` runs, so that a large snapshot delays no commit. Raises
-        OSError if the disk does not accept the data, and any error of `chunks`: the partial file is removed and
-        the store continues, because nothing depends on the snapshot yet. Raises StorageError if the store has
-        stopped.
+        May run concurrently with `write`, so that a large snapshot does not delay commits.
+
+        Raises:
+            OSError: The data could not be written. As with an exception from `chunks`, the partial file is
+                removed and the storage remains usable.
+            StorageError: The storage has stopped.
         """
         ...
 
     def read_chunk(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
-        """A part of the data of the latest snapshot, or of one that the latest `write` of a snapshot has kept.
+        """Read part of the latest snapshot, or of an older one retained through `Write.kept`.
 
-        Any thread may call this. Raises OSError if the data cannot be read.
+        Safe to call from any thread. Raise OSError if the data cannot be read.
         """
         ...
 
     def close(self) -> None:
-        """Closes files and releases locks. A `write` that has not returned may be lost."""
+        """Close files and release locks. A `write` that is still in progress may be lost."""
         ...

@@ -1,4 +1,4 @@
-"""`Directory`: the locked directory of one store. After a crash, each file is either complete or absent."""
+"""Locks a data directory, and creates files in it atomically so that a crash never leaves a partial file."""
 
 from __future__ import annotations
 
@@ -16,11 +16,10 @@ from casty.errors import UnusableStorageError
 from casty.storage.space import SpaceClaims
 
 PIECE_BYTES = 1 << 20
-"""How much one system call writes. A single call accepts at most 2 GiB."""
+"""Number of bytes transferred per system call, well below the kernel's limit of 2 GiB."""
 
 SYNC_BYTES = 8 << 20
-"""Large files are synced in parts of this size. One sync of the whole file would block the log for that long,
-because both use the same disk and the same journal of the file system."""
+"""Number of bytes between syncs of a large file. One big sync would stall log writes on the same disk."""
 
 _LOCK = "lock"
 _TEMPORARY = ".tmp"
@@ -35,9 +34,9 @@ def is_data_directory(path: Path) -> bool:
 
 
 class UnfinishedFile:
-    """A file with a temporary name. It gets its own name when its content is complete and durable.
+    """A temporary file that is renamed into place once its contents are complete and durable.
 
-    If a call raises OSError, the file is removed, which frees its space: the disk may be full.
+    Any OSError deletes the file, to free its space in case the disk is full.
     """
 
     def __init__(self, disk: Disk, path: Path) -> None:
@@ -50,7 +49,7 @@ class UnfinishedFile:
             self._fd = disk.create(path)
 
     def write(self, data: bytes, offset: int) -> None:
-        """Writes in pieces, and syncs now and then."""
+        """Write `data` at `offset`, syncing after every SYNC_BYTES."""
         view = memoryview(data)
         with self._reporting() as fd:
             for start in range(0, len(data), PIECE_BYTES):
@@ -62,14 +61,14 @@ class UnfinishedFile:
                     self._unsynced = 0
 
     def finish(self) -> None:
-        """Makes the content durable. The caller then renames the file."""
+        """Sync and close the file, so that the caller can rename it."""
         with self._reporting() as fd:
             self._disk.sync(fd)
             self._close()
             self._is_finished = True
 
     def discard(self) -> None:
-        """Removes the file, unless it is finished. A second call does nothing."""
+        """Delete the file unless it was finished. Idempotent."""
         if not self._is_finished:
             self._is_finished = True
             with contextlib.suppress(OSError):
@@ -79,7 +78,8 @@ class UnfinishedFile:
 
     def _close(self) -> None:
         if self._fd is not None:
-            fd, self._fd = self._fd, None
+            fd = self._fd
+            self._fd = None
             self._disk.close(fd)
 
     @contextlib.contextmanager
@@ -92,13 +92,13 @@ class UnfinishedFile:
 
 
 class Directory:
-    """Holds the lock of the directory from creation to `close`.
+    """A data directory, exclusively locked until `close`.
 
-    A file gets its name after its content is durable. Each change of names is durable before the next one.
+    Files are synced before they get their final name, and each rename or removal is synced before the next.
     """
 
     def __init__(self, path: Path, disk: Disk) -> None:
-        """Creates the directory if it is missing, and locks it. Raises UnusableStorageError if it is locked."""
+        """Create the directory if needed and lock it. Raise UnusableStorageError if it is already in use."""
         self.path = path
         self.disk = disk
         self.claims = SpaceClaims(self._free)
@@ -123,12 +123,13 @@ class Directory:
         return self.disk.read(self.path / name, start, end)
 
     def read_uncached(self, name: str) -> Iterator[bytes]:
-        """The file's bytes in pieces, read from the disk and not from the page cache."""
+        """Yield a file's contents in chunks, bypassing the page cache."""
         return self.disk.read_uncached(self.path / name, PIECE_BYTES)
 
     def publish(self, name: str, parts: Iterable[bytes]) -> None:
-        """Writes a new file under a temporary name, syncs it, and renames it to `name`."""
-        file, offset = self.begin(name), 0
+        """Create a file atomically: write it under a temporary name, sync it, and rename it to `name`."""
+        file = self.begin(name)
+        offset = 0
         for part in parts:
             file.write(part, offset)
             offset += len(part)
@@ -136,7 +137,7 @@ class Directory:
         self.rename(file.path.name, name)
 
     def begin(self, name: str) -> UnfinishedFile:
-        """A new file under a temporary name, which begins with `name`."""
+        """Create a temporary file whose name starts with `name`."""
         self._check_not_replaced()
         return UnfinishedFile(self.disk, self.path / f"{name}.{next(self._numbers)}{_TEMPORARY}")
 
@@ -146,7 +147,7 @@ class Directory:
         self.sync()
 
     def remove(self, names: Iterable[str]) -> None:
-        """Removes the files in this order, each durably. After a crash, only the last ones may be left."""
+        """Delete files in order, syncing after each so that a crash cannot reorder the deletions."""
         self._check_not_replaced()
         for name in names:
             with contextlib.suppress(FileNotFoundError):  # removed before, but the sync after it failed
@@ -154,40 +155,43 @@ class Directory:
             self.sync()
 
     def remove_temporary(self) -> None:
-        """Removes unfinished files that a crash has left. Do not call it while `publish` runs."""
+        """Delete temporary files left by a crash. Must not run concurrently with `publish`."""
         self.remove(name for name in self.names() if _UNFINISHED.fullmatch(name))
 
     def sync(self) -> None:
         self.disk.sync_directory(self.path)
 
     def close(self) -> None:
-        """Releases the locks. A second call does nothing."""
+        """Release the locks. Idempotent."""
         while self._locks:
             self.disk.close(self._locks.pop())
 
     def _free(self) -> int:
-        """A file system that tells no size counts as empty."""
+        """Return the free space in bytes. A file system that reports no size is treated as unlimited."""
         free, total = self.disk.space(self.path)
         return free if total else sys.maxsize
 
     def _check_not_replaced(self) -> None:
-        """Raises OSError if the path now leads to another directory: that one is not locked."""
+        """Raise OSError if the path no longer refers to the directory that was locked."""
         if not self.disk.is_at(self.path, self._locks[0]):
-            raise OSError(f"{self.path}: no longer the directory that was opened and locked there")
+            raise OSError(
+                f"{self.path}: no longer the directory that was opened and locked; "
+                "do not move or replace a data directory while its node is running"
+            )
 
     def _holder(self) -> str:
-        """Which process has the lock, for the error text. The lock file contains a process id."""
+        """Describe the process that holds the lock, using the process id in the lock file."""
         if descriptors.is_claimed(self.path):
             return f"by this process ({os.getpid()})"
         try:
-            note = self.disk.read(self.path / _LOCK).decode(errors="replace").strip()
+            pid = self.disk.read(self.path / _LOCK).decode(errors="replace").strip()
         except OSError:
-            note = ""
-        if not re.fullmatch("[0-9]{1,10}", note):
+            pid = ""
+        if not re.fullmatch("[0-9]{1,10}", pid):
             return "by another process"
-        if _is_running(int(note)):
-            return f"by process {note}"
-        return f"by a child of process {note}, which has ended, or on another machine or in a container"
+        if _is_running(int(pid)):
+            return f"by process {pid}"
+        return f"by a child of process {pid}, which has exited, or from another machine or container"
 
 
 def _is_running(process: int) -> bool:

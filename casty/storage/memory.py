@@ -1,4 +1,4 @@
-"""`MemoryStorage`: the store of a node without a directory. Simulations can make it crash (spec STORE-15)."""
+"""In-memory storage for nodes without a data directory, with fault injection for tests (spec STORE-15)."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from casty.storage.replayed_state import NO_CHANGE, Change, Metadata, ReplayedSt
 
 
 class MemoryStorage:
-    """A `Storage` in memory. It can lose the data that a real disk may lose.
+    """An in-memory `Storage` that can simulate the ways in which a real disk loses data.
 
-    `write` calls `stage` and `sync`. Between the two, a simulation can call `crash` (a power cut), which may
-    lose the staged writes. If only the process ends, the next `load` finds them and makes them durable.
+    `write` is `stage` followed by `sync`. Calling `crash` in between simulates a power failure, which may lose
+    the staged writes. After a mere process exit, the next `load` finds them and makes them durable.
     """
 
     def __init__(self, random: Random) -> None:
-        """Draws store ids and boot ids from `random`."""
+        """Create empty storage that draws its storage ids and boot ids from `random`."""
         self._random = random
         self._store_id = StoreId(b"")
         self._sync_fails = False
@@ -28,7 +28,7 @@ class MemoryStorage:
         self._begin()
 
     def load(self, log_bytes_max: int = UNLIMITED) -> Recovered:
-        """See `Storage.load`. Call it first, and again after each crash, loss, failure or close."""
+        """Return the stored state. Call this first, and again after each simulated fault or `close`."""
         self._stopped = None
         self._received.clear()
         self._apply(len(self._staged))
@@ -42,21 +42,27 @@ class MemoryStorage:
         metadata = self._metadata = durable.copy()
         replayed = ReplayedState(Metadata(last_index=metadata.base.index), log_bytes_max)
         replayed.apply(Change(None, None, metadata.first_index, self._entries))
-        sums = metadata.snapshot, replayed.log.in_memory, metadata.kept_from, metadata.peers, metadata.boots
-        return Recovered(self._store_id, metadata.hard_state, *sums, replayed.older)
+        return Recovered(
+            self._store_id,
+            metadata.hard_state,
+            metadata.snapshot,
+            replayed.log.in_memory,
+            metadata.kept_from,
+            metadata.peers,
+            metadata.boots,
+            replayed.older,
+        )
 
     @property
     def revision(self) -> int:
-        """See `Storage.revision`."""
         return self._durable.revision
 
     def write(self, writes: Sequence[Write]) -> None:
-        """See `Storage.write`."""
         self.stage(writes)
         self.sync()
 
     def stage(self, writes: Sequence[Write]) -> None:
-        """Passes the writes to the disk. They are not durable yet."""
+        """Accept writes without making them durable, like a write to the page cache."""
         self._require_running()
         metadata = self._metadata.copy()
         for write in writes:
@@ -71,7 +77,7 @@ class MemoryStorage:
         self._staged += writes
 
     def sync(self) -> None:
-        """Makes all staged writes durable. Raises StorageError after `fail_next_sync`."""
+        """Make all staged writes durable. Raise StorageError if `fail_next_sync` was called."""
         self._require_running()
         if self._sync_fails:
             self._sync_fails = False
@@ -79,14 +85,15 @@ class MemoryStorage:
         self._apply(len(self._staged))
 
     def read_entries(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """See `Storage.read_entries`."""
         self._require_running()
         start = stop = first - self._durable.first_index
+        if start < 0:
+            return ()
         size = 0
-        while start >= 0 and stop < len(self._entries) and size < bytes_max:
+        while stop < len(self._entries) and size < bytes_max:
             size += size_of(self._entries[stop])
             stop += 1
-        return tuple(self._entries[start:stop]) if start >= 0 else ()
+        return tuple(self._entries[start:stop])
 
     def save_snapshot(
         self,
@@ -94,7 +101,6 @@ class MemoryStorage:
         chunks: Iterable[bytes],
         first: Callable[[], bytes | None] | None = None,
     ) -> Snapshot:
-        """See `Storage.save_snapshot`."""
         self._require_running()
         parts = list(chunks)
         if first is not None and (data := first()) is not None:
@@ -102,28 +108,27 @@ class MemoryStorage:
         return self._save(snapshot, b"".join(parts))
 
     def read_chunk(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
-        """See `Storage.read_chunk`."""
         if snapshot not in self._data:
             raise FileNotFoundError(f"the snapshot up to entry {snapshot.last_included_index} was removed")
         return self._data[snapshot][offset : offset + size]
 
     def close(self) -> None:
-        """See `Storage.close`. The next `load` finds the staged writes."""
-        self._stop("the store is closed")
+        """Close the storage. Staged writes survive until the next `load`."""
+        self._stop("the storage is closed")
 
     def crash(self, kept: int = 0) -> None:
-        """Cuts the power. Of the writes that were staged but not synced, only the first `kept` are left."""
+        """Simulate a power failure that preserves only the first `kept` unsynced writes."""
         self._apply(kept)
         self._staged.clear()
         self._stop("the power was cut")
 
     def lose(self) -> None:
-        """Loses all data. The next `load` creates a new store with another id."""
+        """Simulate losing the disk. The next `load` starts empty, with a new storage id."""
         self._begin()
         self._stop("the disk was lost")
 
     def fail_next_sync(self) -> None:
-        """Makes the next `sync` raise. `crash` or `load` then decides whether the staged writes are lost."""
+        """Make the next `sync` fail. The staged writes survive unless `crash` is called before `load`."""
         self._sync_fails = True
 
     def _begin(self) -> None:
@@ -135,15 +140,15 @@ class MemoryStorage:
         self._staged: list[Write] = []
         self._data: dict[Snapshot, bytes] = {}
         self._saved: set[Snapshot] = set()
-        """Those that no write refers to yet."""
+        """Saved snapshots that no write refers to yet."""
         self._received: bytearray = bytearray()
-        """The part of a snapshot that has come in the chunks of writes."""
+        """The snapshot data received so far through `Write.chunks`."""
 
     def _receive(self, chunk: SnapshotChunk) -> None:
         if chunk.offset == 0:
             self._received.clear()
         if chunk.offset != len(self._received):
-            raise ValueError(f"a chunk at offset {chunk.offset}; expected {len(self._received)}")
+            raise ValueError(f"received a chunk at offset {chunk.offset}; expected {len(self._received)}")
         self._received += chunk.data
 
     def _save(self, snapshot: Snapshot, data: bytes) -> Snapshot:
@@ -153,14 +158,14 @@ class MemoryStorage:
         return saved
 
     def _require_saved(self, snapshot: Snapshot) -> None:
-        """A write refers to the snapshot, which makes older ones needless."""
+        """Raise ValueError unless the snapshot was saved, and release older unreferenced snapshots."""
         if snapshot not in self._data:
             raise ValueError(f"the data of {snapshot} was not saved")
         end = snapshot.last_included_index  # another one may replace it, if it is damaged
         self._saved = {each for each in self._saved if each.last_included_index >= end} - {snapshot}
 
     def _keep_data(self, needed: Sequence[Snapshot | None]) -> None:
-        """Removes the data of all snapshots but these, and those that no write refers to yet."""
+        """Delete snapshot data, except for `needed` and for snapshots still awaiting their write."""
         for snapshot in self._data.keys() - self._saved - {*needed}:
             del self._data[snapshot]
 
@@ -182,7 +187,7 @@ class MemoryStorage:
 
     def _require_running(self) -> None:
         if self._stopped is not None:
-            raise StorageError(f"nothing was done; the store has stopped: {self._stopped}") from self._stopped
+            raise StorageError(f"nothing was done; the storage has stopped: {self._stopped}") from self._stopped
 
     def _stop(self, why: str) -> StorageError:
         stopped = StorageError(why)

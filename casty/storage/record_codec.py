@@ -29,25 +29,24 @@ from casty.storage.refusals import UnsupportedFormatError
 from casty.storage.replayed_state import Change
 
 FORMAT = 5
-"""The version of the files. Raise it if two versions of Casty would misread each other's records, commands or
-snapshots."""
+"""The on-disk format version. Increment it if releases would misread each other's data."""
 
 
 class SegmentHeader(NamedTuple):
-    """The first record of a segment: its owner, and the store's metadata after all earlier segments."""
+    """The first record of a segment, holding its owner and the metadata as of the previous segment."""
 
     format: int
     node_id: NodeId
     store_id: StoreId
     number: int
     previous_checksum: int
-    """The checksum of the last record in the segment before; 0 in the first segment."""
+    """The checksum of the previous segment's last record, or 0 in the first segment."""
     hard_state: HardState
     snapshot: Snapshot | None
     base: LogBase
     last_index: Index
     revision: int
-    """How many records of changes all earlier segments had."""
+    """The storage revision: the number of change records in all earlier segments."""
     peers: Sequence[PeerRevision]
     boots: Sequence[Boot]
     """The latest boots, newest first."""
@@ -61,14 +60,14 @@ class SnapshotHeader(NamedTuple):
 
 
 def pack(value: Sequence[Change] | SegmentHeader | SnapshotHeader) -> bytes:
-    """The payload of a record."""
+    """Encode changes or a header as a record payload."""
     return msgpack.packb(value, default=_fields_of)
 
 
 def pack_snapshot_header(header: SnapshotHeader) -> bytes:
-    """The payload of the first record of a snapshot file, with size and checksum in 9 and 5 bytes.
+    """Encode a snapshot header, using fixed-width integers for the size and checksum.
 
-    Its length is then known before them, so that the data can be written first.
+    The header's length is then known in advance, so the data after it can be written first.
     """
     *fields, size, checksum = header.snapshot
     start = msgpack.packb([header.format, [*fields, 0, 0]])[:-2]
@@ -76,7 +75,7 @@ def pack_snapshot_header(header: SnapshotHeader) -> bytes:
 
 
 def unpack_changes(payload: memoryview) -> list[Change]:
-    """The changes in one record. Raises ValueError for any other payload."""
+    """Decode the changes in a record. Raise ValueError if the payload is malformed."""
     try:
         return [
             Change(
@@ -91,41 +90,55 @@ def unpack_changes(payload: memoryview) -> list[Change]:
             for hard_state, snapshot, first_index, entries, base, peers, boot_id in _unpack(payload)
         ]
     except (TypeError, LookupError) as error:
-        raise ValueError(f"not the changes of a write: {error}") from error
+        raise ValueError(f"malformed change record: {error}") from error
 
 
 def unpack_segment_header(payload: memoryview) -> SegmentHeader:
-    """The header of a segment. Raises UnsupportedFormatError, and ValueError for another payload."""
+    """Decode a segment header. Raise UnsupportedFormatError, or ValueError if it is malformed."""
     try:
         version, *fields = _unpack(payload)
         _check_format(version)
         node_id, store_id, number, previous_checksum, hard_state, snapshot, base, last_index, *rest = fields
-        state, log_base = _hard_state(hard_state), LogBase(*base)
+        state = _hard_state(hard_state)
+        log_base = LogBase(*base)
         ref = None if snapshot is None else _snapshot_ref(snapshot)
         revision, peers, boots = rest
-        known, starts = _peers(peers), tuple(Boot(*boot) for boot in boots)
+        known = _peers(peers)
+        starts = tuple(Boot(*boot) for boot in boots)
     except TypeError as error:
-        raise ValueError(f"not the header of a segment: {error}") from error
-    sums = previous_checksum, state, ref, log_base, last_index, revision, known, starts
-    return SegmentHeader(version, node_id, StoreId(store_id), number, *sums)
+        raise ValueError(f"malformed segment header: {error}") from error
+    return SegmentHeader(
+        version,
+        node_id,
+        StoreId(store_id),
+        number,
+        previous_checksum,
+        state,
+        ref,
+        log_base,
+        last_index,
+        revision,
+        known,
+        starts,
+    )
 
 
 def unpack_snapshot_header(payload: memoryview) -> SnapshotHeader:
-    """The header of a snapshot file. Raises UnsupportedFormatError, and ValueError for another payload."""
+    """Decode a snapshot header. Raise UnsupportedFormatError, or ValueError if it is malformed."""
     try:
         version, *fields = _unpack(payload)
         _check_format(version)
         (ref,) = fields
         return SnapshotHeader(version, _snapshot_ref(ref))
     except TypeError as error:
-        raise ValueError(f"not the header of a snapshot: {error}") from error
+        raise ValueError(f"malformed snapshot header: {error}") from error
 
 
 _KINDS = {kind.value: kind for kind in EntryKind}
 
 
 def _unpack(payload: memoryview) -> Any:
-    """The decoded payload. The callers check its content. Errors of msgpack are ValueErrors."""
+    """Decode msgpack without validating its structure. Raise ValueError for invalid msgpack."""
     return msgpack.unpackb(payload, use_list=False)
 
 

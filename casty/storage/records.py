@@ -1,13 +1,13 @@
-"""The record format of a store's files, and how damage is told from an interrupted write (storage.md). Pure.
+"""The on-disk record format, which can distinguish corruption from a torn write (storage.md). Pure.
 
-Every file is a row of records. Each has a header of 16 bytes and a payload padded to a multiple of 16::
+A file is a sequence of records, each with a 16-byte header and a payload padded to a multiple of 16 bytes::
 
     length u32 | type u8 | blanks u24 | checksum u32 | seal u32 | payload, padding
 
-`checksum` is the CRC-32 of all payloads of the file up to this one, so that a lost, repeated or moved record is
-found. `seal` is the CRC-32 of the header and its offset, so that a damaged length is found, too. The disk
-writes a sector of 512 bytes completely or not at all, and no header crosses the end of a sector. `blanks`
-counts the sectors of the payload that contain only zeros. If more sectors are zero, they were not written.
+`checksum` is a running CRC-32 of all payloads so far, which detects missing, duplicated and reordered records.
+`seal` is the CRC-32 of the header and its offset, which detects a corrupt length. Disks write 512-byte sectors
+atomically, and a header never spans two sectors. `blanks` counts the payload's all-zero sectors: finding more
+than that on disk means that some sectors were never written.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 SECTOR_BYTES = 512
-"""The disk writes such a sector completely or not at all. Larger physical sectors are multiples of it."""
+"""The unit that disks write atomically. Larger physical sectors are multiples of it."""
 
 ALIGNMENT_BYTES = 16
 """The size of a header. It divides the size of a sector, so that no header can be half written."""
@@ -48,7 +48,7 @@ class Record(NamedTuple):
     payload: memoryview
     """Without the padding. A view into the scanned data."""
     before: int = 0
-    """The checksum of the record before."""
+    """The checksum of the previous record."""
 
     @property
     def end(self) -> int:
@@ -74,7 +74,7 @@ class Scan(NamedTuple):
     chain: Chain
     damage: Damage | None
     used: int
-    """The length without zeros at the end. Zeros after the last record are reserved space, not damage."""
+    """The length of the data, excluding trailing zeros, which are preallocated space."""
 
 
 @dataclass(slots=True)
@@ -83,12 +83,12 @@ class Chain:
 
     offset: int = 0
     checksum: int = 0
-    """The checksum of the record before; 0 at the start of the file."""
+    """The checksum of the previous record, or 0 at the start of the file."""
     salt: int = 0
     """The checksum of the file's first record, which is different in every file; 0 before it is written."""
 
     def append(self, record_type: RecordType, payload: bytes) -> bytes:
-        """The bytes to write at the current `offset`, which then moves on. Raises ValueError if too long."""
+        """Encode a record for the current offset and advance past it. Raise ValueError if it is too large."""
         padded = payload + _PADDING[len(payload) % ALIGNMENT_BYTES]
         if len(padded) > PAYLOAD_BYTES_MAX:
             raise ValueError(f"record of {len(padded)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
@@ -100,19 +100,19 @@ class Chain:
         return record
 
     def advance(self, length: int, checksum: int) -> None:
-        """Moves past a record with a padded payload of `length` bytes."""
+        """Advance past a record whose padded payload is `length` bytes long."""
         if self.offset == 0:
             self.salt = checksum
         self.offset += ALIGNMENT_BYTES + length
         self.checksum = checksum
 
     def seal(self, front: bytes | memoryview, offset: int) -> int:
-        """The seal of a header at `offset` whose other fields are `front`."""
+        """Return the checksum of a header at `offset`, given its other fields encoded in `front`."""
         return crc32(_OFFSET.pack(offset), crc32(front, self.salt))
 
 
 def scan(data: bytes) -> Scan:
-    """Reads the records of a file from its start to its end or to the first invalid record."""
+    """Parse a file's records, stopping at the end or at the first invalid record."""
     chain = Chain()
     records: list[Record] = []
     view = memoryview(data)
@@ -126,13 +126,15 @@ def scan(data: bytes) -> Scan:
 
 
 def scan_part(data: bytes, chain: Chain) -> Iterator[Record]:
-    """The records in a part of a file, which begins at the chain's position, up to free space or its end.
+    """Yield the records in a slice of a file that starts at the offset of `chain`.
 
-    Raises ValueError if a record is damaged.
+    Trailing zeros are ignored. Raise ValueError if a record is corrupt.
     """
-    view, begin, used = memoryview(data), chain.offset, len(data.rstrip(b"\0"))
-    while (place := chain.offset - begin) < used:
-        if not any(view[place : place + ALIGNMENT_BYTES]):
+    view = memoryview(data)
+    begin = chain.offset
+    used = len(data.rstrip(b"\0"))
+    while (position := chain.offset - begin) < used:
+        if not any(view[position : position + ALIGNMENT_BYTES]):
             raise ValueError(f"corrupt at offset {chain.offset}: the header is zero; expected a record")
         found = _read(view, chain, used, begin)
         if isinstance(found, Damage):
@@ -141,11 +143,11 @@ def scan_part(data: bytes, chain: Chain) -> Iterator[Record]:
 
 
 def scan_one(data: bytes) -> tuple[Record, int]:
-    """The first record of a file and its end. Ignores the rest. Raises ValueError if the record is invalid."""
+    """Return a file's first record and its end offset. Raise ValueError if the record is invalid."""
     chain = Chain()
     found = _read(memoryview(data), chain, len(data))
     if isinstance(found, Damage):
-        raise ValueError(f"no whole record at offset 0: {found.text}")
+        raise ValueError(f"no valid record at offset 0: {found.text}")
     return found, chain.offset
 
 
@@ -161,48 +163,53 @@ _PADDING = [bytes([n]) * n for n in range(ALIGNMENT_BYTES, 0, -1)]
 
 
 def _read(view: memoryview, chain: Chain, used: int, begin: int = 0) -> Record | Damage:
-    """The record at the chain's offset, or the damage there. Moves the chain past a valid record.
+    """Parse the record at the chain's offset and advance the chain, or return the damage found there.
 
-    The view begins at the offset `begin` of the file.
+    `begin` is the file offset at which `view` starts.
     """
-    offset, place = chain.offset, chain.offset - begin
-    start = place + ALIGNMENT_BYTES
+    offset = chain.offset
+    position = offset - begin
+    start = position + ALIGNMENT_BYTES
     if start > len(view):
-        return Damage(offset, True, f"{len(view) - place} bytes of a header of {ALIGNMENT_BYTES}")
-    length, kind, checksum, seal = _HEADER.unpack_from(view, place)
+        return Damage(offset, True, f"truncated header: {len(view) - position} of {ALIGNMENT_BYTES} bytes")
+    length, kind, checksum, seal = _HEADER.unpack_from(view, position)
     if not length | kind | checksum | seal:
         return _blank_header(view, chain)
-    expected = chain.seal(view[place : place + _FRONT.size], offset)
+    expected = chain.seal(view[position : position + _FRONT.size], offset)
     if seal != expected:
         return Damage(offset, False, f"header checksum is {seal:08x}; expected {expected:08x}")
     record_type = _TYPES.get(kind >> 24)
     if record_type is None or length % ALIGNMENT_BYTES or not length:
-        return Damage(offset, False, f"record of type {kind >> 24} and length {length}; no version writes that")
+        return Damage(offset, False, f"invalid record of type {kind >> 24} and length {length}")
     payload = view[start : start + length]
     if len(payload) < length:
-        return Damage(offset, True, f"{len(payload)} of the {length} bytes that the header promises")
+        return Damage(offset, True, f"truncated payload: {len(payload)} of {length} bytes")
     before = chain.checksum
-    if (expected := crc32(payload, before)) != checksum:
+    expected = crc32(payload, before)
+    if expected != checksum:
         return _bad_payload(payload, chain, kind & 0xFFFFFF, used, f"{expected:08x}; expected {checksum:08x}")
     chain.advance(length, checksum)
     return Record(offset, record_type, payload[: -payload[-1]], before)
 
 
 def _blank_header(view: memoryview, chain: Chain) -> Damage:
-    """The damage if a header contains only zeros, but other data follows: the header's sector is missing."""
+    """Classify an all-zero header followed by data. It is torn only if no later record exists."""
     offset = chain.offset
     sector_end = offset - offset % SECTOR_BYTES + SECTOR_BYTES
     if any(view[offset:sector_end]):
         return Damage(offset, False, "header is zero, but its sector is not; expected both or neither")
-    for place in range(sector_end, len(view) - ALIGNMENT_BYTES + 1, ALIGNMENT_BYTES):
-        front, (seal,) = view[place : place + _FRONT.size], _SEAL.unpack_from(view, place + _FRONT.size)
-        if seal == chain.seal(front, place):
-            return Damage(offset, False, f"header is zero; expected a record, because one follows at {place}")
+    for position in range(sector_end, len(view) - ALIGNMENT_BYTES + 1, ALIGNMENT_BYTES):
+        front = view[position : position + _FRONT.size]
+        (seal,) = _SEAL.unpack_from(view, position + _FRONT.size)
+        if seal == chain.seal(front, position):
+            return Damage(
+                offset, False, f"header is zero; expected a record, because one follows at {position}"
+            )
     return Damage(offset, True, "the sector of the header was not written")
 
 
 def _bad_payload(payload: memoryview, chain: Chain, blanks: int, used: int, found: str) -> Damage:
-    """The damage if the checksum is wrong: torn only if a sector is missing and nothing follows the record."""
+    """Classify a checksum mismatch. It is a torn write only if the last record is missing a sector."""
     start = chain.offset + ALIGNMENT_BYTES
     lost = _blank_sectors(bytes(payload), chain.offset) - blanks
     if lost > 0 and used <= start + len(payload):
@@ -211,7 +218,7 @@ def _bad_payload(payload: memoryview, chain: Chain, blanks: int, used: int, foun
 
 
 def _blank_sectors(padded: bytes, offset: int) -> int:
-    """How many sectors of the payload contain only zeros, if its record begins at `offset`.
+    """Count the all-zero sectors in the payload of a record that starts at `offset`.
 
     The part in the header's sector does not count, because the disk wrote it together with the header.
     """

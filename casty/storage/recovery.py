@@ -1,6 +1,6 @@
-"""Reads and verifies the log of a directory (`read_log`), then repairs what a crash has left (`repair`).
+"""Crash recovery: `read_log` replays and verifies the log, and `repair` cleans up interrupted writes.
 
-`read_log` changes nothing, so that an unusable directory stays as it was.
+`read_log` is read-only, so a directory that fails verification is left untouched.
 """
 
 from __future__ import annotations
@@ -50,20 +50,20 @@ class FoundLog(NamedTuple):
     entry_index: EntryIndex
     oldest: int
     unclosed: list[int]
-    """Older segments that still have the name of an open one, because of a crash."""
+    """Full segments that are still named ``.open`` because a crash interrupted their rotation."""
     newest: NewestSegment
 
 
 def check_format(path: Path, disk: Disk) -> None:
-    """Raises UnusableStorageError if the oldest segment has another format. Any other problem is left to
-    `read_log`.
+    """Raise UnusableStorageError if the oldest segment has an unsupported format version.
 
-    It needs no lock, because a header never changes. Taking the lock would change the file `lock`.
+    Other problems are left to `read_log`. This check runs before locking, so that even the lock file of an
+    incompatible directory stays untouched. That is safe because headers are immutable.
     """
     try:
         oldest = path / min(filter(_SEGMENT.fullmatch, disk.names(path)))
         record, _ = scan_one(disk.read(oldest, 0, PIECE_BYTES))
-    except (OSError, ValueError):  # also without any segment
+    except (OSError, ValueError):  # includes a directory without segments
         return
     try:
         unpack_segment_header(record.payload)
@@ -74,7 +74,7 @@ def check_format(path: Path, disk: Disk) -> None:
 
 
 def read_owner(directory: Directory) -> Owner | None:
-    """The owner according to the oldest segment; None without segments. Verifies nothing else."""
+    """Return the owner named in the oldest segment's header, or None if there are no segments."""
     names = [name for name in directory.names() if _SEGMENT.fullmatch(name)]
     if not names:
         return None
@@ -83,9 +83,9 @@ def read_owner(directory: Directory) -> Owner | None:
 
 
 def read_headers(directory: Directory) -> dict[str, SegmentHeader]:
-    """The header of each segment by its name, oldest first. Another thread may write meanwhile.
+    """Return the segment headers by file name, oldest first.
 
-    Raises UnusableStorageError and OSError.
+    Safe to call while another thread writes. May raise UnusableStorageError or OSError.
     """
     while True:
         with suppress(FileNotFoundError):  # a segment was closed or removed just now
@@ -105,14 +105,15 @@ def _read_header(directory: Directory, name: str) -> SegmentHeader:
 def read_log(
     directory: Directory, node_id: NodeId, sizes: Sizes, log_bytes_max: int = UNLIMITED
 ) -> FoundLog | None:
-    """The log in the segments; None without segments. Raises UnusableStorageError. Changes nothing.
+    """Replay and verify the log without modifying it. Return None if there are no segments.
 
-    Only the newest entries up to about `log_bytes_max` stay in memory.
+    Only about the last `log_bytes_max` bytes of entries are kept in memory. Raise UnusableStorageError if the
+    log is corrupt, is incomplete or belongs to another node.
     """
     names = _segment_names(directory)
     if not names:
         if snapshots.are_in(directory):
-            raise damaged(directory.path, "snapshots, but no segment; expected both or neither")
+            raise damaged(directory.path, "found snapshots, but no segment of the log")
         return None
     reader = _Reader(directory, node_id, sizes, log_bytes_max)
     *older, newest = names
@@ -125,7 +126,7 @@ def read_log(
 
 
 def repair(directory: Directory, found: FoundLog, sizes: Sizes) -> SegmentedLog:
-    """Completes what a crash has interrupted, syncs everything again, and opens the log for writing."""
+    """Clean up after a crash, sync the files again, and open the log for writing."""
     size = _repair_newest(directory, found.newest)
     for number in found.unclosed:
         directory.rename(open_name(number), closed_name(number))
@@ -136,10 +137,10 @@ def repair(directory: Directory, found: FoundLog, sizes: Sizes) -> SegmentedLog:
 
 
 def _repair_newest(directory: Directory, newest: NewestSegment) -> int:
-    """Removes a torn record, makes the rest durable again, and returns the size of the file.
+    """Truncate any torn record from the newest segment, sync it, and return its size.
 
-    The last record is written again, because its fsync may have failed before the process ended. The kernel
-    then still shows these bytes but does not write them any more, and a new fsync would succeed without them.
+    The last record is rewritten because its fsync may have failed in the previous process. The kernel would
+    then still serve it from the page cache but consider it clean, so another fsync alone would not persist it.
     """
     records, chain, damage, used = newest.scan
     path = directory.path / open_name(newest.number)
@@ -164,15 +165,16 @@ _SEGMENT = re.compile(r"(\d{10})\.(?:open|log)")
 
 
 def _segment_names(directory: Directory) -> dict[int, str]:
-    """The segments' names by rising number. Raises UnusableStorageError if one is missing, also the newest."""
+    """Return the segment file names by ascending number. Raise UnusableStorageError if any is missing."""
     found = [(int(match[1]), name) for name in directory.names() if (match := _SEGMENT.fullmatch(name))]
     names = dict(found)
     if not names:
         return names
     if len(names) < len(found):
         both = ", ".join(name for _, name in found)
-        raise damaged(directory.path, f"two segments of one number; found {both}")
-    oldest, newest = min(names), max(names)
+        raise damaged(directory.path, f"two segments have the same number; found {both}")
+    oldest = min(names)
+    newest = max(names)
     missing = [number for number in range(oldest, newest) if number not in names]
     if names[newest] == closed_name(newest):
         missing.append(newest + 1)
@@ -183,7 +185,7 @@ def _segment_names(directory: Directory) -> dict[int, str]:
 
 
 class _Reader:
-    """Replays segments, oldest first, and compares each header with the state after the segments before."""
+    """Replays segments in order, checking each header against the state replayed so far."""
 
     def __init__(self, directory: Directory, node_id: NodeId, sizes: Sizes, log_bytes_max: int) -> None:
         self.replayed = ReplayedState(Metadata())
@@ -214,30 +216,35 @@ class _Reader:
         return NewestSegment(number, data, found)
 
     def require_all_entries(self, names: dict[int, str]) -> None:
-        """Raises UnusableStorageError if a part of the log is missing, because it was in an older segment."""
-        first, seen_from = self.replayed.metadata.first_index, self.replayed.seen_from
+        """Raise UnusableStorageError if the log needs entries from a segment that no longer exists."""
+        first = self.replayed.metadata.first_index
+        seen_from = self.replayed.seen_from
         if first < seen_from:
             missing = f"segment {min(names) - 1} is missing"
             why = f"the log begins at entry {first}, the segments at entry {seen_from}"
             raise damaged(self._directory.path, f"{missing}: {why}")
 
     def _begin(self, number: int, record: Record) -> None:
-        """Reads a segment's header. The oldest one gives the initial state; the others must match the state."""
+        """Take the initial state from the first segment header, and check later headers against the state."""
         header = _segment_header(self._path, record)
         if header.node_id != self._node_id:
-            whose = f"belongs to node {header.node_id} (store {header.store_id.hex()})"
-            raise UnusableStorageError(f"{self._directory.path}: {whose}; this is node {self._node_id}")
+            raise UnusableStorageError(
+                f"{self._directory.path}: belongs to node {header.node_id} "
+                f"(storage id {header.store_id.hex()}); this is node {self._node_id}. "
+                "Correct the node id, or use a different data directory"
+            )
         if self._owner is None:
             self._owner = Owner(header.node_id, header.store_id)
             before = Metadata(header.hard_state, header.snapshot, header.base, header.last_index)
-            before.revision, before.peers = header.revision, tuple(header.peers)
+            before.revision = header.revision
+            before.peers = tuple(header.peers)
             before.boots = tuple(header.boots)
             self.replayed = ReplayedState(before, self._log_bytes_max)
             self._checksum = header.previous_checksum
         expected = segment_header(self._owner, number, self._checksum, self.replayed.metadata)
         for field, found, wanted in zip(header._fields, header, expected, strict=True):
             if found != wanted:
-                text = f"{field} is {found!r}; expected {wanted!r} after the segments before"
+                text = f"{field} is {found!r}; expected {wanted!r} from the preceding segments"
                 raise _corrupt(self._path, 0, text)
 
     def _replay(self, number: int, record: Record, salt: int) -> None:

@@ -1,4 +1,4 @@
-"""The errors for files that a store cannot use. Each says what to do, because the wrong remedy loses data."""
+"""Errors for unusable data directories. Each states its remedy, because the wrong one can lose data."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ REMEDY: Final = (
 
 
 class UnsupportedFormatError(Exception):
-    """A header is intact, but of a format that this version does not read."""
+    """A file header is intact, but has a format version that this release cannot read."""
 
     def __init__(self, found: int, readable: int) -> None:
         self.is_older = found < readable
@@ -26,12 +26,12 @@ class UnsupportedFormatError(Exception):
 
 
 def damaged(path: Path, what: str) -> UnusableStorageError:
-    """The error for a directory that has lost data (STORE-7)."""
+    """Return the error for a data directory with corrupt or missing data (STORE-7)."""
     return UnusableStorageError(f"{path}: {what}; {REMEDY}")
 
 
 def unsupported_format(path: Path, error: UnsupportedFormatError) -> UnusableStorageError:
-    """The error for an intact directory that another version has written (STORE-3)."""
+    """Return the error for an intact directory written by an incompatible release (STORE-3)."""
     if error.is_older:
         remedy = "this version cannot convert it: start a new cluster with empty directories, and copy the data"
     else:

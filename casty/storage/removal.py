@@ -1,4 +1,4 @@
-"""`Remover`: a thread that removes old segments and snapshots, so that no write waits for it."""
+"""Deletes obsolete segments and snapshots in a background thread, so that writes never wait for it."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ logger = logger_of("casty.storage")
 class Remover:
     """Removes files in the given order.
 
-    If a file cannot be removed, a warning names it, and the next `remove` tries again. Later files wait for it,
-    because a crash may only leave the newest segments (STORE-13).
+    If a deletion fails, a warning is logged and the next `remove` retries it. Later files are held back until
+    then, because the remaining segments must always be contiguous (STORE-13).
 
     Each removal needs a sync of the directory (STORE-9), which takes as long as a sync of the log. Without the
     thread, a snapshot that replaces many segments would delay commits. Tests pass `threaded=False` to have all
@@ -32,7 +32,7 @@ class Remover:
         self._thread: Thread | None = None
 
     def remove(self, names: Sequence[str]) -> None:
-        """Queues the files; never blocks."""
+        """Queue files for deletion by the background thread, or delete them now if threading is off."""
         if not self._threaded:
             self._remove(names)
             return
@@ -43,7 +43,7 @@ class Remover:
             self._thread.start()
 
     def close(self) -> None:
-        """Blocks until all queued files are removed."""
+        """Wait for the queued deletions and stop the thread."""
         if self._thread is not None:
             self._names.put(None)
             self._thread.join()
@@ -59,7 +59,8 @@ class Remover:
             try:
                 self._directory.remove(self._left[:1])
             except OSError as error:
-                path, count = self._directory.path, len(self._left)
+                path = self._directory.path
+                count = len(self._left)
                 logger.warning(
                     "%s: %d old files are left: %s cannot be removed: %s", path, count, self._left[0], error
                 )

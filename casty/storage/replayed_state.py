@@ -1,4 +1,4 @@
-"""The state of a store after a series of writes: `Metadata`, and `ReplayedState` with the log, too. Pure."""
+"""The in-memory state that results from applying a sequence of storage writes. Pure."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from casty.raft.types import (
 )
 
 BOOTS_MAX = 32
-"""How many boots a store remembers (spec limit boots_max)."""
+"""Maximum number of process starts recorded in a data directory (spec limit boots_max)."""
 
 
 class Change(NamedTuple):
-    """A `Write` as the store applies and records it."""
+    """The part of a `Write` that is recorded in the log."""
 
     hard_state: HardState | None
     snapshot: Snapshot | None
@@ -35,16 +35,15 @@ class Change(NamedTuple):
     base: LogBase | None = None
     peers: Sequence[PeerRevision] | None = None
     boot_id: bytes | None = None
-    """The boot id of a process that starts with this record. All other fields are empty then."""
+    """Set in the record that marks a process start, in which all other fields are empty."""
 
 
 def change_of(write: Write) -> Change:
-    """What the store records of a write."""
     return Change(write.hard_state, write.snapshot, write.first_index, write.entries, write.base, write.peers)
 
 
 NO_CHANGE: Final = Change(None, None, None, ())
-"""The change of a write that has only chunks of a snapshot. A store does not record it."""
+"""The change for a write that carries only snapshot chunks. It is not recorded in the log."""
 
 
 @dataclass(slots=True)
@@ -59,13 +58,13 @@ class Metadata:
     """The index of the last log entry. Invariant: not less than the snapshot's last included index."""
     peers: tuple[PeerRevision, ...] = ()
     revision: int = 0
-    """How many records of changes were written. Each start writes one, too. It never falls."""
+    """The storage revision: the number of change records ever written, including one per start."""
     boots: tuple[Boot, ...] = ()
     """The latest boots, newest first."""
 
     @property
     def is_fresh(self) -> bool:
-        """Whether the server has promised nothing to any cluster (spec FORM-2)."""
+        """Whether the server has no vote, formation lock or log entry that binds it (spec FORM-2)."""
         return (self.hard_state.voted_for, self.hard_state.lock, self.last_index) == (None, None, 0)
 
     @property
@@ -75,7 +74,7 @@ class Metadata:
 
     @property
     def kept_from(self) -> LogBase | None:
-        """The base, if the log still has entries that the snapshot covers; else None."""
+        """The log's base if the log retains entries that the snapshot covers, otherwise None."""
         return self.base if self.base.index < self.covered_index else None
 
     @property
@@ -88,7 +87,7 @@ class Metadata:
         return self.base.index < index <= self.last_index
 
     def apply(self, change: Change) -> None:
-        """Applies one write. Raises ValueError, and changes nothing, if it does not fit the state."""
+        """Apply a change. If it is inconsistent with the state, raise ValueError and change nothing."""
         hard_state, snapshot, first_index, entries, base, peers, boot_id = change
         if snapshot is not None and base is None:
             base = LogBase(snapshot.last_included_index, snapshot.last_included_term)
@@ -96,7 +95,8 @@ class Metadata:
         if hard_state is not None:
             self.hard_state = hard_state
         if snapshot is not None and base is not None:
-            self.snapshot, self.base = snapshot, base
+            self.snapshot = snapshot
+            self.base = base
             self.last_index = max(self.last_index, snapshot.last_included_index)
         if first_index is not None:
             self.last_index = Index(first_index + len(entries) - 1)
@@ -117,7 +117,8 @@ class Metadata:
         entries: Sequence[Entry],
         base: LogBase | None,
     ) -> None:
-        covered, last = self.covered_index, self.last_index
+        covered = self.covered_index
+        last = self.last_index
         if snapshot is not None and base is not None:
             end = snapshot.last_included_index
             if end < covered:
@@ -126,7 +127,8 @@ class Metadata:
                 raise ValueError(f"log discarded up to {base.index}; expected {self.base.index} to {end}")
             if base.index < end > last:
                 raise ValueError(f"log kept from {base.index + 1}, but it ends at {last}, before the snapshot")
-            covered, last = end, max(last, end)
+            covered = end
+            last = max(last, end)
         elif base is not None:
             raise ValueError(f"log discarded up to {base.index} without a snapshot")
         if first_index is None and entries:
@@ -138,18 +140,15 @@ class Metadata:
 
 
 class ReplayedState:
-    """The metadata, and the log as far as it was read.
-
-    If the oldest segments were removed, the entries in them are missing.
-    """
+    """The metadata and log entries replayed so far, excluding entries of segments that were deleted."""
 
     def __init__(self, metadata: Metadata, log_bytes_max: int = UNLIMITED) -> None:
-        """The newest entries up to about `log_bytes_max` stay in memory."""
+        """Start from `metadata`, keeping about the last `log_bytes_max` bytes of entries in memory."""
         self.metadata = metadata
         self.log = Log(base_index=metadata.last_index, memory_bytes_max=log_bytes_max)
         """Invariant: it ends at `metadata.last_index`."""
         self._members: dict[Index, Entry] = {}
-        """The entries of kind `members`."""
+        """The membership change entries, by index."""
 
     @property
     def seen_from(self) -> Index:
@@ -158,17 +157,19 @@ class ReplayedState:
 
     @property
     def older(self) -> OlderEntries | None:
-        """What is known of the entries that did not stay in memory; None if all did."""
-        older, covered = self.log.older, self.metadata.covered_index
+        """A summary of the entries that were evicted from memory, or None if none were."""
+        older = self.log.older
+        covered = self.metadata.covered_index
         if older is None:
             return None
         members = ((index, self._members[index]) for index in sorted(self._members))
         return older._replace(members=tuple(each for each in members if covered < each[0] <= older.last_index))
 
     def apply(self, change: Change) -> None:
-        """Applies one write. Raises ValueError, and changes nothing, if it does not fit the state."""
+        """Apply a change. If it is inconsistent with the state, raise ValueError and change nothing."""
         self.metadata.apply(change)
-        log, base = self.log, self.metadata.base
+        log = self.log
+        base = self.metadata.base
         if change.snapshot is not None and base.index > log.last_index:
             log.restart(base.index, base.term)
         elif change.snapshot is not None and base.index > log.base_index:

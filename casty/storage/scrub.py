@@ -1,7 +1,6 @@
-"""`Scrubber`: a thread that slowly reads a store's files again and reports damage.
+"""Background scrubbing: slowly rereads the storage files to detect corruption early.
 
-Without it, damage is found at the next start, which then fails. By that time, the copies on other servers may
-be damaged, too.
+Otherwise, corruption would only surface as a failed restart, when other replicas might be damaged too.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ from casty.storage.segments import closed_names
 logger = logger_of("casty.storage")
 
 PAUSE_SECONDS: Final = 3600.0
-"""The pause between two rounds."""
+"""The delay before each scrubbing pass."""
 
 
 class Scrubber:
-    """Verifies the closed segments and the snapshot again and again, at `bytes_per_second`.
+    """Periodically verifies the closed segments and the snapshot, reading at `bytes_per_second`.
 
-    It logs one ERROR with the offset for each damaged segment, and reports a damaged snapshot, which can be
-    replaced. It changes nothing, and the server continues.
+    Each corrupt segment is logged once as an error. A corrupt snapshot is reported so that it can be replaced.
+    The scrubber never modifies files or stops the server.
     """
 
     def __init__(
@@ -42,7 +41,7 @@ class Scrubber:
         *,
         pause_seconds: float = PAUSE_SECONDS,
     ) -> None:
-        """`report` gets a damaged snapshot and a description of the damage, in this thread."""
+        """`report` is called on the scrubber's thread with a corrupt snapshot and a description."""
         self._directory = directory
         self._snapshot = snapshot
         self._report = report
@@ -50,14 +49,14 @@ class Scrubber:
         self._pause = pause_seconds
         self._ended = platform.current().event()
         self.damaged: dict[str, str] = {}
-        """The damage of each segment that was reported. The store takes out those that it removes."""
+        """Descriptions of corrupt segments by file name. `FileStorage` drops those that it deletes."""
         self._thread = platform.current().thread(self._run, "casty-scrubber")
 
     def start(self) -> None:
         self._thread.start()
 
     def close(self) -> None:
-        """Stops the thread. Blocks until its current read has returned."""
+        """Stop the thread, waiting for its current read to finish."""
         self._ended.set()
         if self._thread.is_alive():
             self._thread.join()
@@ -93,7 +92,8 @@ class Scrubber:
         size = checksum = 0
         for number, piece in enumerate(self._pieces(name)):
             data = piece if number else piece[snapshots.data_offset(piece) :]
-            size, checksum = size + len(data), crc32(data, checksum)
+            size += len(data)
+            checksum = crc32(data, checksum)
         if self._ended.is_set() or (size, checksum) == (ref.size, ref.checksum):
             return None
         return (
@@ -101,7 +101,7 @@ class Scrubber:
         )
 
     def _pieces(self, name: str) -> Iterator[bytes]:
-        """Reads the file from the disk in pieces, with pauses that keep the chosen speed."""
+        """Yield a file's contents from disk, throttled to the configured rate."""
         for piece in self._directory.read_uncached(name):
             yield piece
             if self._ended.wait(len(piece) / self._rate):

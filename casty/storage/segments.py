@@ -1,7 +1,7 @@
-"""`SegmentedLog`: the log as a row of segment files. Appends go to the newest one; old ones can be removed.
+"""The log as a sequence of segment files. Records are appended to the newest, and old ones can be deleted.
 
-The newest segment is called ``0000000007.open``, a closed one ``0000000007.log``. A segment is closed after the
-next one has its name. So if the newest segment in a directory is closed, one is missing.
+The active segment has a name like ``0000000007.open``, and is renamed to ``0000000007.log`` only after its
+successor exists. If the newest segment in a directory is closed, a segment has therefore been lost.
 """
 
 from __future__ import annotations
@@ -24,42 +24,42 @@ _NO_CLAIM = nullcontext()
 
 
 class Owner(NamedTuple):
-    """The node and store that the log belongs to. Every segment header repeats it."""
+    """The node id and storage id that a log belongs to, repeated in every segment header."""
 
     node_id: NodeId
     store_id: StoreId
 
 
 class Extent(NamedTuple):
-    """A part of a segment that is read at a time, with the log from the entry `first_index` on."""
+    """A byte range of a segment that is read as a unit, holding entries from `first_index` onward."""
 
     first_index: Index
     segment: int
     before: tuple[int, int, int]
-    """The fields of the `Chain` before the part. The first one is the offset."""
+    """The `Chain` state at the start of the extent: offset, checksum and salt."""
     end: int = 0
-    """The offset after the part; 0 if it still grows."""
+    """The end offset, or 0 if the extent is still growing."""
 
 
 class EntryIndex:
-    """Finds log entries in the segments. It notes one place for each `step_bytes` of a segment.
+    """A sparse index from log entries to file offsets, with one extent per `step_bytes` of a segment.
 
-    A place is good for the entries up to the next one. One thread records; others may look up at the same time.
+    Each extent covers the entries up to the start of the next. One thread may write while others read.
     """
 
     def __init__(self, step_bytes: int) -> None:
         self._step_bytes = step_bytes
         self._extents: list[Extent] = []
-        """Index and position rise, because a rewritten entry replaces all later ones, too."""
+        """Sorted by both log index and file position, since overwriting an entry discards all later ones."""
         self._end = 0
-        """The end of the last place."""
+        """The end offset of the last extent."""
         self._lock = Lock()
-        """Guards both together, except that `_end` may rise alone."""
+        """Guards `_extents` and `_end`. Advancing only `_end` does not need the lock."""
 
     def record(self, first_index: Index, number: int, before: tuple[int, int, int], end: int) -> None:
-        """Records that segment `number` has the log from `first_index` on.
+        """Index a durable record in segment `number` whose entries start at `first_index`.
 
-        `before` is that of `Extent`, and `end` the offset after the record, which must be durable.
+        `before` is the `Chain` state at the start of the record, and `end` is its end offset.
         """
         extents = self._extents
         if extents:
@@ -76,11 +76,11 @@ class EntryIndex:
             self._end = end
 
     def segment_of(self, index: Index) -> int:
-        """The number of the segment with this entry, which must be in the log."""
+        """Return the number of the segment that contains entry `index`, which must be in the log."""
         return self._extents[self._extent_of(index)].segment
 
     def find(self, index: Index) -> tuple[Extent, Index | None] | None:
-        """The place to read this entry, and the first entry of the next place. None if it was discarded."""
+        """Return an entry's extent and the first index of the next one, or None if the entry is discarded."""
         with self._lock:
             found = self._extent_of(index)
             if found < 0:
@@ -90,7 +90,7 @@ class EntryIndex:
             return self._extents[found], self._extents[found + 1].first_index
 
     def discard(self, first_index: Index) -> None:
-        """Forgets the extents that only entries before `first_index` need."""
+        """Drop the extents that contain only entries before `first_index`."""
         with self._lock:
             del self._extents[: max(self._extent_of(first_index), 0)]
 
@@ -102,15 +102,14 @@ class Segment:
     """The open segment, to which records are appended."""
 
     def __init__(self, directory: Directory, number: int, chain: Chain, size: int, room_bytes: int) -> None:
-        """Opens the file of `size` bytes. The next record goes to the position of `chain`."""
+        """Open a segment file of `size` bytes, to append at the position of `chain`."""
         self.number = number
         self.chain = chain
         self._path = directory.path / open_name(number)
         self._disk = directory.disk
         self._fd = self._disk.open(self._path)
-        self._counts_names = not self._disk.is_removed(
-            self._fd
-        )  # some file systems report 0 names for all files
+        # Some file systems report a link count of 0 for every file, which makes deletion undetectable.
+        self._counts_names = not self._disk.is_removed(self._fd)
         self.size = size
         self._room_bytes = room_bytes
 
@@ -119,10 +118,11 @@ class Segment:
         return self.chain.checksum != self.chain.salt  # the salt is the checksum of the header
 
     def append(self, payload: bytes) -> None:
-        """Appends a record and makes it durable: one write, one fdatasync. Raises OSError."""
+        """Durably append a record with one write and one fdatasync. Raise OSError on failure."""
         offset = self.chain.offset
         data = self.chain.append(RecordType.CHANGES, payload)
         if self.chain.offset > self.size:
+            # Preallocate with zeros, so that most syncs do not have to update the file's size.
             self.size = self.chain.offset + -self.chain.offset % self._room_bytes
             data += bytes(self.size - self.chain.offset)
         try:
@@ -157,16 +157,16 @@ class SegmentedLog:
         self._oldest = oldest
         self._entry_index = entry_index
         self._ends_after = Index(0)
-        """If it is not 0, the segment ends as soon as a snapshot covers this entry."""
+        """If nonzero, rotate the segment as soon as a snapshot covers this index."""
 
     def end_segment(self, index: Index) -> None:
-        """The first append after a snapshot of this entry begins a new segment. Any thread may call this."""
+        """Start a new segment at the first append after a snapshot covers `index`. Thread-safe."""
         self._ends_after = index
 
     def append(self, changes: Sequence[Change], before: Metadata) -> None:
-        """Makes the changes durable as one record, so that a crash keeps all of them or none.
+        """Durably append changes as a single record, so that they are atomic across a crash.
 
-        `before` is the metadata without them. A new segment begins with it.
+        `before` is the metadata prior to the changes, which becomes the header if a new segment is started.
         """
         payload = pack(changes)
         end = self._segment.chain.offset + len(payload) + 2 * ALIGNMENT_BYTES
@@ -174,11 +174,13 @@ class SegmentedLog:
         if self._ends_after and self._ends_after <= before.covered_index:
             self._ends_after = Index(0)
             rolls = True
-        grows, claims = rolls or end > self._segment.size, self._directory.claims
+        grows = rolls or end > self._segment.size
+        claims = self._directory.claims
         with claims.claim(len(payload) + self._sizes.room_bytes) if grows else _NO_CLAIM:
             if rolls:
                 self._roll(before)
-            segment, chain = self._segment, self._segment.chain
+            segment = self._segment
+            chain = segment.chain
             start = chain.offset, chain.checksum, chain.salt
             segment.append(payload)
         for change in changes:
@@ -186,10 +188,10 @@ class SegmentedLog:
                 self._entry_index.record(change.first_index, segment.number, start, chain.offset)
 
     def read(self, first: Index) -> list[Entry]:
-        """The entries from `first` on, up to some later one; none if the log does not have the first one.
+        """Read the entries from `first` to the end of its extent, or nothing if it is not in the log.
 
-        Another thread may write at the same time. Raises ValueError if they are damaged, and OSError, also if
-        their segment has been removed.
+        Safe to call while another thread writes. Raise ValueError if the entries are corrupt, and OSError if
+        their segment is unreadable or has been deleted.
         """
         found = self._entry_index.find(first)
         if found is None:
@@ -202,21 +204,25 @@ class SegmentedLog:
                 if change.first_index is not None:
                     kept = change.first_index - begin
                     if not 0 <= kept <= len(entries):  # a snapshot has replaced all that came before
-                        begin, kept = change.first_index, 0
+                        begin = change.first_index
+                        kept = 0
                     entries[kept:] = change.entries
         if chain.offset != end:
             raise ValueError(f"segment {segment} ends at offset {chain.offset}; expected {end}")
-        return entries[first - begin : None if after is None else after - begin] if first >= begin else []
+        if first < begin:
+            return []
+        stop = None if after is None else after - begin
+        return entries[first - begin : stop]
 
     def _read_segment(self, number: int, start: int, end: int) -> bytes:
-        """A part of a segment. If the segment is closed meanwhile, it gets its other name."""
+        """Read a byte range of a segment, which another thread may be renaming from open to closed."""
         try:
             return self._directory.read(open_name(number), start, end)
         except FileNotFoundError:
             return self._directory.read(closed_name(number), start, end)
 
     def discard(self, metadata: Metadata) -> list[str]:
-        """The names of the segments without any entry of the log, oldest first. The caller removes them."""
+        """Forget the segments without live entries. Return their names, oldest first, for deletion."""
         empty = metadata.first_index > metadata.last_index
         needed = self._segment.number if empty else self._entry_index.segment_of(metadata.first_index)
         self._entry_index.discard(metadata.first_index)
@@ -236,7 +242,7 @@ class SegmentedLog:
 
 
 def begin_segment(directory: Directory, sizes: Sizes, header: SegmentHeader) -> Segment:
-    """Creates a new segment, durably, and opens it."""
+    """Durably create a new segment and open it."""
     chain = Chain()
     record = chain.append(RecordType.SEGMENT, pack(header))
     directory.publish(open_name(header.number), [record])
@@ -244,7 +250,7 @@ def begin_segment(directory: Directory, sizes: Sizes, header: SegmentHeader) -> 
 
 
 def segment_header(owner: Owner, number: int, previous_checksum: int, metadata: Metadata) -> SegmentHeader:
-    """The header of a new segment. `metadata` is the state after the segment before."""
+    """Build a segment header from `metadata`, the state at the end of the previous segment."""
     return SegmentHeader(
         FORMAT,
         *owner,
@@ -269,5 +275,5 @@ def closed_name(number: int) -> str:
 
 
 def closed_names(names: Sequence[str]) -> list[str]:
-    """The closed segments among these files, oldest first."""
+    """Return the file names that belong to closed segments, oldest first."""
     return sorted(name for name in names if name.endswith(".log") and name[:-4].isdecimal())

@@ -1,4 +1,4 @@
-"""`Space` says how full a disk is. `SpaceClaims` makes writers check for space before they write."""
+"""Measures free disk space, and lets writers reserve space before they write."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Final, NamedTuple
 from casty.base import platform
 
 MARGIN_BYTES_MAX: Final = 128 << 20
-"""The reserve has this much for entries that are never refused, or an eighth of a smaller disk."""
+"""Space reserved for log entries that are never rejected. Capped at an eighth of the disk."""
 
 WARNING_BYTES_MAX: Final = 2 << 30
-"""The warning comes this much before the reserve, or an eighth of a smaller disk."""
+"""How far ahead of the reserve the low disk space warning starts. Capped at an eighth of the disk."""
 
 SPARE_BYTES: Final = 16 << 10
-"""A claim leaves this much for headers, and for the blocks of the file system itself."""
+"""Space that every claim leaves free for headers and file system metadata."""
 
 RETRY_SECONDS: Final = 0.1
 
@@ -35,7 +35,7 @@ class Space(NamedTuple):
 
     @property
     def reserve(self) -> int:
-        """Holds the next snapshot, even if all of the log has become state."""
+        """The bytes to keep free so that the next snapshot fits, even if the whole log has become state."""
         return self.snapshot + self.log + self.margin
 
     @property
@@ -45,38 +45,40 @@ class Space(NamedTuple):
 
     @property
     def warning(self) -> int:
-        """Space is low if the room is less than this."""
+        """The threshold for `room`, in bytes, below which disk space is reported as low."""
         return max(min(self.total // 8, WARNING_BYTES_MAX), self.snapshot // 2)
 
 
 class SpaceClaims:
-    """The bytes that the threads of one store are about to write.
+    """Tracks the disk space that concurrent writers are about to use.
 
-    A failed write ends the store (spec PERSIST-4), so a write that would not fit must not begin (PERSIST-8).
+    A failed write is fatal (spec PERSIST-4), so a write that would not fit must not start (PERSIST-8).
     """
 
     def __init__(self, free: Callable[[], int]) -> None:
         self._may_wait = False
-        """While this is false, no claim waits."""
+        """Whether claims may wait for free space instead of failing."""
         self._free = free
         self._sizes: list[int] = []
         self._pause = platform.current().event()
 
     def begin_waiting(self) -> None:
-        """Lets claims wait for space from now on."""
+        """Allow claims to wait for free space."""
         self._may_wait = True
 
     def end_waiting(self) -> None:
-        """Makes the claims fail that wait for space, now or later."""
+        """Make current and future claims fail instead of waiting for free space."""
         self._may_wait = False
 
     @contextlib.contextmanager
     def claim(self, size: int, *, waits: bool = True) -> Generator[None]:
-        """Enters the block when `size` bytes are free. Raises OSError if they are not, and it may not wait."""
+        """Reserve `size` bytes for a `with` block. If the disk is full, wait if allowed or raise OSError."""
         while True:
             self._sizes.append(size)  # before the measurement, so that one of two threads sees the other
             try:
-                if sum(self._sizes) + SPARE_BYTES <= (free := self._free()):
+                claimed = sum(self._sizes)
+                free = self._free()
+                if claimed + SPARE_BYTES <= free:
                     yield
                     return
             finally:
