@@ -86,7 +86,7 @@ async def test_nodes_in_one_task_keep_their_names(caplog: pytest.LogCaptureFixtu
         await a.spawn(Failing, name="shop")
         with suppress(ActorFailedError):
             await (await b.lookup("shop")).ask("buy")
-    assert fields(caplog, "created store") == {("a", None, None)}
+    assert fields(caplog, "created storage") == {("a", None, None)}
     assert fields(caplog, "listens on") == {("a", None, None), ("b", None, None)}
     assert fields(caplog, "KeyError") == {("a", "shop", None)}
     assert {("a", None, "b"), ("b", None, "a")} <= fields(caplog)

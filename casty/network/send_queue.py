@@ -226,7 +226,7 @@ class SendQueue:
         self.is_closed = True
         self._frames.clear()
         self.queued_bytes = self._handed
-        text = f"the connection with node {self.peer} closed before the message was sent; it is safe to retry"
+        text = f"the connection with node {self.peer} closed before the message was sent"
         self._fail_senders(NodeUnreachableError(text))
 
     def _fail_senders(self, error: NodeUnreachableError) -> None:

@@ -108,7 +108,7 @@ async def test_a_seed_that_ends_every_connection_is_logged_once(caplog: pytest.L
         port = server.sockets[0].getsockname()[1]
         async with node(f"127.0.0.1:{port}", node_id="a") as a:
             await failures(a, 3)
-            said = lines(caplog, "closes the connection without a hello: check that a node listens there")
+            said = lines(caplog, "closed the connection without a hello: check that a node listens there")
             assert len(said) == 1
             with pytest.raises(TimeoutError, match="without a hello"):
                 await a.wait_ready(0)

@@ -65,13 +65,13 @@ def test_a_backup_begins_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFix
 @pytest.mark.parametrize(
     ("file", "directory", "node_id", "status", "text"),
     [
-        ("damaged", "new", "m1", 78, "damaged: no backup, or a damaged one: "),
-        ("text", "new", "m1", 78, "text: no backup, or a damaged one: "),
+        ("damaged", "new", "m1", 78, "damaged: not a valid backup: "),
+        ("text", "new", "m1", 78, "text: not a valid backup: "),
         ("newer", "new", "m1", 78, "newer: has format 6, and this version of Casty reads format 5"),
         ("missing", "new", "m1", 78, "missing: No such file"),
         ("backup", "used", "m1", 78, "used: not empty; expected an empty directory"),
         ("backup", "text", "m1", 78, "text: "),
-        ("backup", "new", "m 1", 64, "a node id is"),
+        ("backup", "new", "m 1", 64, "a node id must be"),
     ],
 )
 def test_a_restore_that_cannot_work_writes_nothing(
@@ -224,7 +224,7 @@ def test_verify_refuses_every_other_file(tmp_path: Path, capsys: pytest.CaptureF
     keys = (b"oletter", b"ycart\0key", b"a$jobs/Mail")
     invalid = [iter([b"\xc1"]), *(store_with({key: b"\x01"}) for key in keys)]
     for content, text in [
-        (good[:-1], "the file is cut short"),
+        (good[:-1], "the file is truncated"),
         (b"a letter\n" * 100, "no backup"),
         *((good[:size], "no backup") for size in range(0, len(good), 17)),
         *((good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :], "damaged") for at in (0, 40, len(good) - 1)),

@@ -38,7 +38,7 @@ async def test_what_is_wrong_is_said_and_changes_nothing(tmp_path: Path) -> None
             (("members", "remove", "n1"), 1, "the cluster would have 0 voters"),
             (("members", "remove", "n9"), 1, "n9 is not a member; the members are n1"),
             (("members", "replace", "n9", "n1"), 1, "n9 is not a member"),
-            (("members", "add", "n 1"), 64, "a node id is 1 to 64"),
+            (("members", "add", "n 1"), 64, "a node id must be 1 to 64"),
             (("transfer-leadership", "n9"), 1, "n9 is not a member"),
             (("transfer-leadership", "--timeout", "-1"), 64, "timeout"),
             (("backup", str(tmp_path / "none" / "file")), 74, "No such file or directory"),

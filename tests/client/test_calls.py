@@ -95,7 +95,7 @@ WRONG_OPTIONS: list[dict[str, Any]] = [
 @for_each("options", WRONG_OPTIONS)
 def test_a_wrong_option_is_named(options: dict[str, Any]) -> None:
     for connect in (casty.connect, casty.connect_blocking):
-        with pytest.raises((TypeError, ValueError), match=f"{next(iter(options))}|'no port'|a node id is"):
+        with pytest.raises((TypeError, ValueError), match=f"{next(iter(options))}|'no port'|a node id must be"):
             connect(**{"seeds": ["a:1"], **options})
 
 

@@ -185,7 +185,7 @@ async def test_what_cannot_be_done_is_refused_with_the_reason() -> None:
             await nodes[0].transfer_leadership("nx", timeout=0.2)
         with pytest.raises(ValueError, match="name each node once"):
             await nodes[0].change_members(["n1"], ["n1"])
-        with pytest.raises(ValueError, match="a node id is"):
+        with pytest.raises(ValueError, match="a node id must be"):
             await nodes[0].change_members(["n 1"])
         assert voters(nodes[0]) == ["n1", "n2", "n3"]
     with pytest.raises(SystemStoppedError):

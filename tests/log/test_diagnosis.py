@@ -158,16 +158,16 @@ async def test_a_mix_of_tls_and_plain_tcp_is_explained_on_both_sides(
     async with node(node_id="plain") as plain, node(plain, node_id="tls", tls=ca.issue("tls")) as secured:
         await until(lambda: mesh_of(secured).refusals.problems())
         with pytest.raises(
-            TimeoutError, match=rf"TLS with {plain.listen} fails: .*check that the node there uses TLS"
+            TimeoutError, match=rf"TLS with {plain.listen} failed: .*check that the node there uses TLS"
         ):
             await secured.wait_ready(0.01)
         async with node(secured, node_id="other") as other:
             await until(lambda: mesh_of(other).refusals.problems())
             with pytest.raises(
-                TimeoutError, match=r"closes the connection without a hello: .* needs a certificate"
+                TimeoutError, match=r"closed the connection without a hello: .* needs a certificate"
             ):
                 await other.wait_ready(0.01)
-    for words in ("the TLS handshake of 127.0.0.1 fails", "it uses TLS, and this node does not"):
+    for words in ("the TLS handshake with 127.0.0.1 failed", "it uses TLS, and this node does not"):
         assert [r for r in caplog.records if words in r.getMessage()]
 
 

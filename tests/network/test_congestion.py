@@ -76,10 +76,12 @@ async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
         await listener.deafen()
         peer.close()
         await within(asyncio.gather(*sending))
-        with pytest.raises(NodeUnreachableError, match="ended before this left; actor x was not asked"):
+        with pytest.raises(
+            NodeUnreachableError, match="closed before the message was sent; actor x was not asked"
+        ):
             await within(asking)
         assert 25 <= len(letters) < 40  # the others are in the kernel's buffers
-        assert all("ended before this left" in letter.reason for letter in letters)
+        assert all("closed before the message was sent" in letter.reason for letter in letters)
 
 
 @pytest.mark.extended

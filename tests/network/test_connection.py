@@ -177,7 +177,7 @@ async def test_senders_wait_in_order_until_the_peer_reads_or_is_gone() -> None:
     await asyncio.sleep(0)
     assert not ending.done()
     connection.connection_lost(OSError("gone"))
-    with pytest.raises(NodeUnreachableError, match="ended before this left"):
+    with pytest.raises(NodeUnreachableError, match="closed before the message was sent"):
         await within(late)
     await within(ending)
     assert connection.out.backlog == 2 * HIGH_WATER + len(b"13")  # the transport's own

@@ -43,8 +43,8 @@ def test_members_of_a_forming_cluster_need_the_same_size() -> None:
 def test_a_node_that_only_joins_is_refused_while_no_cluster_has_formed() -> None:
     """HELLO-4: the reason names the one that waits, on both sides."""
     for size, mine, words in (
-        (JOIN_ONLY, 3, "node them only joins a cluster, and node me is in none yet"),
-        (3, JOIN_ONLY, "node me only joins a cluster, and node them is in none yet"),
+        (JOIN_ONLY, 3, "node them can only join an existing cluster, and node me is not in one yet"),
+        (3, JOIN_ONLY, "node me can only join an existing cluster, and node them is not in one yet"),
     ):
         rejection = check_hello(THEM._replace(expected_size=size), ME._replace(expected_size=mine), None)
         assert rejection is not None
@@ -61,15 +61,20 @@ def test_a_node_that_only_joins_is_refused_while_no_cluster_has_formed() -> None
             THEM._replace(version=3),
             "VERSION_MISMATCH",
             "HELLO-4",
-            "speaks version 3 of the protocol, node me version 2",
+            "speaks version 3 of the protocol, but node me speaks version 2",
         ),
         (THEM._replace(cluster="x"), "CLUSTER_MISMATCH", "HELLO-4", "cluster 'x', node me to 'casty'"),
         (THEM._replace(cluster_id=TWO), "CLUSTER_MISMATCH", "HELLO-4", f"id {TWO.hex()}"),
-        (THEM._replace(boot_id=ME.boot_id), "SELF_CONNECTION", "HELLO-6", "me dialled itself"),
+        (THEM._replace(boot_id=ME.boot_id), "SELF_CONNECTION", "HELLO-6", "me dialed itself"),
         (THEM._replace(node_id=ME.node_id), "NODE_ID_IN_USE", "HELLO-6", "both nodes have the node id me"),
         (THEM._replace(expected_size=0), "BAD_PAYLOAD", "HELLO-5", "expects a cluster of 0 members"),
         (THEM._replace(expected_size=0, member=False), "BAD_PAYLOAD", "HELLO-5", "of 0 members"),
-        (THEM._replace(address="host"), "BAD_PAYLOAD", "HELLO-5", "the address of node them: an address is"),
+        (
+            THEM._replace(address="host"),
+            "BAD_PAYLOAD",
+            "HELLO-5",
+            "invalid address of node them: an address must be",
+        ),
     ],
 )
 def test_a_wrong_hello_is_refused(hello: Hello, code: str, rule: str, words: str) -> None:

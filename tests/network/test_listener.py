@@ -158,7 +158,7 @@ async def test_without_descriptors_the_listener_logs_one_line_and_pauses(
         async with peer_of(a) as peer:
             assert await peer.ask("nobody", 1)
     assert failures == 5
-    assert caplog.text.count("this node accepts nothing for now: [Errno 24] Too many open files") == 1
+    assert caplog.text.count("this node has paused accepting connections: [Errno 24] Too many open files") == 1
 
 
 @pytest.mark.parametrize(

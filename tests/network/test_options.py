@@ -40,7 +40,7 @@ def test_invalid_options_are_refused_in_the_constructor() -> None:
         ({"seeds": ["x"]}, "host:port"),
         ({"seeds": ["::1:80"]}, r"needs brackets, \[::1\]:80"),
         ({"advertise": "x:0"}, "not 'x:0'"),
-        ({"node_id": ""}, "a node id is 1 to 64"),
+        ({"node_id": ""}, "a node id must be 1 to 64"),
         ({"node_id": "a\n"}, "not 'a"),
         ({"node_id": "é"}, "a node id"),
         ({"node_id": "x" * 65}, "a node id"),

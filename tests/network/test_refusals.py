@@ -87,7 +87,10 @@ def test_the_text_of_a_seed_is_shortened_and_escaped() -> None:
 @pytest.mark.parametrize(
     ("told", "words"),
     [
-        ({"size": 5}, "expects a cluster of 5, node seed one of 3: give all the same expected_cluster_size"),
+        (
+            {"size": 5},
+            "expects a cluster of 5, but node seed expects 3: give all nodes the same expected_cluster_size",
+        ),
         ({"cluster": "other"}, "belongs to cluster 'other', node seed to 'test "),
         ({"node_id": "seed"}, "both nodes have the node id seed"),
     ],

@@ -58,7 +58,7 @@ async def test_a_light_client_of_0_2_is_refused() -> None:
         old.send(old.hello(light=True))
         code, rule, text = await refusal_of(old)
         assert (code, rule) == ("VERSION_MISMATCH", "CLIENT-3")
-        assert text.startswith("the requests of old are those of Casty 0.2")
+        assert text.startswith("old uses the request format of Casty 0.2")
 
 
 async def test_a_light_client_refuses_a_member_of_0_2() -> None:
@@ -67,5 +67,5 @@ async def test_a_light_client_refuses_a_member_of_0_2() -> None:
         old = await seed.next()
         await old.next()
         old.send(old.hello(name="old", member=True, light=True))
-        with pytest.raises(HandshakeError, match=r"the requests of old are those of Casty 0\.2"):
+        with pytest.raises(HandshakeError, match=r"old uses the request format of Casty 0\.2"):
             await within(light.wait_ready())

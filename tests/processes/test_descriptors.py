@@ -106,7 +106,7 @@ def test_idle_connections_take_no_descriptor_that_raft_needs(tmp_path: Path) -> 
             assert await committed(at_poor, at_rich) > first
             assert (await at_poor.ask("$raft", {"op": "snapshot"}, 78))["value"] == {"ok": True}
             assert (await status(at_rich))["term"] == term  # no election: no connection of Raft was lost
-            assert poor.log.count("this node closes new connections: ") == 1
+            assert poor.log.count("this node is rejecting new connections: ") == 1
             assert "lost node n2" not in poor.log
             assert "Traceback" not in poor.log
 
@@ -133,7 +133,7 @@ def test_a_process_without_descriptors_accepts_again_when_it_has_one(tmp_path: P
             assert (await poor.line()).startswith("HOARDED ")
             waiting = [await poor.connect(f"waiting{number}") for number in range(5)]
             greeted = [asyncio.create_task(peer.greet()) for peer in waiting]
-            while "this node accepts nothing for now: " not in poor.log:
+            while "this node has paused accepting connections: " not in poor.log:
                 await committed(at_poor, at_rich)
             poor.tell("let go")
             assert await poor.line() == "LET GO\n"

@@ -248,7 +248,7 @@ async def test_an_invalid_actor_name_is_refused() -> None:
             await system.spawn(Counting, name=wrong)
         await system.shutdown()
     for node_id, name, kind in ((wrong, "a", TypeError), ("n1", wrong, TypeError), ("", "a", ValueError)):
-        with pytest.raises(kind, match=r"must be a str, not 5|a node id is"):
+        with pytest.raises(kind, match=r"must be a str, not 5|a node id must be"):
             DistributedActorSystem("127.0.0.1", 0).ref(name, node=node_id)
     with pytest.raises(ValueError, match="the actor name '' has 0 bytes"):
         DistributedActorSystem("127.0.0.1", 0).ref("", node="n1")

@@ -46,7 +46,7 @@ def test_a_missing_log_beside_a_snapshot_is_noticed(tmp_path: Path) -> None:
     """STORE-10: the term and the vote are gone with it."""
     path = store_with(tmp_path / "store", append(1, *commands(3)), compact(2))
     (path / FIRST).unlink()
-    assert refusal(path) == "snapshots, but no segment; expected both or neither"
+    assert refusal(path) == "found snapshots, but no segment of the log"
 
 
 def test_an_emptied_directory_is_another_store(tmp_path: Path) -> None:
@@ -67,10 +67,10 @@ def test_a_copied_segment_is_noticed(tmp_path: Path) -> None:
     content = (path / "0000000003.open").read_bytes()
     (path / "0000000003.log").write_bytes(content)
     both = ["0000000001.log", "0000000002.log", "0000000003.log", "0000000003.open"]
-    assert refusal(path) == f"two segments of one number; found {', '.join(both)}"
+    assert refusal(path) == f"two segments have the same number; found {', '.join(both)}"
     (path / "0000000003.log").unlink()
     (path / "0000000004.open").write_bytes(content)
-    text = "0000000004.open: corrupt at offset 0: number is 3; expected 4 after the segments before"
+    text = "0000000004.open: corrupt at offset 0: number is 3; expected 4 from the preceding segments"
     assert refusal(path) == text
 
 
@@ -110,7 +110,7 @@ def test_a_closed_segment_is_not_cut(tmp_path: Path) -> None:
     content = first.read_bytes()
     offsets = [record.offset for record in scan(content).records]
     first.write_bytes(content[: offsets[-1] + 100])
-    assert refusal(path).startswith(f"{first.name}: corrupt at offset {offsets[-1]}: 84 of the ")
+    assert refusal(path).startswith(f"{first.name}: corrupt at offset {offsets[-1]}: truncated payload: 84 of ")
     first.write_bytes(content[: offsets[-1]])
     text = refusal(path)
     assert text.startswith("0000000002.log: corrupt at offset 0: previous_checksum is ")
@@ -163,22 +163,22 @@ def test_a_snapshot_cut_short_is_refused(tmp_path: Path) -> None:
     text = damaged_snapshot(tmp_path, b"", rest=slice(0, -1))
     assert re.fullmatch(
         r"corrupt: data at offset \d+ is 19 bytes with checksum \w{8}; expected 20 with \w{8}"
-        r", so the file is cut short",
+        r", so the file is truncated",
         text,
     )
 
 
 def test_a_snapshot_of_another_kind_is_refused(tmp_path: Path) -> None:
     """STORE-14: another snapshot, another file, or none at all."""
-    assert "no whole record at offset 0" in damaged_snapshot(tmp_path / "a", b"garbage of some length")
+    assert "no valid record at offset 0" in damaged_snapshot(tmp_path / "a", b"garbage of some length")
     other = store_with(tmp_path / "b", append(1, *commands(5)), compact(4))
     (file,) = (file for file in other.iterdir() if SNAPSHOT.fullmatch(file.name))
     text = damaged_snapshot(tmp_path / "c", file.read_bytes(), rest=slice(0))
-    assert text.startswith("corrupt: header at offset 0 is of Snapshot(last_included_index=4, ")
+    assert text.startswith("corrupt: header at offset 0 describes Snapshot(last_included_index=4, ")
     text = damaged_snapshot(tmp_path / "d", (other / FIRST).read_bytes(), rest=slice(0))
     assert text == "corrupt: record at offset 0 is of type SEGMENT; expected SNAPSHOT"
     text = damaged_snapshot(tmp_path / "e", Chain().append(RecordType.SNAPSHOT, b"\x07"), rest=slice(0))
-    assert text.startswith("corrupt: not the header of a snapshot: ")
+    assert text.startswith("corrupt: malformed snapshot header: ")
 
 
 HEADER = SegmentHeader(FORMAT, ME, StoreId(b"s" * 16), 1, 0, HardState(), None, LogBase(), Index(0), 0, (), ())
@@ -188,15 +188,15 @@ HEADER = SegmentHeader(FORMAT, ME, StoreId(b"s" * 16), 1, 0, HardState(), None, 
     ("records", "offset", "text"),
     [
         ([(RecordType.CHANGES, pack([]))], 0, "record of type CHANGES; expected SEGMENT"),
-        ([(RecordType.SEGMENT, b"\x07")], 0, "not the header of a segment: "),
-        ([(RecordType.SEGMENT, b"\x92\xc0\xc0")], 0, "not the header of a segment: format is None"),
+        ([(RecordType.SEGMENT, b"\x07")], 0, "malformed segment header: "),
+        ([(RecordType.SEGMENT, b"\x92\xc0\xc0")], 0, "malformed segment header: format is None"),
         ([(RecordType.SEGMENT, b"\x92\x05\xc0")], 0, "not enough values to unpack"),
         ([(RecordType.SEGMENT, b"\x99")], 0, ""),
         ([(RecordType.SEGMENT, pack(HEADER))] * 2, 64, "record of type SEGMENT; expected CHANGES"),
         (
             [(RecordType.SEGMENT, pack(HEADER)), (RecordType.CHANGES, b"\x07")],
             64,
-            "not the changes of a write: ",
+            "malformed change record: ",
         ),
         (
             [

@@ -106,8 +106,8 @@ def test_a_directory_whose_file_alone_is_locked_is_in_use(tmp_path: Path) -> Non
         file.write(f"{ended}\n")
         file.flush()
         fcntl.flock(file, fcntl.LOCK_EX)
-        forked = f"in use by a child of process {ended}, which has ended"
-        words = f"{forked}, or on another machine or in a container"
+        forked = f"in use by a child of process {ended}, which has exited"
+        words = f"{forked}, or from another machine or container"
         with pytest.raises(UnusableStorageError, match=words):
             file_store(Disk(), path)
     recovered_from(path)
@@ -144,7 +144,7 @@ def test_a_directory_that_came_in_the_place_of_another_is_not_touched(tmp_path: 
     before = contents_of(path)
     large = [[append(index, *commands(1, 1000))] for index in range(1, 20)]
     writes = large if change == "write" else [[append(1, *commands(1))], [compact(1)]]
-    with pytest.raises(StorageError, match="no longer the directory that was opened and locked there"):
+    with pytest.raises(StorageError, match="no longer the directory that was opened and locked"):
         consume(map(store.write, writes))
     assert contents_of(path) == before
     store.close()
@@ -159,7 +159,10 @@ def test_a_directory_belongs_to_one_node(tmp_path: Path) -> None:
     with pytest.raises(UnusableStorageError) as refused:
         store.load()
     store.close()
-    assert str(refused.value) == f"{path}: belongs to node node-1 (store {store_id.hex()}); this is node node-2"
+    assert str(refused.value) == (
+        f"{path}: belongs to node node-1 (storage id {store_id.hex()}); this is node node-2. "
+        "Correct the node id, or use a different data directory"
+    )
     assert recovered_from(path).hard_state.term == 3
 
 
@@ -224,7 +227,7 @@ def test_a_directory_that_may_not_be_used_is_refused(tmp_path: Path) -> None:
     store = FileStorage.open(tmp_path / "store", ME, disk=Forbidden())
     with pytest.raises(UnusableStorageError, match="permission denied"):
         store.load()
-    with pytest.raises(StorageError, match="nothing was done; the store has stopped"):
+    with pytest.raises(StorageError, match="nothing was done; the storage has stopped"):
         store.load()
     store.close()
 
@@ -294,7 +297,7 @@ def test_recovery_is_one_line_of_the_log(tmp_path: Path, caplog: pytest.LogCaptu
     caplog.clear()
     store_id = recovered_from(path).store_id
     (line,) = caplog.messages
-    assert line == f"{path}: recovered store {store_id.hex()}: term 7, log 3 to 5, revision 4"
+    assert line == f"{path}: recovered storage {store_id.hex()}: term 7, log 3 to 5, revision 4"
 
 
 def test_the_default_sizes_work(tmp_path: Path) -> None:

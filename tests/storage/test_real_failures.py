@@ -59,7 +59,7 @@ def test_a_full_disk_is_final_and_leaves_what_was_promised(tmp_path: Path, limit
     promised, first, second = output_of([sys.executable, "-c", UNTIL_FULL, str(path), str(limit)])
     what = re.escape(f"{path}: 0000000001.open: writing ") + r"\d+ bytes at offset \d+: "
     assert re.fullmatch(what + r"\[Errno 27\] File too large", first)
-    assert second == f"nothing was done; the store has stopped: {first}"
+    assert second == f"nothing was done; the storage has stopped: {first}"
     store = FileStorage.open(path, ME)
     entries = store.load().entries
     assert len(entries) - int(promised) in (0, 1)

@@ -216,7 +216,7 @@ def test_one_record_is_read_from_the_front_of_anything() -> None:
     """STORE-14: the record of a snapshot file is followed by data of any kind."""
     record, end = scan_one(written(b"header") + b"data")
     assert (record.type, bytes(record.payload), end) == (RecordType.SEGMENT, b"header", 32)
-    with pytest.raises(ValueError, match="no whole record at offset 0: 15 bytes of a header of 16"):
+    with pytest.raises(ValueError, match="no valid record at offset 0: truncated header: 15 of 16 bytes"):
         scan_one(written(b"header")[:15])
 
 

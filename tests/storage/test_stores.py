@@ -248,9 +248,9 @@ def test_a_failed_sync_is_final(machine: Machine) -> None:
         with pytest.raises(StorageError):
             store.write([append(3, *commands(1))])
         for _ in range(2):
-            with pytest.raises(StorageError, match="nothing was done; the store has stopped"):
+            with pytest.raises(StorageError, match="nothing was done; the storage has stopped"):
                 store.write([append(3, *commands(1))])
-            with pytest.raises(StorageError, match="nothing was done; the store has stopped"):
+            with pytest.raises(StorageError, match="nothing was done; the storage has stopped"):
                 save(store, snapshot(1))
     assert found(machine).entries[:2] == commands(2)
 
@@ -260,9 +260,9 @@ def test_a_closed_store_does_nothing(machine: Machine) -> None:
     store = loaded(machine)
     store.close()
     store.close()
-    with pytest.raises(StorageError, match="the store is closed"):
+    with pytest.raises(StorageError, match="the storage is closed"):
         store.write([hard_state(1)])
-    with pytest.raises(StorageError, match="the store is closed"):
+    with pytest.raises(StorageError, match="the storage is closed"):
         save(store, snapshot(1))
 
 
