@@ -30,7 +30,7 @@ async def test_a_command_that_would_wait_too_long_is_refused() -> None:
             assert await alone.append_command("a", timeout=BOUND)
         calls = [asyncio.create_task(alone.append_command("b", timeout=BOUND)) for _ in range(50)]
         await asyncio.sleep(0)
-        with pytest.raises(OverloadedError, match=r"wait for the apply callback, .* the timeout is 0.1 s"):
+        with pytest.raises(OverloadedError, match=r"waiting for the apply callback, .* the timeout is 0.1 s"):
             await alone.append_command("c", timeout=0.1)
         assert await alone.append_command("d", timeout=None)
         assert await asyncio.gather(*calls) == [True] * 50
