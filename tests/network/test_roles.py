@@ -53,7 +53,7 @@ from tests.support.peers import Peer, frame, peer_of
 SERVICES = {
     "$actors": ("remote/service.py", "ActorService"),
     "$cluster": ("cluster/admin.py", ""),
-    "$log": ("log/calls/log_service.py", "LogService"),
+    "$log": ("log/calls/read_barriers.py", "LogService"),
     "$probes": ("cli/node/services.py", "Probes"),
     "$raft": ("cli/node/services.py", "Introspection"),
 }
