@@ -168,7 +168,7 @@ async def test_a_call_on_the_leader_ends_with_its_timeout(
     async with cluster(1, each=durable(tmp_path)) as (alone,):
         await append([alone], 1)
         monkeypatch.setattr(FileStorage, "write", stopped)
-        with pytest.raises(CommitUncertainError, match=r"within 0.05 s: node n1 has not finished"):
+        with pytest.raises(CommitUncertainError, match=r"after 0.05 s: node n1 has not finished"):
             await within(alone.change_members(["n1"], timeout=0.05))
         go_on.set()
 
