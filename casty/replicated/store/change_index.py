@@ -1,8 +1,9 @@
-"""The index of a feed: the actors of one name in the order of their last change (spec CHANGES-1). Pure.
+"""The index behind a change feed: actors of one type, ordered by their last change (spec CHANGES-1). Pure.
 
-A name has an index if the store has its `Switch`. So each leader keeps it, whatever its code declares.
+An actor type is indexed if the store contains its `FeedState`. Every leader therefore maintains the index,
+even if its own code does not declare the feed.
 
-A deleted actor leaves a tombstone in the index. The index is ordered by stamp, so a pointer under the actor's
+A deleted actor leaves a tombstone. The index is ordered by revision, so a pointer under the actor's
 key locates the tombstone, which is removed if the actor is created again. Tombstones written by 0.3 have no
 pointer and stay until they expire.
 """
@@ -20,25 +21,25 @@ from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES, Wri
 from casty.values.packing import pack, unpack
 
 TOMBSTONE_MILLIS: Final = 7 * 86_400_000
-"""So long a deletion stays in the index."""
+"""How long a tombstone stays in the index."""
 
 BUILD_KEYS: Final = 200
-"""So many existing actors enter a new index in one step."""
+"""The maximum number of existing actors that one backfill step adds to a new index."""
 
 EXISTS: Final = b"+"
 DELETED: Final = b"-"
-"""The key of the actor follows."""
+"""An index value is one of these two markers, followed by the actor's key."""
 
 
 class FeedState(NamedTuple):
-    """The state of one index."""
+    """The stored state of one actor type's change index."""
 
     revision: bytes
-    """When it was switched on. A cursor of another index is void."""
+    """The revision at which the feed was enabled. Cursors from any other index are invalid."""
     unindexed: bytes | None
-    """The actors from this key on are not in the index yet; None if all are."""
+    """The store key at which the backfill continues, or None once it is complete."""
     forgotten: bytes
-    """The stamp of the last deletion that has left the index."""
+    """The revision of the newest tombstone that has expired."""
 
     @classmethod
     def find(cls, data: SortedMap, name: str) -> FeedState | None:
@@ -51,24 +52,28 @@ def feed_state_key(name: str) -> bytes:
 
 
 def last_change_key(name: str) -> bytes:
-    """Its value is the highest stamp of the index. Readers wait for this key."""
+    """Return the store key that holds an index's highest revision. Feed readers watch this key."""
     return LAST_CHANGES + name.encode()
 
 
 def names_in(data: SortedMap) -> set[bytes]:
-    """The names that have an index."""
+    """Return the actor types that have a change index."""
     return {key[len(FEED_STATES) :] for key, _ in data.with_prefix(FEED_STATES)}
 
 
 def add_changes(
     data: SortedMap, names: set[bytes], writes: Writes, now: int, revisions: Iterator[bytes]
 ) -> None:
-    """Adds the writes that move the changed actors of a transaction to the end of their index."""
+    """Extend a transaction's writes so that each changed actor moves to the end of its index."""
     for actor, record in [item for item in writes.keys.items() if item[0].startswith(ACTORS)]:
         name, _, key = actor[len(ACTORS) :].partition(b"/")
-        if name not in names or ((before := data.get(actor)) is None and record is None):
+        if name not in names:
             continue
-        prefix, last = b"%b%b\0" % (CHANGES, name), LAST_CHANGES + name
+        before = data.get(actor)
+        if before is None and record is None:
+            continue
+        prefix = b"%b%b\0" % (CHANGES, name)
+        last = LAST_CHANGES + name
         revision = next(revisions) if record is None else store_keys.version_of(record)
         if before is not None:
             writes.keys[prefix + store_keys.version_of(before)] = None
@@ -101,14 +106,17 @@ def _remove_tombstone(data: SortedMap, pointer_key: bytes, index_prefix: bytes, 
 
 
 def build(data: SortedMap, name: str, revisions: Iterator[bytes]) -> Writes:
-    """The next step of switching an index on; no writes if it is complete."""
-    writes, alone, prefix = Writes(), store_keys.actor_key(name), store_keys.prefix_of(CHANGES, name)
+    """Return the writes for the next backfill step of an index. They are empty once it is complete."""
+    writes = Writes()
+    alone = store_keys.actor_key(name)  # the actor whose name has no key
+    prefix = store_keys.prefix_of(CHANGES, name)
     state = FeedState.find(data, name) or FeedState(next(revisions), alone + b"/", b"")
     if state.unindexed is None:
         return writes
     actors = list(islice(data.items(state.unindexed, end_of(alone + b"/")), BUILD_KEYS))
     unindexed = actors[-1][0] + b"\0" if len(actors) == BUILD_KEYS else None
-    if (record := data.get(alone)) is not None:
+    record = data.get(alone)
+    if record is not None:
         actors.append((alone, record))
     for actor, record in actors:
         writes.keys[prefix + store_keys.version_of(record)] = EXISTS + actor[len(alone) + 1 :]

@@ -1,8 +1,8 @@
-"""`LogClock` gives the time that a leader writes into a batch, and that actors see (spec REQUEST-3). Pure.
+"""`LogClock` provides the time that the leader writes into batches and actors see (spec REQUEST-3). Pure.
 
-The time of the store never decreases, so one wrong clock must not move it. It follows the time that a majority
-of the voters' clocks has reached. If it is ahead of that, it goes on a little slower than real time. So it
-never stands still, and the clocks catch up.
+The store's time never goes backward, so a single wrong clock must not be able to advance it. It follows the
+time that a majority of the voters' clocks have reached. If it gets ahead of them, it runs slightly slower
+than real time until they catch up, rather than standing still.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from casty.raft.types import Millis
 from casty.replicated.store.state_machine import Store, Writes
 
 AHEAD_RATE: Final = 0.95
-"""The speed of a time that is ahead of the clocks. A timer is then late by at most 5 % of its delay."""
+"""The rate of the log clock while it is ahead of the voters. Timers are then about 5% late at most."""
 
 
 def due_after(now: int, delay: int) -> int:
@@ -34,25 +34,26 @@ def due_after(now: int, delay: int) -> int:
 
 
 class LogClock:
-    """`agreed_time` returns the seconds since 1970 by the voters' clocks, or None without a majority."""
+    """The cluster's clock. `agreed_time` returns the voters' Unix time in seconds, or None without a quorum."""
 
     def __init__(self, store: Store, agreed_time: Callable[[], float | None]) -> None:
         self._store = store
         self._agreed_time = agreed_time
         self._platform = platform.current()
         self._least = 0.0
-        """The time of the store in seconds, continued until `_least_at`; 0 while the store has no time."""
+        """The store's time in seconds, extrapolated to `_least_at`. It is 0 before the first batch."""
         self._least_at = 0.0
         self._now = Millis(0)
         self._now_at = -1.0
-        """Like `_least_at`, by a clock that never jumps."""
+        """When `_now` was computed. Like `_least_at`, it is a reading of the monotonic clock."""
         store.subscribe(self._follow_store)
 
     def now(self) -> Millis:
-        """The present. All calls of one millisecond share the work."""
+        """Return the current Unix time in milliseconds. The result is cached for one millisecond."""
         uptime = self._platform.uptime()
         if not 0 <= uptime - self._now_at < 0.001:
-            least, agreed = self._continued(uptime), self._agreed_time()
+            least = self._continued(uptime)
+            agreed = self._agreed_time()
             seconds = (least or self._platform.time()) if agreed is None else max(least, agreed)
             self._now = Millis(int(1000 * seconds))
             self._now_at = uptime

@@ -1,7 +1,8 @@
-"""The ids of timers, sent messages and jobs. Each is derived from the id of its cause (spec JOB-2). Pure.
+"""Derives the ids of timers, sent messages and jobs from their causation id (spec JOB-2). Pure.
 
-After a restore, timers and jobs run again, and clients repeat their calls. The same cause then gives the same
-ids, so a provider recognises a payment that it has made.
+The causation id identifies the message that started a transaction. After a backup is restored, timers and
+jobs run again and clients retry their calls. The same message then produces the same ids, so an external
+service such as a payment provider can recognize the duplicates.
 """
 
 from __future__ import annotations
@@ -18,20 +19,22 @@ ID_BYTES: Final = 16
 
 
 def derive(*parts: object) -> bytes:
-    """The id for these plain values."""
+    """Hash msgpack-serializable values into a deterministic 16-byte id."""
     return blake2b(pack(parts), digest_size=ID_BYTES).digest()
 
 
 def text_of(value: bytes) -> str:
-    """An id as a UUID of version 8, which providers accept as an idempotency key (RFC 9562 §5.8)."""
+    """Format an id as a version 8 UUID (RFC 9562 §5.8), which external APIs accept as an idempotency key."""
     digits = value.hex()
     variant = "89ab"[value[8] >> 4 & 3]
     return f"{digits[:8]}-{digits[8:12]}-8{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:]}"
 
 
 def fingerprint(message: bytes) -> bytes:
-    """An id for an encoded value. The order of its maps and sets, the modules of its classes, and fields that
-    have their defaults do not count. So it stays the same through a deploy."""
+    """Return a hash of an encoded message that is stable across deploys.
+
+    The hash ignores the order of maps and sets, the modules of classes, and fields at their default value.
+    """
     try:
         return _digest(unpack_checked(message, _digest_of_extension))
     except Exception:  # a client may send any bytes; they are refused when they are decoded
@@ -41,7 +44,9 @@ def fingerprint(message: bytes) -> bytes:
 def _digest(value: Any) -> bytes:
     if is_map(value):
         return derive("map", sorted([_digest(key) + _digest(item) for key, item in value.items()]))
-    return derive("array", [_digest(item) for item in value]) if is_array(value) else derive(value)
+    if is_array(value):
+        return derive("array", [_digest(item) for item in value])
+    return derive(value)
 
 
 def _digest_of_extension(code: int, body: bytes) -> bytes:

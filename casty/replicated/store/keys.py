@@ -1,27 +1,30 @@
-"""What the keys and values of the store mean (spec REPLICA-6). Pure.
+"""The layout of the store's keys and values (spec REPLICA-6). Pure.
 
-a actor                                    the stamp of its last change, and its attributes
-r actor 0 table key                        a row
-t actor 0 time stamp                       a timer
-i actor 0 kind stamp                       the time of a timer that repeats
-d time stamp actor                         nothing: all timers in the order of their times
-o receiver 0 sender 0 stamp                a message in the outbox
-x receiver 0 sender 0 stamp                a dead letter
-j actor 0 stamp                            the class of a job whose result the actor still gets
-y actor 0 key                              the first message with an idempotency key, and its response
-f name                                     the switch of a feed of changes
-c name 0 stamp                             the key of the actor that has changed with this stamp
-l name                                     the highest of these stamps
-g name 0 key                               the expiry time and the stamp of a deleted actor's tombstone
-e time key                                 nothing: the keys that expire, in the order of their times
-s session                                  its owner, its last serial, and when it was used
-p session serial                           the replies of one batch, up to that serial
-k                                          the last token of any lease
-u name                                     why the actors of this name are paused; all, without a name
-v queue                                    the place in its line before which all jobs are held
-n name                                     the classes with this qualified name that versions have had together
-m name                                     how far the migration of these actors has come
-w                                          when the last erasure began, and the index of its state
+The first byte of a key selects its key space. Below, 0 is a zero byte and "type" is an actor type.
+
+Key                                Value
+a actor                            the actor's record: its latest revision and its attributes
+r actor 0 table key                a table row
+t actor 0 time revision            a timer
+i actor 0 kind revision            the next due time of a repeating timer
+d time revision actor              empty; indexes all timers by due time
+o receiver 0 sender 0 revision     an outbox message
+x receiver 0 sender 0 revision     a dead letter
+j actor 0 revision                 the queue of a job whose result the actor is waiting for
+y actor 0 key                      the first message with an idempotency key, and its response
+f type                             the state of a change feed
+c type 0 revision                  the key of the actor that changed at this revision
+l type                             the highest revision in the change feed
+g type 0 key                       the expiry time and revision of a deleted actor's tombstone
+e time key                         empty; indexes expiring keys by expiry time
+s session                          the session's owner, last sequence number and time of last use
+p session sequence                 the replies of one batch, up to that sequence number
+k                                  the last fencing token issued for any lease
+u type                             why this actor type is paused; an empty type means all actors
+v queue                            the position in the ready queue before which all jobs are paused
+n name                             the classes that have shared this qualified name within one version
+m type                             the progress of this actor type's migration
+w                                  when the last erasure began, and the log index of its state
 """
 
 from __future__ import annotations
@@ -61,44 +64,48 @@ ERASURE: Final = b"w"
 NAME_COLLISIONS: Final = b"n"
 
 UNKNOWN_SUFFIX: Final = "?"
-"""Follows the name of an attribute that the class did not have when the actor was last saved."""
+"""Marks a stored attribute that was unknown to the class that last saved the actor."""
 
 BUILT_IN: Final = ("$jobs", "$lease")
-"""The names of the replicated actors that belong to no application, in order."""
+"""The built-in actor types, in sorted order."""
 
 TIMER_TYPE: Final = "casty:Timer"
-"""The name of the dataclass by which a state refers to a timer."""
+"""The wire name of a timer handle that is stored in an actor's state."""
 
 ADDRESS_BYTES_MAX: Final = 255
 OWN_ADDRESS_BYTES_MAX: Final = ADDRESS_BYTES_MAX + 32
-"""The address of a lease has a prefix before a user's name."""
+"""The limit for built-in actors, whose addresses add a prefix to a name that the user chose."""
 
 DUE_KEYS_MAX: Final = 100
-"""Deleting an actor deletes so many due keys, so that it fits an entry. The leader deletes the others at their
-times."""
+"""The maximum number of due-time index keys that are deleted along with an actor.
+
+The limit keeps the deletion within one log entry. The leader deletes the rest as they come due.
+"""
 
 type Attributes = dict[str, bytes | int]
 """The encoded value of each attribute, or the number of its table."""
 
 type TypeMetadata = tuple[str, Sequence[tuple[bytes, bytes, int]]]
-"""What an attribute was declared as, and the samples of a table's keys: each encoded, with its `sort_key` and
-its count (spec REPLICA-6)."""
+"""An attribute's declared type and, for a table, its key samples (spec REPLICA-6).
+
+Each sample consists of its encoded value, its `sort_key` and its number of occurrences.
+"""
 
 METADATA: Final = ""
-"""The record has the notes under this name, which no attribute has."""
+"""The record field that holds the type metadata. No attribute can have this name."""
 SHAPE: Final = ""
-"""The name of the note that holds the `ActorClass.shape` of the class that wrote the record."""
+"""The metadata entry that holds the `ActorClass.shape` of the class that wrote the record."""
 NO_METADATA: Final[TypeMetadata] = ("", ())
 
 
 # ------------------------------------------------------------------------------------------------------ actors
 
 KEY_BYTES_MAX: Final = 255
-"""Of an idempotency key."""
+"""The maximum size of an idempotency key."""
 
 
 def address_of(name: str, key: str) -> str:
-    """The address of the actor with this name and key."""
+    """Join an actor type and a key into an address, such as "account/42"."""
     return f"{name}/{key}" if key else name
 
 
@@ -114,7 +121,7 @@ def actor_key(address: str) -> bytes:
 
 
 def version_of(record: bytes | None) -> bytes:
-    """The stamp in the record of an actor; empty if there is no such actor."""
+    """Return the revision of an actor's record, or empty bytes if the actor does not exist."""
     return record[:REVISION_BYTES] if record is not None else b""
 
 
@@ -123,39 +130,46 @@ def attributes_of(record: bytes) -> Attributes:
 
 
 def split_record(record: bytes) -> tuple[Attributes, dict[str, TypeMetadata]]:
-    """The attributes, and the notes by their names without `KEPT`."""
+    """Return a record's attributes and its type metadata. Metadata names have no `UNKNOWN_SUFFIX`."""
     fields: dict[str, Any] = unpack_small(record[REVISION_BYTES:])
-    return fields, fields.pop(METADATA) if METADATA in fields else {}
+    if METADATA in fields:
+        return fields, fields.pop(METADATA)
+    return fields, {}
 
 
 def looks_renamed(stored: Collection[str], attributes: Collection[str]) -> bool:
-    """Whether the stored names lack one of the class, and have another one that no version has kept before."""
+    """Return whether a record both lacks an attribute of the class and has a newly unknown one."""
     has_other = any(name not in attributes and not name.endswith(UNKNOWN_SUFFIX) for name in stored)
     return has_other and any(name not in stored and name + UNKNOWN_SUFFIX not in stored for name in attributes)
 
 
 def prefix_of(space: bytes, address: str) -> bytes:
-    """The prefix of an actor's rows or timers, or of the messages for it."""
+    """Return the prefix of an actor's keys in one key space, such as its rows or its timers."""
     return space + address.encode() + b"\0"
 
 
 def ranges_of(address: str) -> list[tuple[bytes, bytes]]:
-    """The ranges of all keys that an actor reads, in order."""
+    """Return the sorted key ranges that contain everything an actor can read."""
     prefixes = [prefix_of(space, address) for space in sorted((REPEATING, JOBS, ROWS, TIMERS))]
-    return [(key := actor_key(address), key + b"\0"), *[(prefix, end_of(prefix)) for prefix in prefixes]]
+    key = actor_key(address)
+    return [(key, key + b"\0"), *[(prefix, end_of(prefix)) for prefix in prefixes]]
 
 
 def ranges_with(space: bytes, name: str, prefix: str) -> list[tuple[bytes, bytes]]:
-    """The ranges of one space for the actors with this name whose keys begin with the prefix, in order."""
-    alone, others = space + name.encode(), space + f"{name}/{prefix}".encode()
-    return [*([] if prefix else [(alone, alone + b"\1")]), (others, end_of(others))]
+    """Return the sorted ranges in a key space for the actors of type `name` whose keys start with `prefix`."""
+    keyed = space + f"{name}/{prefix}".encode()
+    keyless = space + name.encode()
+    if prefix:
+        return [(keyed, end_of(keyed))]
+    return [(keyless, keyless + b"\1"), (keyed, end_of(keyed))]
 
 
 def delete_actor(writes: Writes, address: str, data: SortedMap) -> None:
-    """Adds the writes that delete an actor with its rows, timers and job keys (spec REPLICA-14)."""
+    """Add the writes that delete an actor with its rows, timers and job keys (spec REPLICA-14)."""
     writes.keys[actor_key(address)] = None
     for space in (ROWS, JOBS, TIMERS, REPEATING):
-        if data.first(prefix := prefix_of(space, address)) is not None:
+        prefix = prefix_of(space, address)
+        if data.first(prefix) is not None:
             writes.delete_prefix(prefix)
     for key, _ in islice(data.with_prefix(prefix_of(TIMERS, address)), DUE_KEYS_MAX):
         writes.keys[due_key(key)] = None
@@ -178,17 +192,17 @@ def table_prefix(address: str, table: int) -> bytes:
 
 
 def address_in(key: bytes) -> str:
-    """The actor of a row or a timer, or the receiver of a message."""
+    """Return the address in a store key: the owner of a row or timer, or the receiver of a message."""
     return key[1 : key.index(0)].decode()
 
 
 def id_of(key: bytes) -> str:
-    """The stamp at the end of a key, for people."""
+    """Format the revision at the end of a store key as an id for operators, such as "12.3"."""
     return f"{int.from_bytes(key[-REVISION_BYTES:-8])}.{int.from_bytes(key[-8:])}"
 
 
 def revision_of(name: str) -> bytes | None:
-    """The stamp for what `id_of` returns; None for any other text."""
+    """Parse an id such as "12.3" into a revision, or return None if it is malformed."""
     try:
         index, number = map(int, name.split("."))
         return index.to_bytes(8) + number.to_bytes(8)
@@ -197,7 +211,7 @@ def revision_of(name: str) -> bytes | None:
 
 
 def time_of(value: bytes) -> Millis:
-    """The time at the start of a value."""
+    """Decode the millisecond timestamp at the start of a stored value."""
     return Millis(int.from_bytes(value[:TIME_BYTES]))
 
 
@@ -214,17 +228,17 @@ DUE_ADDRESS_START: Final = len(DUE) + _ORDER_BYTES
 
 
 class TimerRecord(NamedTuple):
-    """A message that an actor gets from itself at a time."""
+    """A stored timer: a message that an actor has scheduled for itself."""
 
     address: str
     time: Millis
     revision: bytes
-    """It stays the same when the time changes."""
+    """The revision at which the timer was created. Rescheduling does not change it."""
     message: bytes
     context: bytes | None
     kind: TimerKind
     interval: int
-    """In milliseconds; 0 for the kind ONCE."""
+    """The period in milliseconds, or 0 for a one-shot timer."""
     id: bytes
 
     @classmethod
@@ -233,7 +247,7 @@ class TimerRecord(NamedTuple):
 
     @classmethod
     def find(cls, handle: bytes, get: Callable[[bytes], bytes | None]) -> TimerRecord | None:
-        """The timer with this `handle`, or with this `key`; None if it is over."""
+        """Look up a timer by its handle or its store key. Return None if it has finished or was canceled."""
         key = handle
         if handle.startswith(REPEATING):
             key = prefix_of(TIMERS, address_in(handle)) + (get(handle) or b"") + handle[-REVISION_BYTES:]
@@ -246,21 +260,21 @@ class TimerRecord(NamedTuple):
 
     @property
     def handle(self) -> bytes:
-        """A key that stays the same until the timer is over."""
+        """A store key that identifies the timer even after it is rescheduled."""
         if self.kind == ONCE:
             return self.key
         return prefix_of(REPEATING, self.address) + self.kind.encode() + self.revision
 
     @property
     def causation_id(self) -> bytes:
-        """The id of its next message."""
+        """The id of the timer's next message. It differs for each tick of a repeating timer."""
         return self.id if self.kind == ONCE else derive(self.id, self.time)
 
     def encode(self) -> bytes:
         return pack((self.message, self.context, self.kind, self.interval, self.id))
 
     def write_to(self, writes: Writes) -> bytes:
-        """Adds the timer's keys to `writes`, and returns its handle."""
+        """Add the timer's keys to `writes`, and return its handle."""
         key = self.key
         writes.keys[key] = self.encode()
         writes.keys[due_key(key)] = b""
@@ -281,35 +295,35 @@ class TimerRecord(NamedTuple):
         self._replace(time=Millis(time)).write_to(writes)
 
     def after(self, now: Millis) -> TimerRecord:
-        """The timer moved by whole intervals to the first time after `now`; itself if it does not repeat."""
+        """Return the timer advanced to its first tick after `now`. A one-shot timer is returned unchanged."""
         if self.kind == ONCE:
             return self
         return self._replace(time=Millis(now + self.interval - (now - self.time) % self.interval))
 
     def fire_in(self, writes: Writes, now: Millis) -> None:
-        """Ends the timer, or moves it to its next time."""
+        """Add the writes that delete a one-shot timer, or reschedule a repeating one, after it fires."""
         self.delete_in(writes)
         if self.kind != ONCE:
             self.after(now).write_to(writes)
 
 
 def due_time(timer_key: bytes) -> Millis:
-    """When the timer with this key is due."""
+    """Return the due time that is encoded in a timer's store key."""
     return time_of(timer_key[-_ORDER_BYTES:])
 
 
 def due_key(timer_key: bytes) -> bytes:
-    """The key that puts a timer among those of all actors."""
+    """Return a timer's key in the index that orders all timers by due time."""
     return DUE + timer_key[-_ORDER_BYTES:] + timer_key[1 : -_ORDER_BYTES - 1]
 
 
 def timer_key(due: bytes) -> bytes:
-    """The reverse of `due_key`."""
+    """Return the store key of the timer that a due-time index key refers to."""
     return TIMERS + due[1 + _ORDER_BYTES :] + b"\0" + due[1 : 1 + _ORDER_BYTES]
 
 
 def bump_revision(writes: Writes, address: str, record: bytes | None, revision: bytes) -> None:
-    """Gives an actor a new stamp, because one of its timers or jobs has changed without a message."""
+    """Give an actor a new revision, so that observers notice a change to its timers or jobs."""
     if record is not None:
         writes.keys[actor_key(address)] = revision + record[REVISION_BYTES:]
 
@@ -318,7 +332,7 @@ def bump_revision(writes: Writes, address: str, record: bytes | None, revision: 
 
 
 class Channel(NamedTuple):
-    """The messages from one sender to one receiver. They keep their order."""
+    """A sender and a receiver, between which messages are delivered in order."""
 
     receiver: str
     sender: str
@@ -328,17 +342,17 @@ class Channel(NamedTuple):
 
     @classmethod
     def of(cls, key: bytes) -> Channel:
-        """The channel of a message or a dead letter."""
+        """Extract the channel from the store key of an outbox message or a dead letter."""
         receiver, sender, _ = key[1:].split(b"\0", 2)
         return cls(receiver.decode(), sender.decode())
 
 
 class JobEnd(NamedTuple):
-    """What the `Done` or `Failed` of a job needs if its actor does not take it."""
+    """Accompanies a job's `Done` or `Failed`, so that the job can be closed even if its actor ignores it."""
 
     revision: bytes
     enqueue: bytes | None
-    """After a failure: the message that gives the job to its queue again. It becomes a dead letter."""
+    """For a failed job, the message that would enqueue it again. It is stored in the job's dead letter."""
     error: str
 
 
@@ -348,10 +362,10 @@ class OutboxMessage(NamedTuple):
     time: Millis
     message: bytes
     context: bytes | None
-    """The context variables of its sender."""
+    """The sender's propagated context."""
     causation_id: bytes
     job: JobEnd | None = None
-    """The message is then empty if the class of the actor has not taken it."""
+    """Set if this reports a job's outcome. `message` is then empty if the actor does not accept it."""
 
     def encode(self) -> bytes:
         return self.time.to_bytes(TIME_BYTES) + pack(self[1:])
@@ -363,7 +377,7 @@ class OutboxMessage(NamedTuple):
 
 
 class DeadLetterRecord(NamedTuple):
-    """The message of a timer or of the outbox, after it has failed at this time."""
+    """A timer or outbox message that could not be handled. `time` is when it failed."""
 
     time: Millis
     message: bytes

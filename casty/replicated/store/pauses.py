@@ -1,6 +1,6 @@
-"""`Pauses`: the names whose timers, stored messages and jobs an operator holds (spec REPAIR-2). Pure.
+"""Tracks the actor types whose timers, outbox messages and jobs are paused (spec REPAIR-2). Pure.
 
-A pause is one key of the store. The held work stays where it is, and the leader skips it.
+A pause is a single store key. Paused work stays where it is, and the leader skips it.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from casty.replicated.store.keys import BUILT_IN, PAUSES
 from casty.replicated.store.state_machine import Batch, Writes
 
 ALL: Final = ""
-"""The name in the pause of all actors."""
+"""Used in place of an actor type to pause all actors."""
 
 BY_OPERATOR: Final = "operator"
 BY_RESTORE: Final = "restore"
 
 _LAST_NUMBER: Final = b"\xff" * 8
-"""No leader counts so far in one term."""
+"""A revision counter that no leader can reach within one term."""
 
 
 class Pauses(dict[str, str]):
-    """The cause of each pause, by its name. Leases and job queues are never paused."""
+    """Maps each paused actor type to the reason for its pause. Leases and job queues are never paused."""
 
     __slots__ = ()
 
@@ -34,15 +34,15 @@ class Pauses(dict[str, str]):
     def of(cls, data: SortedMap) -> Pauses:
         if data.first(PAUSES) is None:
             return cls()
-        return cls({key[len(PAUSES) :].decode(): cause.decode() for key, cause in data.with_prefix(PAUSES)})
+        return cls({key[len(PAUSES) :].decode(): reason.decode() for key, reason in data.with_prefix(PAUSES)})
 
     def holds(self, address: str) -> bool:
-        """Whether the work of this actor is held."""
+        """Return whether the actor at `address` is paused."""
         name = actor_type_of(address)
         return name in self or (ALL in self and name not in BUILT_IN)
 
     def free_ranges(self, space: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The ranges of the timers or the messages that are not held."""
+        """Yield the ranges of a key space that belong to actors that are not paused."""
         if ALL in self:
             yield from (each for name in BUILT_IN for each in store_keys.ranges_with(space, name, ""))
             return
@@ -53,10 +53,11 @@ class Pauses(dict[str, str]):
         yield start, end_of(space)
 
     def first_free(self, due_keys: list[bytes]) -> int:
-        """The place of the first due key whose timer is not held; the length of the list if all are."""
+        """Return the index of the first timer that is not paused, or `len(due_keys)` if all are."""
         addresses = [key[store_keys.DUE_ADDRESS_START :] for key in due_keys]
-        held = {name for name in {each.partition(b"/")[0] for each in addresses} if self.holds(name.decode())}
-        free = (at for at, each in enumerate(addresses) if each.partition(b"/")[0] not in held)
+        names = {address.partition(b"/")[0] for address in addresses}
+        paused = {name for name in names if self.holds(name.decode())}
+        free = (index for index, address in enumerate(addresses) if address.partition(b"/")[0] not in paused)
         return next(free, len(due_keys))
 
 
@@ -65,9 +66,10 @@ def pause_key(name: str) -> bytes:
 
 
 def batch_of_restore(revision: bytes, time: Millis) -> Batch | None:
-    """The first batch of a restored cluster, whose store has this stamp and time (spec REPAIR-3).
+    """Return the batch that pauses all actors after a backup is restored (spec REPAIR-3).
 
-    None if the store is empty, or if that batch is already its last one.
+    `revision` and `time` come from the restored store. Return None if that store is empty, or if its last
+    batch is already such a pause.
     """
     if not revision or revision.endswith(_LAST_NUMBER):
         return None

@@ -1,5 +1,4 @@
-"""`PendingState`: the store as it will be when all batches of this leader are applied (spec REPLICA-8).
-Pure."""
+"""`PendingState`: the store as it will be once the leader's batches are applied (spec REPLICA-8). Pure."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ _OF_USERS: Final = frozenset(ACTORS + ROWS + TIMERS + OUTBOX + JOBS + IDEMPOTENC
 
 
 class View:
-    """What a transaction reads. This base class serves for queries."""
+    """The data and the time that a transaction sees. This base class is read-only, and is used for queries."""
 
     __slots__ = ("began", "commit_index", "data", "now")
 
@@ -30,15 +29,15 @@ class View:
         self.now = now
         self.commit_index = Index(0)
         self.began = Millis(0)
-        """When the leader has begun to run transactions."""
+        """When the current leader started running transactions."""
 
     def new_revision(self) -> bytes:
-        """Return the next stamp. Only a writable view has any."""
-        raise RuntimeError("a read-only view cannot issue a stamp; check `is_read_only` first")
+        """Allocate the next revision. Only a writable view can do so."""
+        raise RuntimeError("a read-only view cannot issue a revision; check `is_read_only` first")
 
 
 class PendingState(View):
-    """A copy of the store, and the writes that are in no batch yet."""
+    """The leader's working copy of the store, which also collects the writes for the next batch."""
 
     __slots__ = ("_previous", "_writes", "indexed", "pauses", "revisions", "size")
 
@@ -48,38 +47,38 @@ class PendingState(View):
         super().__init__(store.data.copy(), store.time)
         self.revisions = revisions
         self.size = 0
-        """The most bytes that the next batch takes."""
+        """An upper bound on the size of the next batch, in bytes."""
         self.indexed = change_index.names_in(store.data)
-        """The names that have a feed of changes."""
+        """The actor types that have a change feed."""
         self.pauses = Pauses.of(store.data)
         self._previous = store.revision
         self._writes = Writes()
 
     def advance(self, now: Millis, commit_index: Index) -> None:
-        """Sets the present for the next transactions. It never goes back."""
+        """Set the time and commit index that the next transactions see. Time never goes backward."""
         self.now = max(self.now, now)
         self.began = self.began or self.now
         self.commit_index = commit_index
 
     def read_pauses(self) -> None:
-        """Call it after a write has changed them."""
+        """Reload `pauses` after a write has paused or resumed an actor type."""
         self.pauses = Pauses.of(self.data)
 
     def new_revision(self) -> bytes:
         return next(self.revisions)
 
     def complete(self, writes: Writes) -> int:
-        """Adds what the feeds of changes need to the writes of a transaction. Returns their size."""
+        """Add change index updates to a transaction's writes, and return their total size in bytes."""
         if self.indexed:
             change_index.add_changes(self.data, self.indexed, writes, self.now, self.revisions)
         return writes.size()
 
     def reserve(self, size: int) -> None:
-        """Counts bytes that will be written before the batch ends."""
+        """Reserve `size` bytes in the next batch for a later write."""
         self.size += size
 
     def add(self, writes: Writes, size: int) -> None:
-        """Takes the writes of one transaction. `size` is `writes.size()`."""
+        """Apply a transaction's writes and add them to the next batch. `size` must be `writes.size()`."""
         for start, stop in writes.ranges:
             self._delete_range(start, stop)
         self.data.update(writes.keys)
@@ -87,7 +86,7 @@ class PendingState(View):
         self.size += size
 
     def set(self, key: bytes, value: bytes | None) -> None:
-        """Writes one key; None deletes it."""
+        """Set a key, or delete it if `value` is None."""
         self.data.set(key, value)
         self._writes.keys[key] = value
         self.size += len(key) + len(value or b"") + WRITE_BYTES
@@ -97,7 +96,7 @@ class PendingState(View):
         self.size += len(start) + len(stop) + WRITE_BYTES
 
     def _delete_range(self, start: bytes, stop: bytes) -> None:
-        """A batch deletes its ranges first, so the keys that it has written there must leave it."""
+        # A batch applies its range deletions first, so earlier writes to the range must be dropped from it.
         written = self._writes.keys
         inside = [key for key, _ in islice(self.data.items(start, stop), len(written) + 1)]
         if not inside:
@@ -110,7 +109,7 @@ class PendingState(View):
         self._writes.ranges.append((start, stop))
 
     def take_batch(self) -> Batch:
-        """All writes since the last call."""
+        """Return the collected writes as a batch, and start a new one."""
         batch = Batch(self._previous, self.new_revision(), self.now, self._writes)
         self._previous = batch.revision
         self._writes = Writes()
@@ -118,9 +117,9 @@ class PendingState(View):
         return batch
 
     def adds_more_than(self, writes: Writes, limit: int, key_bytes: int = 0) -> bool:
-        """Whether these writes add more bytes to the users' data than `limit`, which may be negative.
+        """Return whether `writes` would grow the user data by more than `limit` bytes.
 
-        Each key counts `key_bytes` more than it has.
+        `limit` may be negative. `key_bytes` is the overhead to count for each key.
         """
 
         def size_of(key: bytes, value: bytes | None) -> int:
@@ -130,9 +129,13 @@ class PendingState(View):
         for key, value in writes.keys.items():
             if key[0] in _OF_USERS:
                 is_deleted = any(start <= key < stop for start, stop in writes.ranges)
-                added += size_of(key, value) - (0 if is_deleted else size_of(key, self.data.get(key)))
+                added += size_of(key, value)
+                if not is_deleted:
+                    added -= size_of(key, self.data.get(key))
         for start, stop in writes.ranges:
-            for key, value in self.data.items(start, stop) if start[0] in _OF_USERS else ():
+            if start[0] not in _OF_USERS:
+                continue
+            for key, value in self.data.items(start, stop):
                 if added <= limit:  # the range may have millions of keys
                     return False
                 added -= size_of(key, value)

@@ -1,11 +1,11 @@
-"""`Store`: one sorted map on every member. Only batches change it, and it runs no code of the user. Pure.
+"""`Store`: the sorted map that every member replicates by applying batches of writes. Pure.
 
-How it works. The leader runs messages, and appends their writes as a batch. A batch names the stamp of the
-batch before it. A member applies it only if that is the stamp of its store (spec REPLICA-2, REPLICA-3).
-`casty.replicated.store.keys` says what the keys mean.
+The leader runs messages and appends their writes to the log as a batch, so applying the log runs no user
+code. Each batch names the revision of its predecessor, and a member applies it only if its store is at that
+revision (spec REPLICA-2, REPLICA-3). `casty.replicated.store.keys` describes the key layout.
 
-What must never happen: writes take effect on another state than the one that the leader has read, or twice. The
-one condition prevents both, whatever the leader believed, because no stamp is used twice.
+Writes must never be applied twice, or to a different state than the one the leader read. Because revisions
+are never reused, this one check prevents both, even if the leader was out of date.
 """
 
 from __future__ import annotations
@@ -26,32 +26,32 @@ REVISION_BYTES: Final = 16
 TIME_BYTES: Final = 8
 
 WRITE_BYTES: Final = 11
-"""The most that msgpack adds to a key and its value, or to a range."""
+"""The maximum msgpack overhead for one key-value pair or one range."""
 
 CHUNK_BYTES: Final = 1 << 20
-"""A snapshot copies about so much of the store at a time."""
+"""The approximate amount of data that a snapshot copies at a time."""
 
 BOOKKEEPING_BYTES: Final = 1024
-"""What a batch needs besides one transaction and its reply: its head, and the record of a session."""
+"""The space that a batch reserves for its header and one session record."""
 
 
 def revisions(first_index: Index) -> Iterator[bytes]:
-    """All stamps of the leader whose term begins with this entry (spec REPLICA-4).
+    """Return the sequence of revisions for the leader whose term starts at `first_index` (spec REPLICA-4).
 
-    The entry is committed before the first stamp is used, so no other leader has the same ones. Indexes also
-    rise through a restore.
+    That log entry is committed before the first revision is used, so no other leader can issue the same
+    revisions. Log indexes also keep increasing after a backup is restored.
     """
     return map(int.to_bytes, count((first_index << 64) + 1), repeat(REVISION_BYTES))
 
 
 class Writes:
-    """The changes of a transaction or of a batch. The ranges are deleted first."""
+    """The changes made by a transaction or a batch. Range deletions are applied before key writes."""
 
     __slots__ = ("keys", "ranges")
 
     def __init__(self) -> None:
         self.ranges: list[tuple[bytes, bytes]] = []
-        """Each includes its start and excludes its stop."""
+        """The half-open key ranges to delete, as `(start, stop)`."""
         self.keys: dict[bytes, bytes | None] = {}
         """The new values; None deletes a key."""
 
@@ -59,11 +59,11 @@ class Writes:
         return bool(self.keys or self.ranges)
 
     def delete_prefix(self, prefix: bytes) -> None:
-        """Deletes the stored keys with this prefix. Those in `keys` stay."""
+        """Delete all stored keys with this prefix. Pending writes in `keys` are not affected."""
         self.ranges.append((prefix, end_of(prefix)))
 
     def extend(self, later: Writes) -> None:
-        """Adds writes that come after these."""
+        """Merge in the writes of `later`, which take precedence."""
         for start, stop in later.ranges:
             self.keys = {key: value for key, value in self.keys.items() if not start <= key < stop}
             if (start, stop) not in self.ranges:
@@ -71,7 +71,7 @@ class Writes:
         self.keys |= later.keys
 
     def size(self) -> int:
-        """The most bytes that they take in a batch."""
+        """Return an upper bound on the encoded size of the writes, in bytes."""
         size = 0
         for key, value in self.keys.items():
             size += len(key) + len(value or b"") + WRITE_BYTES
@@ -86,10 +86,10 @@ class Writes:
 
 
 class Batch(NamedTuple):
-    """One command for the store."""
+    """The writes of one log entry, which the store applies atomically."""
 
     previous: bytes
-    """The stamp of the batch before it; empty for the first one."""
+    """The revision of the preceding batch, or empty for the first batch."""
     revision: bytes
     time: Millis
     writes: Writes
@@ -99,11 +99,11 @@ class Batch(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> Batch:
-        """Raises ValueError if the data has another form (spec REPLICA-2)."""
+        """Decode a batch, or raise ValueError if it is malformed (spec REPLICA-2)."""
         try:
             fields = unpack(data[len(MARK) :])
         except Exception as error:
-            raise ValueError(f"the batch is no msgpack value: {broken_rule(error)[1]}") from None
+            raise ValueError(f"the batch is not valid msgpack: {broken_rule(error)[1]}") from None
         if has_form(fields, _BATCH):
             previous, revision, time, ranges, keys = fields
             has_revisions = len(previous) in (0, REVISION_BYTES) and len(revision) == REVISION_BYTES
@@ -112,7 +112,7 @@ class Batch(NamedTuple):
                 writes.ranges += map(tuple[bytes, bytes], ranges)
                 writes.keys = keys
                 return cls(previous, revision, time, writes)
-        raise ValueError(f"the batch is {shown(fields)}; expected two stamps, a time, ranges and keys")
+        raise ValueError(f"the batch is {shown(fields)}; expected two revisions, a time, ranges and keys")
 
 
 _BATCH: Final = [(bytes, bytes, int, list, dict)]
@@ -134,17 +134,17 @@ class Store:
     def __init__(self) -> None:
         self.data = SortedMap()
         self.revision: bytes = b""
-        """That of the last batch that has taken effect; empty if there was none."""
+        """The revision of the last applied batch, or empty if there is none."""
         self.time = Millis(0)
-        """The highest time of those batches (spec REQUEST-3)."""
+        """The latest time of any applied batch (spec REQUEST-3)."""
         self._subscribers: list[Callable[[Writes | None], None]] = []
 
     def subscribe(self, changed: Callable[[Writes | None], None]) -> None:
-        """Calls the function after each batch with its writes, and after each restored snapshot with None."""
+        """Call `changed` with the writes of every applied batch, and with None after loading a snapshot."""
         self._subscribers.append(changed)
 
     def apply(self, data: bytes, decoded: Batch | None = None) -> bool:
-        """See `BatchStore`."""
+        """Apply a batch if it follows the current revision, and return whether it was applied."""
         batch = decoded or Batch.decode(data)
         if batch.previous != self.revision:
             return False
@@ -156,21 +156,24 @@ class Store:
         return True
 
     def snapshot(self) -> Iterator[bytes] | None:
-        """See `BatchStore`, and spec REPLICA-5."""
+        """Return a snapshot as a stream of chunks, or None if no batch was applied yet (spec REPLICA-5)."""
         if not self.revision:
             return None
         head = pack_values([self.revision, self.time.to_bytes(TIME_BYTES)])
         return chain([head], _chunks(self.data.copy()))
 
     def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
-        """See `BatchStore`."""
-        data, head, last = SortedMap(), list[bytes](), b""
+        """Parse a snapshot and return a function that installs it. Raise ValueError if it is malformed."""
+        data = SortedMap()
+        head: list[bytes] = []
+        last = b""
         for items in _pairs(chunks):
             if not head:
-                head, items = items[:2], items[2:]
+                head = items[:2]
+                del items[:2]
             keys = [last, *items[::2]]
             if not all(map(bytes.__lt__, keys, keys[1:])):
-                raise ValueError("the keys of the store are not in their order")
+                raise ValueError("the store snapshot is corrupt: its keys are not sorted")
             data.extend(keys[1:], items[1::2])
             last = keys[-1]
         return partial(self._replace, data, *_checked_head(head))
@@ -184,7 +187,7 @@ class Store:
 
 
 def _chunks(data: SortedMap) -> Iterator[bytes]:
-    """The keys and values of a leaf at a time, or one by one if a copy of the leaf would take much memory."""
+    """Yield the encoded map one leaf at a time. Large leaves are split into pairs to limit memory use."""
     for keys, values in data.parts():
         pairs = zip(keys, values, strict=True)
         if sum(map(len, values)) <= CHUNK_BYTES:
@@ -194,26 +197,26 @@ def _chunks(data: SortedMap) -> Iterator[bytes]:
 
 
 def head_of(chunks: Iterator[bytes]) -> tuple[bytes, Millis]:
-    """The stamp and the time in a snapshot of a store. It reads only the first chunks. Raises ValueError."""
+    """Read the revision and time from the start of a snapshot. Raise ValueError if it is malformed."""
     return _checked_head(next((items[:2] for items in _pairs(chunks) if items), list[bytes]()))
 
 
 def _checked_head(head: list[bytes]) -> tuple[bytes, Millis]:
     if head and list(map(len, head)) != [REVISION_BYTES, TIME_BYTES]:
-        raise ValueError(f"the state of the store begins with {shown(head)}; expected a stamp and a time")
+        raise ValueError(f"the store snapshot begins with {shown(head)}; expected a revision and a time")
     revision, time = head or (b"", b"")
     return revision, Millis(int.from_bytes(time))
 
 
 def _pairs(chunks: Iterator[bytes]) -> Iterator[list[bytes]]:
-    """The bins in a stream, an even number at a time. Raises ValueError."""
+    """Yield lists of alternating keys and values from a snapshot. Raise ValueError if it is malformed."""
     rest: list[Any] = []
     for values in read_values(chunks):
         if not {bytes}.issuperset(map(type, values)):
-            raise ValueError("the state of the store holds another value than a bin")
+            raise ValueError("the store snapshot is corrupt: it contains a value that is not a msgpack bin")
         rest += values
         even = len(rest) - len(rest) % 2
         yield rest[:even]
         del rest[:even]
     if rest:
-        raise ValueError("the state of the store ends with a key")
+        raise ValueError("the store snapshot is corrupt: its last key has no value")

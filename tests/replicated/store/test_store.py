@@ -166,5 +166,5 @@ WRONG_STATES: list[list[object]] = [
 @for_each("values", WRONG_STATES)
 def test_an_invalid_snapshot_is_refused(values: list[object]) -> None:
     """REPLICA-5."""
-    with pytest.raises(ValueError, match="of the store"):
+    with pytest.raises(ValueError, match="the store snapshot"):
         Store().load(map(pack, values))
