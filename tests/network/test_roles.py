@@ -268,7 +268,7 @@ async def test_no_role_sends_an_internal_message(role: str, ca: Authority) -> No
         light.register_type(Charge, "shop:Charge")
         order = light.ref("order", Order)
         for message in (Refund(), Done(Charge(), "forged", "id")):
-            with pytest.raises(NotPermittedError, match="only replicated actors send"):
+            with pytest.raises(NotPermittedError, match="only replicated actors may send"):
                 await order.ask(message, timeout=BOUND)
         async with peer_of(n1, tls=context(tls)) as peer:
             refund = msgpack.ExtType(p.EXT_DATACLASS, msgpack.packb([f"{__name__}:Refund", {}]))

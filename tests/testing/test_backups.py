@@ -230,7 +230,7 @@ def test_jobs_and_idempotency_keys_are_counted(
     [
         (shop("amount")[0], "(?s)has no field 'cents'.*'order': 3 of 3 idempotency keys cannot be read"),
         (shop(is_job=False)[0], "order/1: Charge is not a Job"),
-        (shop(takes_done=False)[0], r"Order takes no Done\[Charge\]"),
+        (shop(takes_done=False)[0], r"Order does not accept Done\[Charge\]"),
         (lambda system: system.retire("order"), "order/1: .*Charge"),  # its jobs still run
     ],
     ids=["field", "base", "result", "class"],

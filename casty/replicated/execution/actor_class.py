@@ -33,21 +33,25 @@ from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import ClassSchema
 
 type Values = dict[str, Any]
-"""The attributes of an object."""
+"""An actor's attribute values, by name."""
 
 
 class ActorClass:
-    """The class, its arguments, and the names of its attributes."""
+    """A replicated actor class, with its constructor arguments and the attributes that it defines."""
 
     def __init__(
         self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object], codec: ValueCodec
     ) -> None:
-        """`codec` encodes states. Raises TypeError if the class cannot work or its attributes cannot be saved,
-        and ActorStartError if its constructor raises."""
+        """Inspect the class by constructing an instance. `codec` is used to encode its state.
+
+        Raises:
+            TypeError: The class is not a valid replicated actor, or its attributes cannot be saved.
+            ActorStartError: The constructor raised an exception.
+        """
         self.name = name
         self.kind: type[ReplicatedActor[Any]] = get_origin(kind) or kind
         self.accepted = message_types(kind)
-        """The types of its messages; None for any."""
+        """The accepted message types, or None if the class accepts any message."""
         self.idempotency_seconds = checked_seconds("idempotency_seconds", self.kind.idempotency_seconds)
         self._jobs: dict[type, Types | None] = {each: type_arguments(kind, each) for each in (Done, Failed)}
         self.migrate: Callable[[Values], object] | None = getattr(self.kind, "migrate", None)
@@ -66,7 +70,7 @@ class ActorClass:
         self.attributes = frozenset(first)
         self.types = {name: AttributeType(value) for name, value in first.items()}
         self.usual = {name: kind.cls for name, kind in self.types.items() if kind.cls is not Table}
-        """A value of the constructor's class fits, and needs no note. Only a table has more to compare."""
+        """The initial class of each non-table attribute. Values of that class need no type metadata."""
         self.eager = [name for name in first if not can_load_lazily(self.kind, name)]
         """The attributes that must be decoded before `receive` runs."""
         self.is_built_in = is_reserved(name)
@@ -85,7 +89,7 @@ class ActorClass:
         return derive(sorted(declared)).hex()[:12]
 
     def needs_check_on_load(self, values: Values, metadata: Mapping[str, TypeMetadata]) -> bool:
-        """Whether a record with these values and notes must be checked even by a class of the same shape."""
+        """Return whether a record needs a type check on load, even by a class with the same shape."""
         for name, (declared, samples) in metadata.items():
             # The order of table keys depends on their enums and named tuples, which the shape does not cover.
             if samples:
@@ -97,9 +101,10 @@ class ActorClass:
         return False
 
     def describe(self, types: Mapping[str, type]) -> ClassSchema:
-        """The class as other members learn it. `types` are this node's types by their names on the wire."""
+        """Return the schema advertised to other members. `types` maps wire names to this node's types."""
         messages = None
-        if (accepted := self.accepted) is not None:
+        accepted = self.accepted
+        if accepted is not None:
             named = {name for name, cls in types.items() if issubclass(cls, accepted)}
             named |= {
                 name for name, cls in ((DONE_TYPE, Done), (FAILED_TYPE, Failed)) if issubclass(cls, accepted)
@@ -116,22 +121,23 @@ class ActorClass:
         return self._constructed()
 
     def takes(self, outcome: type, job: object) -> bool:
-        """Whether the class takes `Done` or `Failed` for this job."""
+        """Return whether the actor accepts `outcome`, which is `Done` or `Failed`, for this job."""
         jobs = self._jobs[outcome]
         return jobs is None or isinstance(job, jobs)
 
     def refusal(self, message: Any) -> str | None:
-        """Why the class does not take the message; None if it does."""
+        """Explain why the actor does not accept a message, or return None if it does."""
         kind: type = message.__class__
         if kind in self._jobs and not self.takes(kind, message.job):
-            return f"{self.kind.__qualname__} takes no {kind.__name__}[{type(message.job).__qualname__}]"
+            job_name = type(message.job).__qualname__
+            return f"{self.kind.__qualname__} does not accept {kind.__name__}[{job_name}]"
         if self.accepted is None or isinstance(message, self.accepted):
             return None
         kinds = " or ".join(kind.__qualname__ for kind in self.accepted)
         return f"{self.kind.__qualname__} takes {kinds}, not {type(message).__qualname__}"
 
     def initial(self) -> Values:
-        """What the constructor sets, as if it had been saved. Raises like the constructor of this class."""
+        """Return a new actor's attributes, round-tripped through the codec as if they had been stored."""
         values = self._constructed()
         for name, value in values.items():
             if isinstance(value, Table):
@@ -150,7 +156,7 @@ class ActorClass:
             raise ActorStartError(f"{self.kind.__qualname__} raised {text_of(error, repr)}{hint}") from error
         if hasattr(actor, "context"):
             raise TypeError(
-                f"{self.kind.__qualname__} sets `context`, which belongs to Casty: choose another name"
+                f"{self.kind.__qualname__} sets `context`, which is reserved by Casty; rename the attribute"
             )
         return self.values_of(actor)
 
@@ -158,17 +164,18 @@ class ActorClass:
         return self._codec.decode(self.encode(name, value))
 
     def encode(self, name: str, value: object) -> bytes:
-        """The bytes of an attribute or a row. Raises SerializationError with the name of the attribute."""
+        """Encode an attribute or a table row. On failure, the SerializationError names the attribute."""
         try:
             return self._codec.encode(value)
         except SerializationError as error:
-            hint = "; a Table must be an attribute itself" if Table.__module__ in str(error) else ""
+            hint = "; a Table must be a top-level attribute" if Table.__module__ in str(error) else ""
             text = f"attribute {name!r} of {self.kind.__qualname__} cannot be saved: {error}{hint}"
             raise SerializationError(text) from None
 
     def samples_in(self, note: TypeMetadata) -> tuple[Counter[Sample], str]:
-        """The samples of a stored table, and its `Rows.fault`. Raises SerializationError."""
-        samples, fault = Counter[Sample](), ""
+        """Decode a table's key samples, and describe any change to their encoding (see `Rows.fault`)."""
+        samples = Counter[Sample]()
+        fault = ""
         for data, place, count in note[1]:
             sample, present_place = self._decode_sample(data)
             samples[sample] += count
@@ -182,20 +189,23 @@ class ActorClass:
         value = self._codec.decode(data)
         try:
             return (type(value), value), sort_key(value)
-        except TypeError:  # it is no key in this version
+        except TypeError:  # no longer a valid key in this version
             return (type(value), None), None
 
     def _encode_sample_anew(self, sample: Sample) -> tuple[bytes, bytes]:
         return self._codec.encode(sample[1]), sort_key(sample[1])
 
     def metadata_for(self, values: Values, stored: Mapping[str, TypeMetadata]) -> dict[str, TypeMetadata]:
-        """The notes of the record. `values` may have other attributes, which keep what `stored` declares."""
+        """Return the type metadata to store for `values`. Unknown attributes keep their `stored` types."""
         metadata: dict[str, TypeMetadata] = {}
         for key, value in values.items():
-            if (kind := self.types.get(key)) is None:
+            kind = self.types.get(key)
+            if kind is None:
                 declared = stored.get(key.removesuffix(UNKNOWN_SUFFIX), NO_METADATA)[0]
+            elif value.__class__ is kind.cls:
+                declared = kind.declared
             else:
-                declared = kind.declared if value.__class__ is kind.cls else kind.metadata_for(value)
+                declared = kind.metadata_for(value)
             samples = state_of(value).samples() if value.__class__ is Table else None
             if declared or samples:
                 counted = [(*self._encode_sample(each), samples[each]) for each in samples] if samples else []
@@ -203,27 +213,28 @@ class ActorClass:
         return metadata
 
     def values_of(self, actor: ReplicatedActor[Any]) -> Values:
-        """The actor's instance attributes, except those that have not been loaded yet."""
+        """Return the actor's instance attributes, except those that have not been loaded yet."""
         values = loaded_attributes(actor)
         if self._slots:
             return values | {name: getattr(actor, name) for name in self._slots if hasattr(actor, name)}
         return values
 
     def names_error(self, values: Values) -> TypeError:
-        """The error for a `receive` that has added or deleted an attribute."""
-        added, deleted = sorted(values.keys() - self.attributes), sorted(self.attributes - values.keys())
+        """Build the error for a `receive` that added or deleted an attribute."""
+        added = sorted(values.keys() - self.attributes)
+        deleted = sorted(self.attributes - values.keys())
         what = f"added the attribute {listed(added)}" if added else f"deleted the attribute {listed(deleted)}"
         remedy = "the constructor must set all attributes; use None for one that has no value"
         return TypeError(f"{self.kind.__qualname__} has {what}: {remedy}")
 
     def check_sharing(self, values: Values) -> None:
-        """Raises TypeError if one mutable object is in two places. It looks at all parts of the values."""
+        """Raise TypeError if the state references the same mutable object twice, at any depth."""
         if shared := shared_object(values):
-            remedy = "it would be saved as two objects, so store a copy, or a key that leads to it"
+            remedy = "it would be saved as two objects, so store a copy or refer to it by key"
             raise TypeError(f"in {self.kind.__qualname__}, {shared}: {remedy}")
 
     def mismatches(self, values: Values, metadata: Mapping[str, TypeMetadata]) -> dict[str, str]:
-        """Why stored values are not those of the class's attributes, by name."""
+        """Describe each stored value that does not match its attribute's type, keyed by attribute name."""
         return {
             name: why
             for name, kind in self.types.items()
@@ -237,12 +248,13 @@ class ActorClass:
         return sorted(name for name in names if again[name] != self._first[name] or name in self._dates)
 
     def snapshot(self, values: Values) -> dict[str, object]:
-        """The values in a form that shows each change."""
+        """Return an encoded copy of the values, which can be compared with a later one to detect changes."""
         plain: dict[str, object] = {}
         for name, value in values.items():
             encode = partial(self.encode, name)
             if value.__class__ is Table:
-                state_of(value).save(b"", encode, writes := Writes())
+                writes = Writes()
+                state_of(value).save(b"", encode, writes)
                 plain[name] = state_of(value).stored_prefix(), writes.ranges, writes.keys
             else:
                 plain[name] = encode(value)
@@ -255,15 +267,15 @@ def _may_be_today(value: object) -> bool:
 
 
 def _check_class(kind: type[ReplicatedActor[Any]]) -> None:
-    """Raises TypeError for the mistakes that would otherwise go unnoticed."""
+    """Raise TypeError for mistakes in an actor class that would otherwise go unnoticed."""
     name = kind.__qualname__
     if inspect.isabstract(kind) or not inspect.iscoroutinefunction(kind.receive):
-        raise TypeError(f"{name} needs `async def receive(self, msg, ctx)`, and no abstract method")
+        raise TypeError(f"{name} needs `async def receive(self, msg, ctx)` and must not have abstract methods")
     for hook in HOOKS:
         if hook != "receive" and hasattr(kind, hook):
-            raise TypeError(f"{name} defines {hook}; the only hook of a replicated actor is receive")
+            raise TypeError(f"{name} defines {hook}, which replicated actors do not support; remove it")
     if not isinstance(inspect.getattr_static(kind, "migrate", staticmethod(id)), staticmethod | classmethod):
-        raise TypeError(f"{name}.migrate must be a static method: it gets the stored attributes, and no object")
+        raise TypeError(f"{name}.migrate must be a static method; add @staticmethod and remove `self`")
     for attribute, value in [item for cls in kind.__mro__ for item in vars(cls).items() if item[0][:2] != "__"]:
         if isinstance(value, Table) or (isinstance(value, list | dict | set | deque) and not value):
-            raise TypeError(f"{name}.{attribute} belongs to the class, so it is not saved: set it in __init__")
+            raise TypeError(f"{name}.{attribute} is a class attribute and is not saved; set it in __init__")

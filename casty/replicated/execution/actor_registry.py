@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, cast
 
 from casty.base.addresses import actor_type_of
@@ -24,7 +24,7 @@ from casty.wire.member_schema import ClassSchema
 
 
 def _plain_value(data: bytes) -> object:
-    """A message for a built-in actor. Every member reads its state, so no user's type may get in."""
+    """Decode a message for a built-in actor. User types are excluded, since every member must read it."""
     try:
         return unpack(data)
     except Exception as error:
@@ -36,45 +36,49 @@ class ActorRegistry:
 
     def __init__(self, types: TypeRegistry, moves: Relocations, states: ValueCodec) -> None:
         self.classes: dict[str, ActorClass] = {}
-        """The classes that the program has declared, by the name of their actors."""
+        """The application's actor classes, by actor type."""
         self.built_in: dict[str, ActorClass] = {}
-        """The classes of leases and job queues, by the name of their actors."""
+        """The lease and job queue classes, by actor type."""
         self.types = types
         self.moves = moves
         self.states = states
         """The codec for states and messages."""
 
     def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object]) -> None:
-        """Adds a class. Raises the errors of `ActorClass`."""
+        """Register an application's actor class. Raise TypeError or ActorStartError if it is unusable."""
         self.classes[name] = ActorClass(name, kind, arguments, self.states)
 
     def add_built_in(self, name: str, kind: type[ReplicatedActor[Any]]) -> None:
-        """Adds a class that every member has. Lookups, metrics and traces do not show it.
+        """Register a built-in actor class, which is hidden from lookups, metrics and traces.
 
-        Its messages are plain values, so each may be sent as a query.
+        Its messages are plain values rather than `Query` instances, so any of them may be sent as a query.
         """
         self.built_in[name] = ActorClass(name, kind, {}, self.states)
 
     def is_built_in(self, address: str) -> bool:
-        """Whether this is a lease or a job queue."""
+        """Return whether `address` belongs to a lease or a job queue."""
         return actor_type_of(address) in self.built_in
 
     def describe(self, types: Mapping[str, type]) -> dict[str, ClassSchema]:
-        """The classes as other members learn them. `types` are this node's types by their names on the wire."""
+        """Return the schemas advertised to other members. `types` maps wire names to this node's types."""
         return {name: actor_class.describe(types) for name, actor_class in self.classes.items()}
 
     def decode(
         self, invocation: Invocation, data: bytes, *, is_stored: bool = False
     ) -> tuple[ActorClass, object]:
-        """The class and the message. Raises UnreadableError."""
-        name, address = invocation.name, invocation.address
+        """Return the receiver's class and the decoded message, or raise UnreadableError."""
+        name = invocation.name
+        address = invocation.address
         actor_class = self.classes.get(name) or self.built_in.get(name)
         if actor_class is None:
             raise UnreadableError(NOT_FOUND, f"no replicated actors have the name {name!r}", address)
-        states = self.states
-        decode = (
-            _plain_value if name not in self.classes else states.decode if is_stored else states.decode_request
-        )
+        decode: Callable[[bytes], object]
+        if name not in self.classes:
+            decode = _plain_value
+        elif is_stored:
+            decode = self.states.decode
+        else:
+            decode = self.states.decode_request
         try:
             message = decode(data)
             if type(message) is Done:

@@ -54,7 +54,7 @@ class ActorState:
         self._invocation = invocation
         self._class = actor_class
         self.tables: dict[int, Table[Any, Any]] = {}
-        """The stored ones that were loaded, by number."""
+        """The stored tables that have been opened, by table number."""
         self.row_bytes = 0
         self._stored: Attributes = {}
         self.unloaded: Attributes = {}
@@ -66,7 +66,12 @@ class ActorState:
         self._is_converted = False
 
     def load(self, context: ReplicatedContext[Any]) -> ReplicatedActor[Any]:
-        """A new object with the stored state. Raises UnreadableError, and the errors of the constructor."""
+        """Create an instance from the stored state, or from the constructor if the actor is new.
+
+        Raises:
+            UnreadableError: This application version cannot read the stored state.
+            ActorStartError: The constructor raised an exception.
+        """
         invocation = self._invocation
         actor_class = self._class
         actor = object.__new__(actor_class.kind)
@@ -91,7 +96,7 @@ class ActorState:
         return actor
 
     def load_attribute(self, actor: object, name: str) -> object:
-        """Decodes an unloaded attribute, sets it on the actor, and returns it.
+        """Decode an unloaded attribute, set it on the actor, and return it.
 
         Raises:
             UnreadableError: Decoding failed. The transaction is aborted even if `receive` catches the error.
@@ -105,7 +110,7 @@ class ActorState:
         return value
 
     def load_remaining(self, actor: object) -> None:
-        """Loads all unloaded attributes, and puts the instance dictionary in the stored order."""
+        """Load all remaining attributes, and put the instance dictionary in the stored order."""
         if not self.is_partly_loaded:
             return
         values = loaded_attributes(actor)
@@ -123,7 +128,7 @@ class ActorState:
         return UnreadableError("UnreadableState", text, invocation.address)
 
     def _decode_and_migrate(self) -> Values:
-        """Decodes a whole record that another version may have written, converting it where necessary."""
+        """Decode a whole record that another version may have written, converting it where necessary."""
         invocation = self._invocation
         actor_class = self._class
         stored = self._stored
@@ -151,7 +156,7 @@ class ActorState:
             raise self._unreadable(error) from error
 
     def _decode(self, name: str) -> object:
-        """Decodes a stored attribute, or opens it if it is a table. Raises SerializationError."""
+        """Decode a stored attribute, or open it if it is a table. Raise SerializationError on failure."""
         invocation = self._invocation
         data = self._stored[name]
         try:
@@ -176,7 +181,10 @@ class ActorState:
             ) from error
 
     def save(self, actor: ReplicatedActor[Any]) -> None:
-        """Adds the actor's state and sent messages to `writes`. Raises SerializationError and TypeError."""
+        """Add the actor's state and sent messages to the invocation's writes.
+
+        Raise SerializationError or TypeError if the state cannot be saved.
+        """
         invocation = self._invocation
         assert not invocation.is_read_only, "a query saves nothing"
         if invocation.enqueued:
@@ -202,7 +210,7 @@ class ActorState:
         store_keys.delete_actor(writes, invocation.address, invocation.data)
 
     def encode(self, actor: ReplicatedActor[Any]) -> bytes:
-        """The attributes as the record holds them. It also adds the writes of the tables."""
+        """Encode the actor's attributes for its record, and add changed rows to the invocation's writes."""
         invocation = self._invocation
         actor_class = self._class
         values = actor_class.values_of(actor)
@@ -242,7 +250,7 @@ class ActorState:
         return data
 
     def _metadata_for(self, values: Values, unusual: Values) -> dict[str, TypeMetadata]:
-        """The notes of the new record. `unusual` are those of the loaded `values` that may need one."""
+        """Return the new record's type metadata. `unusual` is the subset of `values` that may need any."""
         actor_class = self._class
         metadata: dict[str, TypeMetadata] = {}
         has_shape = bool(actor_class.shape) and not self._unknown and not self._others
@@ -260,7 +268,7 @@ class ActorState:
         return metadata
 
     def _save_tables(self, values: Values, attributes: Attributes) -> None:
-        """Saves the tables among these values, and puts their numbers into `attributes`."""
+        """Save the tables among `values`, and put their table numbers into `attributes`."""
         invocation = self._invocation
         actor_class = self._class
         unsaved = {id(table): number for number, table in self.tables.items()}
@@ -269,11 +277,16 @@ class ActorState:
             if table.__class__ is not Table:
                 continue
             if id(table) in saved:
-                raise TypeError(f"two attributes of {actor_class.kind.__qualname__} hold the same Table")
+                raise TypeError(
+                    f"two attributes of {actor_class.kind.__qualname__} hold the same Table; "
+                    f"assign a copy to {name!r} with Table(table)"
+                )
             saved.add(id(table))
-            if (number := unsaved.pop(id(table), None)) is None:
+            number = unsaved.pop(id(table), None)
+            if number is None:
                 taken = {*self._stored.values(), *attributes.values()}
-                number, table = next(filterfalse(taken.__contains__, count())), Table(table)
+                number = next(filterfalse(taken.__contains__, count()))
+                table = Table(table)
             attributes[name] = number
             if state_of(table).is_used():
                 prefix = store_keys.table_prefix(invocation.address, number)

@@ -23,21 +23,21 @@ KEPT_PER_TICK: Final = 100
 """Only the busiest actors of each second are kept, so the memory does not grow with the number of keys."""
 
 STEP_KEYS = 1000
-"""So many keys of the store are one step of the scheduler, which takes about a millisecond."""
+"""The number of store keys scanned per scheduler step, which takes about a millisecond."""
 
 REUSE_FACTOR: Final = 20
-"""A result is reused so many times as long as its pass took. So passes take at most 5 % of the time."""
+"""A result is cached for this multiple of its scan's duration, so scans take at most 5% of the time."""
 
 type Ranking = list[tuple[str, int]]
-"""Addresses with a figure, the highest first."""
+"""Pairs of an actor's address and its count or size, in descending order."""
 
 
 class Busiest:
-    """Counts the messages and queries of the last minute."""
+    """Ranks actors by the number of messages and queries that they handled in the last minute."""
 
     def __init__(self, node: Node) -> None:
         self.counts: defaultdict[str, int] = defaultdict(int)
-        """By address, since the last tick. `Telemetry` adds to it directly, because a call costs more."""
+        """Messages per address since the last tick. `Telemetry` updates it directly to save a call."""
         self._node = node
         self._ticks: deque[tuple[float, Ranking]] = deque()
         node.on_tick(self._tick)
@@ -59,7 +59,7 @@ class Busiest:
 
 
 class Largest:
-    """Measures a copy of the store in short steps, and only on request. All who ask share one pass."""
+    """Ranks actors by size, scanning a copy of the store on demand. Concurrent callers share one scan."""
 
     def __init__(self, node: Node, store: Store, scheduler: Scheduler) -> None:
         self._node = node
@@ -75,7 +75,8 @@ class Largest:
 
     async def _measure(self) -> Ranking:
         time = self._node.loop.time
-        began, entries = time(), _entries(self._store.data.copy())
+        began = time()
+        entries = _entries(self._store.data.copy())
         sizes = Counter[bytes]()
 
         def step() -> bool:
@@ -97,7 +98,7 @@ class Largest:
 
 
 def _entries(data: SortedMap) -> Iterator[tuple[bytes, int]]:
-    """The address and the bytes of each record, row and timer, in the order of the addresses."""
+    """Yield the owner's address and the size in bytes of each record, row and timer, ordered by address."""
 
     def of(space: bytes) -> Iterator[tuple[bytes, int]]:
         return ((key[1:].partition(b"\0")[0], len(key) + len(value)) for key, value in data.with_prefix(space))

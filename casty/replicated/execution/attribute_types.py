@@ -1,7 +1,8 @@
-"""`AttributeType`: what the constructor's value says about an attribute, and the conversions to it (ACTOR-95).
+"""Infers an attribute's type from its initial value, and converts stored values to it (ACTOR-95).
 
-`receive` may give an attribute a value of any type. If the value does not fit the constructor's, the record
-notes the constructor's type. So a stored value that neither fits nor has that note is from another version.
+`receive` may assign a value of any type. If it differs from the initial type, the record's metadata names
+the initial type. A mismatched value without that metadata must therefore have been written by another
+version of the class.
 """
 
 from __future__ import annotations
@@ -25,31 +26,31 @@ from casty.values.round_trip import PLAIN
 
 _MAPPINGS: Final[tuple[type, ...]] = (dict, Counter, defaultdict, Table)
 _FAMILIES: Final[tuple[tuple[type, ...], ...]] = (_MAPPINGS, (list, tuple, deque), (set, frozenset))
-"""The types of one family are converted to each other."""
+"""Groups of collection types that are automatically converted to one another."""
 _COLLECTIONS: Final = frozenset(chain(*_FAMILIES))
 _NUMBERS: Final = frozenset({bool, int, float, complex, Decimal})
 _BUILT_IN: Final = frozenset({*_COLLECTIONS, *_NUMBERS, *ENCODERS, str, bytes})
 
 
 class AttributeType:
-    """The type of one attribute in this version."""
+    """The type of an actor attribute, inferred from the value that the constructor assigns."""
 
     def __init__(self, first: Any) -> None:
         self.cls = type(cast("object", first))
         self.kind = _kind_of(self.cls)
-        """The note for a value that does not fit."""
+        """The type name that is stored as metadata when the attribute holds a value of another type."""
         declared = get_args(getattr(first, "__orig_class__", None)) if self.cls is Table else ()
         self._key_type, self._value_type = declared or (Any, Any)
         self._keys = pattern_of(self._key_type)
         self._values = check_of(self._value_type)
         self.declared = "" if self._keys == ANY_KEYS else self._keys
-        """The note for a table: the types of its keys and its values, if the constructor declares them."""
+        """The metadata for a table: its key and value types, if the constructor declares them."""
         if self._value_type is not Any:
             self.declared += "=" + _name_of(self._value_type)
         self._first = first
 
     def metadata_for(self, value: object) -> str:
-        """What the record must note, so that this version reads a value of another class as it is."""
+        """Return the metadata that lets this version load `value` without treating it as a type mismatch."""
         return "" if self._fits(type(value)) else self.kind
 
     def _fits(self, cls: type) -> bool:
@@ -58,7 +59,7 @@ class AttributeType:
         return _kind_of(cls) == self.kind
 
     def mismatch(self, value: Any, note: str) -> str | None:
-        """Why a stored value with this note is not one of this attribute; None if it is."""
+        """Explain why a stored value with the type metadata `note` has the wrong type, or return None."""
         cls = type(cast("object", value))
         if cls is Table and (fault := state_of(value).fault()):
             return fault
@@ -70,7 +71,7 @@ class AttributeType:
         return f"it has the type {cls.__qualname__}; expected {self.cls.__qualname__}"
 
     def _row_mismatch(self, table: Table[Any, Any]) -> str | None:
-        """Compares the first and the last row with the declared types."""
+        """Check a table's first and last rows against its declared types, and describe any mismatch."""
         for key in (*islice(table, 1), *islice(reversed(table), 1)):
             if not matches(self._keys, key):
                 return f"it has the key {shown(key)}; expected {self._key_type}"
@@ -79,7 +80,7 @@ class AttributeType:
         return None
 
     def convert(self, value: Any) -> object:
-        """A collection as one of this type, with the same content; None if that is not possible."""
+        """Convert a collection to this attribute's type, or return None if that cannot be done losslessly."""
         cls = type(cast("object", value))
         if cls is self.cls or not any(cls in family and self.cls in family for family in _FAMILIES):
             return None
@@ -91,28 +92,29 @@ class AttributeType:
             return limited if len(limited) == len(content) else None
         try:
             converted = cast("Any", self.cls)(content)
-        except TypeError:  # a Table does not take all keys
+        except TypeError:  # a Table supports only certain key types
             return None
         return None if self.mismatch(converted, "") else cast("object", converted)
 
 
 def _name_of(hint: object) -> str:
-    """Without modules, so that it stays the same if a class moves."""
+    """Return a type's name without modules, so that moving a class does not change it."""
     return hint.__qualname__ if isinstance(hint, type) else re.sub(r"(\w+\.)+", "", repr(hint))
 
 
 def _kind_of(cls: type) -> str:
-    """All dataclasses are one kind, because an attribute may begin with any class of a union."""
+    """Return the name by which types are compared. Dataclasses share one, as they may form a union."""
     return cls.__name__ if cls in _BUILT_IN or issubclass(cls, Enum) else "object"
 
 
 def shared_object(attributes: Mapping[str, object]) -> str | None:
-    """The paths of a mutable object that the state has twice; None if there is none."""
+    """Describe a mutable object that the state references twice, or return None if there is none."""
     paths: dict[int, str] = {}
     waiting = deque[tuple[str, object]]((f"self.{name}", value) for name, value in attributes.items())
     while waiting:
         path, value = waiting.popleft()
-        if (parts := _parts_of(value)) is None:
+        parts = _parts_of(value)
+        if parts is None:
             continue
         if _is_mutable(type(value)) and paths.setdefault(id(value), path) is not path:
             return f"{paths[id(value)]} and {path} are the same {type(value).__qualname__}"

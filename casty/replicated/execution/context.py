@@ -50,7 +50,7 @@ class ActorContext(ReplicatedContext[Any]):
         check_name(name)
         head, key = split_address(name)
         if is_reserved(head):
-            raise ValueError(f"names with $ belong to Casty; no actor of yours is {name!r}")
+            raise ValueError(f"cannot refer to {name!r}: names that start with $ are reserved by Casty")
         if (actor_class := self._invocation.environment.classes.get(head)) is None:
             raise ActorNotFoundError(f"no replicated actors have the name {head!r}: {ONLY_REPLICATED}")
         kind: Any = None if actor is actor_class.kind else get_origin(actor) or actor
@@ -87,7 +87,7 @@ class ActorContext(ReplicatedContext[Any]):
         return Effects(self._invocation).start_timer(IDLE, *self._due("seconds", seconds, 0.001), msg)
 
     def _due(self, name: str, duration: float | timedelta, least: float) -> tuple[int, int]:
-        """When a timer is due, and its duration in milliseconds."""
+        """Validate a timer's duration, and return its due time and duration in milliseconds."""
         seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
         millis = math.ceil(1000 * checked_seconds(name, seconds, least=least))
         if millis / 1000 < seconds:  # The product was rounded down to a whole number.
@@ -129,7 +129,7 @@ class SystemContext(ActorContext):
         self.write(Channel(receiver, self.address).prefix(DEAD) + revision, letter.encode())
 
     def new_token(self) -> int:
-        """A fencing token for a lease: above all earlier ones, also those of a cluster before a restore."""
+        """Issue a fencing token that is greater than all earlier ones, even across a backup restore."""
         invocation = self._invocation
         invocation.require_writable("take a lease")
         token = max(int.from_bytes(invocation.read(LAST_TOKEN) or b"") + 1, invocation.view.commit_index)

@@ -36,11 +36,11 @@ from casty.runtime.no_await import WAITS
 _IDLE: Final = IDLE.encode()
 
 JOB_SHARE: Final = 8
-"""A job, its result and its error may each take this fraction of an entry, so that all fit into `Failed`."""
+"""A job, its result and its error are each limited to 1/8 of a log entry, so that they fit together."""
 
 
 class TransactionRef[M](ReplicatedRef[M]):
-    """A ref inside `receive`. It asks in the transaction, and sends through the outbox."""
+    """A reference used inside `receive`: `ask` joins the transaction, and `send` uses the outbox."""
 
     __slots__ = ()
 
@@ -78,7 +78,7 @@ class Effects:
         self._invocation = invocation
 
     def send(self, ref: ReplicatedRef[Any], message: object) -> None:
-        """See `ReplicatedContext.ref`."""
+        """Add a message to the outbox, to be delivered after the transaction commits."""
         invocation = self._invocation
         invocation.require_writable("send")
         data = invocation.encode_message(checked_address(ref), message)
@@ -88,7 +88,10 @@ class Effects:
         invocation.sent.append((Channel(ref.address, invocation.address), sent))
 
     def _new_id(self, purpose: str, value: object, *details: str) -> bytes:
-        """The id of a timer, a sent message or a job (spec JOB-2). A new one of another type changes none."""
+        """Derive the id of a timer, sent message or job (spec JOB-2).
+
+        Each type is numbered separately, so a deploy that adds an effect of another type changes no ids.
+        """
         invocation = self._invocation
         kind = (purpose, type(value).__qualname__, *details)
         number = invocation.next_number(kind)
@@ -100,21 +103,27 @@ class Effects:
 
     def enqueue(self, job: Job[Any]) -> JobHandle:
         invocation = self._invocation
-        revision, own = (
-            invocation.new_revision("enqueue a job"),
-            invocation.environment.classes[invocation.name],
-        )
+        revision = invocation.new_revision("enqueue a job")
+        own = invocation.environment.classes[invocation.name]
         if not isinstance(cast("object", job), Job):
             raise TypeError(f"enqueue() takes a Job, not {shown_value(job)}")
         if fields := [name for name in Limits._fields if name in getattr(job, "__dict__", ())]:
-            raise TypeError(f"{type(job).__qualname__}.{fields[0]} must be a ClassVar, because it is a limit")
-        limits, data = Limits.of(type(job)), invocation.environment.states.encode(job)
+            raise TypeError(
+                f"{type(job).__qualname__}.{fields[0]} must be a ClassVar, because it is a job setting; "
+                "annotate it with ClassVar or rename the field"
+            )
+        limits = Limits.of(type(job))
+        data = invocation.environment.states.encode(job)
         queue = self.queue_for(invocation.environment.types.codec_for(type(job)).name)
         if not store_keys.is_address(queue):
-            raise ValueError(f"the name of {type(job).__qualname__} is too long; see register_type")
-        job_id, key = self._new_id("job", job), store_keys.job_key(invocation.address, revision)
+            raise ValueError(
+                f"the name of {type(job).__qualname__} is too long; give it a shorter one with register_type"
+            )
+        job_id = self._new_id("job", job)
+        key = store_keys.job_key(invocation.address, revision)
         with invocation.around("enqueue", TransactionRef[Any](invocation.address), job):
-            takes_done, takes_failed = own.takes(Done, job), own.takes(Failed, job)
+            takes_done = own.takes(Done, job)
+            takes_failed = own.takes(Failed, job)
             entry = Entry(job_id, invocation.address, data, self._context(), takes_done, takes_failed, *limits)
             self.check_job_size(f"the job {type(job).__qualname__}", data + (entry.context or b""))
         invocation.enqueued.setdefault(queue, []).append((revision, entry))
@@ -122,9 +131,10 @@ class Effects:
         return StoredJob(ids.text_of(job_id), key)
 
     def queue_for(self, name: str) -> str:
-        """The address of the queue for this class. A class that has moved keeps its queue (spec JOB-1)."""
+        """Return the queue address for a job class. A relocated class keeps its queue (spec JOB-1)."""
         invocation = self._invocation
-        data, prefix = invocation.view.data, store_keys.actor_key(job_messages.PREFIX)
+        data = invocation.view.data
+        prefix = store_keys.actor_key(job_messages.PREFIX)
         if data.get(prefix + name.encode()) is None:
             others = [key[len(prefix) :].decode() for key, _ in data.with_prefix(prefix)]
             if len(found := invocation.environment.moves.find_candidates(name, others)) == 1:
@@ -132,32 +142,36 @@ class Effects:
         return job_messages.PREFIX + name
 
     def check_job_size(self, what: str, data: bytes) -> None:
-        """Raises MessageTooLargeError."""
-        if len(data) > (limit := self._invocation.environment.bytes_max // JOB_SHARE):
-            raise MessageTooLargeError(f"{what} has {len(data):,} bytes; the limit is {limit:,}")
+        """Raise MessageTooLargeError if an encoded job, result or error exceeds its size limit."""
+        limit = self._invocation.environment.bytes_max // JOB_SHARE
+        if len(data) > limit:
+            raise MessageTooLargeError(
+                f"{what} has {len(data):,} bytes; the limit is {limit:,}. "
+                "Store large data elsewhere and pass a reference to it"
+            )
 
     def queue_of(self, key: bytes) -> str | None:
-        """The address of the queue that has the job with this key; None if it is over."""
+        """Return the address of the queue that holds a job, or None if the job is done."""
         invocation = self._invocation
         if not key.startswith(store_keys.prefix_of(JOBS, invocation.address)):
-            raise RuntimeError(f"the job belongs to another actor than {invocation.address}")
+            raise RuntimeError(f"{invocation.address} cannot use this handle: the job belongs to another actor")
         queue = invocation.read(key)
         return None if queue is None else queue.decode()
 
     def cancel_job(self, key: bytes) -> None:
         invocation = self._invocation
         invocation.require_writable("cancel a job")
-        if (queue := self.queue_of(key)) is None:
+        queue = self.queue_of(key)
+        if queue is None:
             return
         self.flush_jobs()
-        self.ask_queue(queue, job_messages.cancel(revision := key[-REVISION_BYTES:]))
-        if (
-            invocation.view.data.get(letter := Channel(queue, invocation.address).prefix(DEAD) + revision)
-            is not None
-        ):
-            invocation.writes.keys[letter] = invocation.writes.keys[key] = (
-                None  # so no operator can send it again
-            )
+        revision = key[-REVISION_BYTES:]
+        self.ask_queue(queue, job_messages.cancel(revision))
+        letter = Channel(queue, invocation.address).prefix(DEAD) + revision
+        if invocation.view.data.get(letter) is not None:
+            # Drop the dead letter, so that an operator cannot retry the canceled job.
+            invocation.writes.keys[letter] = None
+            invocation.writes.keys[key] = None
 
     def flush_jobs(self) -> None:
         invocation = self._invocation
@@ -184,22 +198,20 @@ class Effects:
         return StoredTimer(timer.write_to(invocation.writes))
 
     def timer(self, handle: bytes) -> store_keys.TimerRecord | None:
-        """The timer of this actor with that handle; None if it is over."""
+        """Look up one of this actor's timers by its handle. Return None if the timer is done."""
         invocation = self._invocation
-        if not handle.startswith(
-            (
-                store_keys.prefix_of(TIMERS, invocation.address),
-                store_keys.prefix_of(REPEATING, invocation.address),
+        one_shot = store_keys.prefix_of(TIMERS, invocation.address)
+        repeating = store_keys.prefix_of(REPEATING, invocation.address)
+        if not handle.startswith((one_shot, repeating)):
+            raise RuntimeError(
+                f"{invocation.address} cannot use this handle: the timer belongs to another actor"
             )
-        ):
-            raise RuntimeError(f"the timer belongs to another actor than {invocation.address}")
         return store_keys.TimerRecord.find(handle, invocation.read)
 
     def cancel_timer(self, handle: bytes) -> None:
         invocation = self._invocation
-        if handle.startswith(
-            store_keys.prefix_of(TIMERS, invocation.address)
-        ):  # a one-shot timer's handle is its key
+        # A one-shot timer's handle is its store key, so it can be deleted without being decoded.
+        if handle.startswith(store_keys.prefix_of(TIMERS, invocation.address)):
             if invocation.read(handle) is not None:
                 invocation.writes.keys[handle] = None
                 invocation.writes.keys[store_keys.due_key(handle)] = None

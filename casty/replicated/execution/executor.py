@@ -56,20 +56,20 @@ _NO_REPLY: Final = Response(OK, NIL)
 
 
 class Result(NamedTuple):
-    """What a transaction has done. It has no writes if it has failed, or if it is a query."""
+    """The outcome of a transaction. `writes` is empty for a failed transaction and for a query."""
 
     status: str
     data: bytes
     writes: Writes
     sent: Sequence[Channel] = ()
     read: Iterable[str] = ()
-    """The actors that it has read."""
+    """The addresses of the actors that the transaction read."""
     conversions: int = 0
-    """See `Transaction.conversions`."""
+    """The number of actors that the transaction migrated."""
 
 
 def _check_reply_is_optional(actor_type: type, message_type: type) -> None:
-    """Raises TypeError if the message's declared reply type excludes None (ACTOR-41)."""
+    """Raise TypeError if the message's declared reply type excludes None (ACTOR-41)."""
     if requires_reply(message_type):
         raise TypeError(
             f"{actor_type.__qualname__}.receive returned without a reply to {message_type.__qualname__}, "
@@ -78,7 +78,7 @@ def _check_reply_is_optional(actor_type: type, message_type: type) -> None:
 
 
 class InspectionTimeoutError(Exception):
-    """The time limit has interrupted the work of `inspect`."""
+    """The function passed to `Executor.inspect` exceeded the time limit."""
 
 
 class Executor:
@@ -103,7 +103,7 @@ class Executor:
         self._guard = Guard(node, registry, time_limit, crashes)
         self._tracing = node.tracing
         self._invoke = partial(telemetry.measure, self._run)
-        """Runs one message of a transaction. The caller gives it context variables of its own."""
+        """Runs one message of a transaction. It must be called in a fresh `contextvars.Context`."""
         self._environment = Environment(
             registry.classes,
             registry.types,
@@ -120,7 +120,7 @@ class Executor:
         self.adopt_context()
 
     def adopt_context(self) -> None:
-        """Lets each `receive` begin with the caller's context variables, except for those that travel."""
+        """Capture the caller's context variables, except propagated ones, as the defaults for `receive`."""
         propagated = self._tracing.variables if self._tracing is not None else ()
         self._variables = contextvars.Context()
         for variable, value in contextvars.copy_context().items():
@@ -139,10 +139,13 @@ class Executor:
         before: Writes | None = None,
         may_ask: bool = True,
     ) -> Result:
-        """Runs a transaction, or a query if the view is read-only. `before` ends the timer or the job that
-        sends the message.
+        """Run a message as a transaction, or as a query if the view is read-only.
 
-        Raises UnreadableError. Every other failure is a result.
+        `before` holds the writes that consume the timer or job that produced the message.
+
+        Raises:
+            UnreadableError: This application version cannot run the message. All other failures are
+                returned in the result.
         """
         transaction = Transaction(view, causation_id, may_ask=may_ask)
         invocation = Invocation(self._environment, transaction, address, sender)
@@ -161,20 +164,22 @@ class Executor:
 
     @contextmanager
     def _inspecting(self, view: View, address: str) -> Generator[Invocation]:
-        """An invocation that only decodes."""
-        token = current.set(invocation := Invocation(self._environment, Transaction(view), address))
+        """Provide a temporary invocation for decoding messages without running the actor."""
+        invocation = Invocation(self._environment, Transaction(view), address)
+        token = current.set(invocation)
         try:
             yield invocation
         finally:
             current.reset(token)
 
     def inspect[T](self, view: View, address: str, work: Callable[[Invocation], T]) -> T:
-        """Calls a function that runs the user's code, but no `receive`. Raises its errors, and LateError."""
+        """Call `work`, which runs user code other than `receive`, under the time limit.
+
+        Its exceptions propagate. If it runs too long, raise InspectionTimeoutError.
+        """
         limit = self._time_limit
-        invocation, variables = (
-            Invocation(self._environment, Transaction(view), address),
-            self._variables.copy(),
-        )
+        invocation = Invocation(self._environment, Transaction(view), address)
+        variables = self._variables.copy()
         variables.run(current.set, invocation)
         limit.enter()
         try:
@@ -185,17 +190,18 @@ class Executor:
                 raise InspectionTimeoutError(f"has taken more than {limit.seconds:g} s, at {place}")
 
     def check_query(self, view: View, name: str, message: bytes) -> None:
-        """Raises UnreadableError unless clients may ask these actors this query."""
+        """Raise UnreadableError unless clients may send this query to actors of the type `name`."""
         with self._inspecting(view, name) as invocation:
             try:
                 _, query = self._guard.call(self._registry.decode, invocation, message)
             except AbortedError as error:
                 raise UnreadableError(error.kind, str(error), name) from None
         if not is_query(query) or isinstance(query, Internal):
-            raise UnreadableError("TypeError", f"{type(query).__qualname__} is no Query for clients", name)
+            text = f"{type(query).__qualname__} is not a Query that clients may send"
+            raise UnreadableError("TypeError", f"{text}; subclass Query, but not Internal", name)
 
     def are_equal(self, view: View, address: str, first: bytes, second: bytes) -> bool:
-        """Whether two messages are equal as decoded values. Raises UnreadableError."""
+        """Return whether two encoded messages are equal. Raise UnreadableError if one cannot be decoded."""
 
         def compare(invocation: Invocation, message: bytes) -> bool:
             _, one = self._registry.decode(invocation, first)
@@ -203,7 +209,7 @@ class Executor:
             try:
                 encode = self._environment.states.encode  # a class need not have `__eq__`, and may have moved
                 return bool(one == other) or encode(one) == encode(other)
-            except BaseException:  # it is the user's `__eq__`
+            except BaseException:  # a user-defined `__eq__` may raise anything
                 return False
 
         with self._inspecting(view, address) as invocation:
@@ -213,7 +219,7 @@ class Executor:
                 return False
 
     def _invoke_asked(self, invocation: Invocation, data: bytes) -> Response:
-        """Runs an ask inside a transaction. Its response goes only to the actor that asks."""
+        """Run a nested ask. A failure is reported here, because only the asking actor sees the response."""
         response = self._invoke(invocation, data)
         if response.status == FAILED:
             self._telemetry.report_failure_here(invocation.address, error_text(response))
@@ -221,16 +227,17 @@ class Executor:
 
     def _run(self, invocation: Invocation, data: bytes) -> Response:
         current.set(invocation)
-        transaction, message = invocation.transaction, None
+        transaction = invocation.transaction
+        message = None
         savepoint = transaction.begin(invocation.address)
         try:
             is_stored = invocation.sender is None and not invocation.is_read_only
             actor_class, message = self._registry.decode(invocation, data, is_stored=is_stored)
             if invocation.sender is not None and isinstance(message, Internal):
                 transaction.roll_back(savepoint)
-                return failure(NOT_PERMITTED, f"only replicated actors send {type(message).__qualname__}")
+                return failure(NOT_PERMITTED, f"only replicated actors may send {type(message).__qualname__}")
             self._receive(invocation, actor_class, message)
-        except BaseException as raised:  # also SystemExit and KeyboardInterrupt: a timer would end each leader
+        except BaseException as raised:  # even SystemExit, or one timer could stop every leader in turn
             transaction.roll_back(savepoint)
             if isinstance(raised, UnreadableError):
                 transaction.abort(raised)
@@ -250,11 +257,14 @@ class Executor:
         return Response(OK, invocation.answer)
 
     def _receive(self, invocation: Invocation, actor_class: ActorClass, message: object) -> None:
-        """Loads the actor, runs `receive`, and leaves the changes in `invocation.writes`."""
+        """Load the actor, run `receive`, and leave the changes in `invocation.writes`."""
         if is_query(message):
             invocation.forbid_writes()
         elif invocation.is_read_only and invocation.name in self._registry.classes:
-            raise TypeError(f"{type(message).__qualname__} is no Query in this version")
+            raise TypeError(
+                f"{type(message).__qualname__} was sent as a query, but is not a Query on this node; "
+                "check that the client and the cluster run compatible versions"
+            )
         context = SystemContext(invocation) if actor_class.is_built_in else ActorContext(invocation)
         state = ActorState(invocation, actor_class)
         actor = state.load(context)
@@ -272,12 +282,14 @@ class Executor:
         else:
             began = self._node.loop.time()
             state.save(actor)
-            self._telemetry.slow_states.note(actor_class, invocation.record, self._node.loop.time() - began)
+            self._telemetry.slow_states.record_save(
+                actor_class, invocation.record, self._node.loop.time() - began
+            )
         # Tables refer back to the state. Breaking the cycle frees both without the garbage collector.
         state.tables.clear()
 
     def _fail(self, invocation: Invocation, message: object, error: BaseException) -> Response:
-        """Converts an exception to a response, and lets a running test keep its traceback."""
+        """Convert an exception to a response, and let a running test capture its traceback."""
         response = self._response_for(invocation, message, error)
         observer = platform.current().failure_observer
         if observer is not None:
@@ -290,11 +302,11 @@ class Executor:
         if isinstance(error, NotPermittedError) and invocation.name in self._registry.built_in:
             return failure(NOT_PERMITTED, str(error))
         self._telemetry.log_error(invocation.address, message, error)
-        kind = type(error).__name__.lstrip("$")  # the types with $ tell the client what Casty has done
+        kind = type(error).__name__.lstrip("$")  # the $ prefix is reserved for Casty's own failures
         return failure(kind, text_of(error))
 
     def _rejection(self, address: str, error: ApplicationError) -> Response:
-        """Converts an application error to a response, keeping only its text if it cannot be sent."""
+        """Convert an application error to a response, keeping only its text if it cannot be sent."""
 
         def encode(sent: ApplicationError) -> bytes:
             text = packable(text_of(sent)[:TEXT_MAX])

@@ -24,7 +24,7 @@ logger = logger_of(__name__)
 
 
 def _kind_in(message: bytes) -> str:
-    """The class of an encoded message, for people."""
+    """Describe the type of an encoded message, for use in an error message."""
     try:
         return f"a message of the type {shown((type_name_of(message) or '?').rpartition(':')[2])}"
     except Exception:  # a client may send any bytes
@@ -32,7 +32,7 @@ def _kind_in(message: bytes) -> str:
 
 
 class AbortedError(Exception):
-    """The time limit has interrupted a message, or it is set aside."""
+    """A message exceeded the time limit, or is quarantined as a poison message."""
 
     def __init__(self, kind: str, text: str) -> None:
         super().__init__(text)
@@ -60,15 +60,19 @@ class Guard:
         message: bytes,
         causation_id: bytes | None = None,
     ) -> T:
-        """Calls the user's code for a message, which may loop or end the process. Raises AbortedError."""
+        """Run user code for a message. Raise AbortedError if it times out or the message is quarantined."""
         if invocation.name in self._built_in:
             return work(invocation, message)
         address = invocation.address
         crashes = self._crashes
         limit = self._time_limit
         if not crashes.enter(number := id_of(invocation.name, address, causation_id or message)):
-            text = f"{_kind_in(message)} for {address} has ended processes (message {number:016x})"
-            raise self._abort(address, POISON_MESSAGE, f"{text}, so it is set aside for {CRASH_SECONDS} s")
+            text = f"{_kind_in(message)} for {address} repeatedly crashed the process (message {number:016x})"
+            raise self._abort(
+                address,
+                POISON_MESSAGE,
+                f"{text}, so it is quarantined for {CRASH_SECONDS} s; deploy a fix before retrying",
+            )
         limit.enter()
         try:
             result = work(invocation, message)
@@ -90,7 +94,7 @@ class Guard:
         raise self._abort(address, TIME_LIMIT, text)
 
     def record_interrupted(self, address: str, message: bytes) -> None:
-        """Records which message was interrupted. As nested asks unwind, the innermost one is kept."""
+        """Record which message was interrupted. As nested asks unwind, the innermost one is kept."""
         if self._interrupted is None:
             self._interrupted = f"{_kind_in(message)} for {address}"
 

@@ -1,4 +1,4 @@
-"""A message with an idempotency key runs once. Each repetition gets the first response (spec SESSION-10)."""
+"""Idempotency keys: a message runs once, and its retries receive the first response (spec SESSION-10)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from casty.values.packing import pack, unpack
 
 
 class IdempotencyRecord(NamedTuple):
-    """The first message with a key, and its response."""
+    """The first message that was sent with an idempotency key, and its response."""
 
     expires: int
     message: bytes
@@ -33,7 +33,7 @@ class IdempotencyRecord(NamedTuple):
         return not self.message
 
     def erased(self) -> IdempotencyRecord:
-        """The record without the message and the response. It still tells whether the message had an effect."""
+        """Return a copy without the message and the reply, which still shows whether it took effect."""
         if self.status == OK:
             response = failure(LOST, "a message with this key has taken effect, but its reply was erased")
         else:
@@ -57,7 +57,7 @@ def run_once(
     sender: Owner,
     key: str,
 ) -> Result:
-    """Like `Executor.run`. The writes also store the response, also that of an ApplicationError."""
+    """Run a message and store its reply or ApplicationError, or replay the response stored for `key`."""
     place = store_keys.idempotency_key(address, key)
     stored = view.data.get(place)
     first = None if stored is None else IdempotencyRecord.decode(stored)
@@ -65,7 +65,8 @@ def run_once(
         is_same = first.is_erased or first.message == message
         if is_same or executor.are_equal(view, address, first.message, message):
             return Result(first.status, first.data, Writes())
-        return Result(*failure(KEY_REUSED, f"the key {key!r} came with another message before"), Writes())
+        text = f"idempotency key {key!r} was already used with another message; use a new key for each request"
+        return Result(*failure(KEY_REUSED, text), Writes())
     causation_id = ids.derive("key", address, key, ids.fingerprint(message))
     result = executor.run(view, address, message, context, sender, causation_id=causation_id)
     if result.status in (OK, REJECTED):

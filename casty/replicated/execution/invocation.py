@@ -43,19 +43,19 @@ from casty.values.value_codec import ValueCodec
 _UNTRACED: Final = nullcontext()
 
 ONLY_REPLICATED: Final = (
-    "`receive` reaches only those; for an ordinary actor, enqueue a job whose worker asks it"
+    "`receive` can reach only replicated actors; for an ordinary actor, enqueue a job whose worker asks it"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """What all invocations of one node share."""
+    """The codecs, classes and limits that all invocations on a node share."""
 
     classes: Mapping[str, ActorClass]
     types: TypeRegistry
     moves: Relocations
     states: ValueCodec
-    """For what all members must be able to read later."""
+    """The codec for stored values, which every member must be able to decode later."""
     replies: ValueCodec
     tracing: Tracing | None
     bytes_max: int
@@ -110,25 +110,25 @@ class Invocation:
         self.is_read_only = view.is_read_only
         """True in a query, whose changes are discarded."""
         self.writes = Writes()
-        """Those of the timers and jobs so far. `ActorState.save` adds all others."""
+        """The timer and job writes made so far. `ActorState.save` adds the remaining writes."""
         self.answer: bytes | None = None
         self.sent: list[tuple[Channel, OutboxMessage]] = []
         self.previous: Step | None = None
         self.enqueued: dict[str, list[tuple[bytes, Entry]]] = {}
-        """By their queues. A queue gets them in one message, because each message loads and saves it."""
+        """New jobs by queue address. They are sent in one message, so each queue is loaded only once."""
         self.has_ended = False
         self.is_stopped = False
 
     def end(self) -> None:
-        """Lets each later use of the context fail."""
+        """Mark the invocation as finished, so that any later use of its context raises."""
         self.has_ended = True
 
     def forbid_writes(self) -> None:
-        """Makes this the invocation of a query."""
+        """Make the invocation read-only, because its message is a query."""
         self.is_read_only = True
 
     def begin_with(self, writes: Writes) -> None:
-        """Lets the invocation see and include these changes of its timers and jobs."""
+        """Start from earlier timer and job writes, which the actor sees and commits with its own."""
         self.writes.keys |= writes.keys
 
     def discard_writes(self) -> None:
@@ -173,21 +173,21 @@ class Invocation:
     def require_writable(self, call: str) -> None:
         self.require_running()
         if self.is_read_only:
-            raise RuntimeError(f"a query cannot {call}, because it changes nothing; derive it from Request")
+            raise RuntimeError(f"a query cannot {call}, because it is read-only; subclass Request instead")
 
     def new_revision(self, call: str) -> bytes:
         self.require_writable(call)
         return self.view.new_revision()
 
     def ask(self, ref: ReplicatedRef[Any], message: object) -> Any:
-        """See `ReplicatedContext.ref`."""
+        """Run another actor in the current transaction, and return its reply or raise its error."""
         if not self.transaction.may_ask:
             raise RuntimeError(
-                "the query of changes() cannot ask other actors, because it follows only its own"
+                "the query of changes() cannot ask other actors, because the feed would miss their changes"
             )
         if self.is_read_only and not is_query(message):
             raise RuntimeError(
-                f"a query asks only queries, because it changes nothing; {type(message).__qualname__} is none"
+                f"cannot ask {type(message).__qualname__} from a read-only query; ask a Query instead"
             )
         self.transaction.check_ask(checked_address(ref))
         with self.around("ask", ref, message):
@@ -197,7 +197,7 @@ class Invocation:
             return reply_in(self.environment.replies, response, ref.address, message)
 
     def call(self, address: str, message: bytes) -> Response:
-        """Runs another actor in this transaction. Its changes of context variables do not stay."""
+        """Run an encoded message in this transaction, with a copy of the current context variables."""
         if self.transaction.unreadable is not None:
             raise self.transaction.unreadable
         callee = Invocation(self.environment, self.transaction, address)
@@ -206,11 +206,14 @@ class Invocation:
         return copy_context().run(self.environment.invoke, callee, message)
 
     def encode_message(self, address: str, message: object) -> bytes:
-        """A stored message that its receiver cannot take would hold up all later ones, so it fails here."""
+        """Encode a message, failing early if its receiver would not accept it.
+
+        Once in the outbox, such a message would block all later ones on its channel.
+        """
         receiver = self.environment.classes.get(actor_type_of(address))
         if receiver is not None and (refusal := receiver.refusal(message)):
-            raise TypeError(f"the message for {address} is not sent: {refusal}")
-        if type(message) is Done:  # an actor passes it on
+            raise TypeError(f"the message for {address} cannot be sent: {refusal}")
+        if type(message) is Done:  # an actor is forwarding a job's result
             done = cast("Done[object]", message)
             return self.environment.states.encode(
                 Done(done.job, job_results.marked(done.job, done.result), done.id)
@@ -223,8 +226,8 @@ class Invocation:
 
 
 def checked_address(ref: ReplicatedRef[Any]) -> str:
-    """A ref in a message may hold any text."""
+    """Validate and return a reference's address, which may have come from an untrusted message."""
     check_name(ref.address)
     if is_reserved(ref.address) or not store_keys.is_address(ref.address):
-        raise ValueError(f"no replicated actor of yours can have the name {ref.address!r}")
+        raise ValueError(f"{ref.address!r} is reserved or is not a valid name for a replicated actor")
     return ref.address

@@ -1,9 +1,9 @@
-"""Fits the attributes that another version stored to the current actor class (ACTOR-61, ACTOR-95)."""
+"""Converts attributes stored by another version to the current actor class (ACTOR-61, ACTOR-95)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 from casty.base.exceptions import text_of
 from casty.errors import SerializationError
@@ -18,23 +18,23 @@ _MIGRATE: Final = "the static method `migrate(stored: dict) -> dict`"
 
 
 class ShapeError(Exception):
-    """The stored attributes do not fit the class. The text names both shapes and the remedy."""
+    """The stored attributes do not match the class. The message describes the difference and the fix."""
 
 
 class MigratedState(NamedTuple):
-    """The stored attributes of another version, as this one uses them."""
+    """An actor's stored attributes after conversion to the current class."""
 
     values: Values
-    """Those of the class."""
+    """The attributes that the class defines."""
     others: Values
-    """Other ones that `migrate` has returned."""
+    """Attributes that `migrate` returned, but that the class does not define."""
     unread: list[str]
-    """The stored names of those that stay as they are."""
+    """The stored names of the unknown attributes that are preserved unchanged."""
     is_converted: bool
 
 
 class Migration:
-    """The migration of one record, given its stored attribute names and their type notes."""
+    """The migration of one record, given its stored attribute names and their type metadata."""
 
     __slots__ = ("_class", "_metadata", "_stored")
 
@@ -46,12 +46,14 @@ class Migration:
         self._metadata = metadata
 
     def run(self, read: Callable[[str], object]) -> MigratedState:
-        """Fits attributes with other names or types than those of the class. `read` decodes one, or raises
-        SerializationError.
+        """Convert the stored attributes to the class's names and types. `read` decodes one attribute.
 
-        Raises ShapeError, and SerializationError for an attribute of the class.
+        Raises:
+            ShapeError: The attributes cannot be converted.
+            SerializationError: An attribute that the class defines cannot be decoded.
         """
-        keys, values = {key.removesuffix(UNKNOWN_SUFFIX): key for key in self._stored}, dict[str, Any]()
+        keys = {key.removesuffix(UNKNOWN_SUFFIX): key for key in self._stored}
+        values: Values = {}
         for name, key in keys.items():
             try:
                 if name in self._class.attributes or self._class.migrate is not None:
@@ -59,8 +61,10 @@ class Migration:
             except SerializationError:
                 if name in self._class.attributes:
                     raise
-        unread, names = keys.keys() - values.keys(), set(values)
-        is_converted = bool(mismatches := self._class.mismatches(values, self._metadata))
+        unread = keys.keys() - values.keys()
+        names = set(values)
+        mismatches = self._class.mismatches(values, self._metadata)
+        is_converted = bool(mismatches)
         if self._class.migrate is not None and self._class.attributes != keys.keys():
             values = self._migrated(values, unread, may_repeat=not mismatches)
         elif (mismatches := self._convert(values, mismatches)) and self._class.migrate is not None:
@@ -72,21 +76,26 @@ class Migration:
             remedy = "define" if self._class.migrate is None else "rename or remove the old attributes in"
             raise self._error(f"that looks like a rename, so {remedy} {_MIGRATE}")
         is_converted |= not names.issuperset(values)
-        if new := self._class.attributes - values.keys():
+        new = self._class.attributes - values.keys()
+        if new:
             values = self._with_initial(values, new)
         others = {name: values.pop(name) for name in list(values) if name not in self._class.attributes}
         return MigratedState(values, others, kept, is_converted)
 
     def _convert(self, values: Values, mismatches: dict[str, str]) -> dict[str, str]:
-        """Converts collections in place. Returns the misfits that remain."""
+        """Convert mismatched collections in place, and return the remaining type mismatches."""
         for name in list(mismatches):
-            if (converted := self._class.types[name].convert(values[name])) is not None:
+            converted = self._class.types[name].convert(values[name])
+            if converted is not None:
                 values[name] = converted
                 del mismatches[name]
         return mismatches
 
     def _with_initial(self, values: Values, new: Collection[str]) -> Values:
-        """A query saves nothing, so each one would show another initial value if these differ."""
+        """Fill in new attributes with their initial values.
+
+        These must be constant: queries save nothing, so each query would otherwise see a different value.
+        """
         if differing := self._class.varying_defaults(new):
             why = f"the initial value of {listed(differing)} may differ each time, so set it in {_MIGRATE}"
             raise self._error(why)
@@ -99,7 +108,7 @@ class Migration:
         *,
         may_repeat: bool,
     ) -> Values:
-        """What `migrate` returns, with the types of the class. Adds to `unread` what stays as it is."""
+        """Call `migrate`, then check and convert its result. Add attributes it left alone to `unread`."""
         faults = {
             name: state_of(each).fault() for name, each in stored_values.items() if each.__class__ is Table
         }
@@ -107,11 +116,12 @@ class Migration:
             name: state_of(stored_values[name]).as_dict() for name in faults if faults[name]
         }
         before = self._class.snapshot(values) if may_repeat else {}
-        migrated = self._call_migrate(given := StoredValues(values))
+        given = StoredValues(values)
+        migrated = self._call_migrate(given)
         unused = given.unread(migrated)
         migrated |= {name: values[name] for name in unused}
         if may_repeat and migrated.keys() == values.keys() and self._class.snapshot(migrated) != before:
-            why = "`migrate` changes values but no name, so each message would repeat that: remove the old name"
+            why = "`migrate` changes values only, so each message would repeat that; remove the old name"
             raise self._error(why)
         sources = {id(value): name for name, value in values.items()}
         old_names = {name: sources[id(value)] for name, value in migrated.items() if id(value) in sources}
@@ -121,17 +131,18 @@ class Migration:
                 unread.add(name)
                 del migrated[name]
             elif name in self._class.attributes and faults.get(old):
-                migrated[name] = stored_values[old]  # so it still has its fault
+                migrated[name] = stored_values[old]  # so that the check below reports its outdated keys
         own_metadata = {
             name: (kind.kind, ()) for name, kind in self._class.types.items() if kind.cls is not Table
         }
         old_metadata = {name: self._metadata.get(old, NO_METADATA) for name, old in old_names.items()}
         self._convert(migrated, self._class.mismatches(migrated, old_metadata))
-        if mismatches := self._class.mismatches(
-            migrated, own_metadata | old_metadata
-        ):  # `migrate` may choose any type itself
+        # `migrate`, like `receive`, may give a value that it creates any type.
+        mismatches = self._class.mismatches(migrated, own_metadata | old_metadata)
+        if mismatches:
             raise self._mismatch_error(mismatches)
-        if not (may_repeat and migrated.keys() <= values.keys()):  # or else saving would blame the message
+        # Check now that the result can be saved. A later failure would be blamed on the message.
+        if not (may_repeat and migrated.keys() <= values.keys()):
             if shared := shared_object(migrated):
                 raise self._error(f"after `migrate`, {shared}")
             self._class.snapshot(migrated)
@@ -145,7 +156,7 @@ class Migration:
             raise self._error(f"`migrate` raised {text_of(error, repr)}") from error
         kind = type(result)
         if not issubclass(kind, dict) or not all(type(name) is str for name in cast("Values", result)):
-            raise self._error(f"`migrate` returned {kind.__name__}; expected a dict by name")
+            raise self._error(f"`migrate` returned {kind.__name__}; expected a dict keyed by attribute name")
         return dict(cast("Values", result))
 
     def _mismatch_error(self, mismatches: Mapping[str, str]) -> ShapeError:
@@ -153,13 +164,11 @@ class Migration:
         remedy = f"convert it in {_MIGRATE}"
         if self._class.types[name].cls is Table:
             remedy += ", which must make a new Table from the old `items()`"
-        return ShapeError(f"attribute {name!r} does not fit {self._class.kind.__qualname__}: {why}; {remedy}")
+        return ShapeError(f"attribute {name!r} does not match {self._class.kind.__qualname__}: {why}; {remedy}")
 
     def _error(self, why: str) -> ShapeError:
-        theirs, mine = (
-            listed(sorted(key.removesuffix(UNKNOWN_SUFFIX) for key in self._stored)),
-            listed(sorted(self._class.attributes)),
-        )
+        theirs = listed(sorted(key.removesuffix(UNKNOWN_SUFFIX) for key in self._stored))
+        mine = listed(sorted(self._class.attributes))
         return ShapeError(
             f"it has the attributes {theirs}, and {self._class.kind.__qualname__} has {mine}: {why}"
         )

@@ -1,4 +1,4 @@
-"""`SlowStates` warns of a class whose attributes take long to save (ACTOR-43)."""
+"""Warns about actor classes whose state is slow to save (ACTOR-43)."""
 
 from __future__ import annotations
 
@@ -12,22 +12,25 @@ logger = logger_of(__name__)
 
 SLOW_SECONDS: Final = 0.001
 SLOW_MESSAGES: Final = 10
-"""So many messages in a row must be slow, because a pause of the machine makes any single one slow."""
+"""The number of consecutive slow saves that triggers the warning. One alone may be a machine stall."""
 WATCHED_BYTES_MIN: Final = 1024
-"""If a smaller state is slow, the cause is not its size, but many rows or the user's code."""
+"""Smaller records are not timed: if they are slow to save, their size is not the reason."""
 
 
 class SlowStates:
-    """It counts by the class and by the magnitude of the size, so small actors do not hide a large one."""
+    """Counts slow saves per class and size bucket, so that small actors do not mask a large one."""
 
     def __init__(self) -> None:
         self._streaks: dict[tuple[str, int], int] = {}
         self._warned: set[str] = set()
 
-    def note(self, actor_class: ActorClass, record: bytes, seconds: float) -> None:
-        """Records how long it took to save the actor that was loaded from `record`."""
+    def record_save(self, actor_class: ActorClass, record: bytes, seconds: float) -> None:
+        """Record how long it took to save the actor that was loaded from `record`."""
         key = actor_class.name, len(record).bit_length()
-        self._streaks[key] = streak = self._streaks.get(key, 0) + 1 if seconds > SLOW_SECONDS else 0
+        streak = 0
+        if seconds > SLOW_SECONDS:
+            streak = self._streaks.get(key, 0) + 1
+        self._streaks[key] = streak
         if streak >= SLOW_MESSAGES and actor_class.name not in self._warned:
             self._warned.add(actor_class.name)
             attributes = store_keys.attributes_of(record).items()
@@ -36,7 +39,7 @@ class SlowStates:
             )
             text = (
                 "each message takes %.1f ms to save an actor of %s, whose attribute %r has %d bytes: "
-                "use a Table for what grows"
+                "use a Table for data that grows"
             )
-            if size:  # otherwise the notes on the keys of its tables are large
+            if size:  # otherwise all attributes are already tables, and only their metadata is large
                 logger.warning(text, seconds * 1000, actor_class.kind.__qualname__, name, size)

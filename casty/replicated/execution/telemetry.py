@@ -1,7 +1,7 @@
 """`Telemetry` measures replicated actors, and counts, traces and logs their failures (ACTOR-93).
 
-A part reports a failure when it makes the response or the dead letter, and not where the error is raised. So
-each failure counts once, whatever its cause. A message that waits or is repeated has not failed yet.
+A failure is reported where its response or dead letter is created, not where the exception is raised, so it
+is counted exactly once. A message that is still queued or will be retried has not failed yet.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ CAUSES: Final[Mapping[str, str]] = {
     "UnreadableMessage": "unreadable_message",
     "UnreadableState": "unreadable_state",
 }
-"""The label for each type of error. All others share one, because a message may choose the type."""
+"""Metric labels by error type. All other types share one label, to keep the cardinality bounded."""
 
 OTHER_CAUSE: Final = "exception"
 
@@ -60,9 +60,9 @@ class Telemetry:
     """The metrics, failure traces and error logs of the replicated actors on one node."""
 
     def __init__(self, node: Node, registry: ActorRegistry, replies: ValueCodec) -> None:
-        """`replies` decodes the context variables that travel with a message."""
+        """`replies` is the codec that decodes a message's propagated context."""
         self.failures = Counter[tuple[type | None, str]]()
-        """By class and cause. The class is None for an unknown name, and for Casty's own actors."""
+        """Failure counts by actor class and cause. The class is None for unknown and built-in actor types."""
         self.busiest = Busiest(node)
         self.slow_states = SlowStates()
         self._node = node
@@ -70,14 +70,15 @@ class Telemetry:
         self._replies = replies
         self._tracing = node.tracing
         self._measured_seconds = 0.0
-        """The time of all invocations so far. An actor is not charged for those that it asks."""
+        """The total time of all invocations so far, used to exclude nested asks from an actor's own time."""
         self._log = LimitedLogger(logger, node.log_limiter)
 
     def measure(
         self, run: Callable[[Invocation, bytes], Response], invocation: Invocation, data: bytes
     ) -> Response:
-        """Calls `run` for one message, and records the message and its duration in the actor's metrics."""
-        if (actor_class := self._classes.get(invocation.name)) is not None:
+        """Call `run` for one message, and record the message and its duration in the actor's metrics."""
+        actor_class = self._classes.get(invocation.name)
+        if actor_class is not None:
             self.busiest.counts[invocation.address] += 1
         meter = self._node.registry.meter
         if meter is None or actor_class is None:
@@ -90,37 +91,40 @@ class Telemetry:
         self._measured_seconds += own_seconds
         totals.seconds += own_seconds
         totals.messages += 1
-        totals.application_errors += response.status == REJECTED
+        if response.status == REJECTED:
+            totals.application_errors += 1
         return response
 
     def report_if_failed(self, address: str, response: Response, context: bytes | None) -> Response:
-        """Reports the response if it is a failure, and returns it."""
+        """Report the response if it is a failure, and return it unchanged."""
         if response.status == FAILED:
             self.report_failure(address, error_text(response), context)
         return response
 
     def report_failure(self, address: str, error: str, context: bytes | None) -> None:
-        """Reports a failure with the context variables of its message. `error` is like `error_text`."""
+        """Count and trace a failure in its message's context. `error` has the form "Type: message"."""
         variables = Context()
         restore_context(variables, self._tracing, self._replies, context)
         variables.run(self.report_failure_here, address, error)
 
     def report_failure_here(self, address: str, error: str) -> None:
-        """Reports a failure with the caller's context variables."""
+        """Count and trace a failure in the current context."""
         actor_class = self._classes.get(actor_type_of(address))
         kind, _, text = error.partition(": ")
         self.failures[None if actor_class is None else actor_class.kind, CAUSES.get(kind, OTHER_CAUSE)] += 1
-        if actor_class is not None and (meter := self._node.registry.meter) is not None:
+        meter = self._node.registry.meter
+        if actor_class is not None and meter is not None:
             totals = meter.totals[actor_class.kind]
             totals.failures += 1
-        if (tracing := self._tracing) is not None:
+        tracing = self._tracing
+        if tracing is not None:
             try:
                 tracing.failed(address, kind, text, is_declared=actor_class is not None)
-            except Exception as problem:  # a trace must never cost a message
+            except Exception as problem:  # a tracing problem must not fail the message
                 self._log.error(f"a failure was not traced: {line_of(problem)}", key=("trace",), actor=address)
 
     def log_error(self, address: str, message: object, error: BaseException) -> None:
-        """Logs once for each class and type of error, because a client may repeat its message."""
+        """Log an exception from `receive`, rate-limited per actor and error type because clients retry."""
         key = ("receive", actor_type_of(address), type(error))
         suffix = self._node.log_limiter.allow(key, "", self._node.loop.time())
         level = logging.DEBUG if suffix is None else logging.ERROR
@@ -135,6 +139,6 @@ class Telemetry:
     def log_unsendable(
         self, address: str, error: ApplicationError, problem: SerializationError | MessageTooLargeError
     ) -> None:
-        """Warns that only the text of an application error reaches the caller."""
+        """Warn that only the text of an application error reaches the caller."""
         warning = text_only_warning(f"replicated actor {address}", error, problem)
         self._log.warning(warning, key=("rejection", type(error)), actor=address)

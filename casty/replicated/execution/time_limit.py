@@ -1,12 +1,13 @@
-"""`TimeLimit` interrupts the user's code of a transaction that takes too long (ACTOR-85).
+"""`TimeLimit` interrupts user code when a transaction runs too long (ACTOR-85).
 
-How it works. A transaction begins in the first milliseconds of a time slice, so the limit is set once for each
-slice. Two means interrupt. SIGALRM also ends a `sleep`, a socket call and a regular expression; it needs the
-main thread. `sys.monitoring` ends Python code in any thread, also a loop that catches every exception.
+Transactions start within the first milliseconds of a scheduler time slice, so the limit is armed once per
+slice. There are two ways to interrupt. SIGALRM can break out of `sleep`, socket calls and regular expressions,
+but only in the main thread. `sys.monitoring` stops Python code in any thread, even a loop that catches every
+exception.
 
-What must never happen: the exception leaves a lock held, or Casty's own state half changed. So it begins in
-Python's library only in a loop or in a call that blocks, and in Casty only where values are converted. And a
-pause of the whole process must not count: it looks like one long step, so the limit is counted in several.
+The exception must never leave a lock held or Casty's state half updated. In the standard library it is
+therefore raised only in a loop or a blocking call, and in Casty only during serialization. Time is counted in
+several fixed steps, so that a stall of the whole process uses up only one of them.
 
 Imports and the work of other threads do not count either. Only the loop's own thread can read its CPU clock on
 every platform (macOS has no `pthread_getcpuclockid`). So the watchdog thread only sends a probe: it turns on
@@ -34,7 +35,7 @@ STEPS: Final = 10
 
 STUCK_LIMITS: Final = 6
 STUCK_SECONDS_MIN: Final = 3.0
-"""A transaction that goes on for so many limits, and so long, cannot be interrupted."""
+"""A transaction is considered stuck once it exceeds both this multiple of the limit and this duration."""
 
 IMPORT_SECONDS_MAX = 60.0
 """How long a transaction may spend in imports before they are treated like any other code."""
@@ -58,17 +59,17 @@ _TOOL_IDS: Final = 4, 3
 
 
 class TimeLimitExceeded(BaseException):
-    """Raised in the user's code. `except Exception` does not catch it, and catching it does not help."""
+    """Raised inside user code that runs too long. The transaction fails even if the code catches it."""
 
 
 def cpu_seconds() -> tuple[float, float]:
-    """Returns the CPU time of the calling thread, and that of all other threads together."""
+    """Return the CPU time of the calling thread, and the total of all other threads."""
     own = time.thread_time()
     return own, time.process_time() - own
 
 
 class _Meter:
-    """The time that one observer, the alarm or the watchdog, has seen a slice take. All values are seconds."""
+    """The duration of a time slice in seconds, as measured by either the alarm or the watchdog."""
 
     def __init__(self, cpu: tuple[float, float]) -> None:
         self.elapsed = 0.0
@@ -79,7 +80,7 @@ class _Meter:
         self._cpu = cpu
 
     def charge(self) -> float:
-        """Returns how much of `elapsed` counts against the limit. Must be called in the loop's thread."""
+        """Return how much of `elapsed` counts against the limit. Must be called in the loop's thread."""
         own, others = cpu_seconds()
         own_before, others_before = self._cpu
         interval = self.elapsed - self._settled
@@ -93,12 +94,12 @@ class _Meter:
 
 
 class TimeLimit(SliceObserver):
-    """`seconds` is 0 for no limit."""
+    """Interrupts transactions that run for longer than `seconds`. A value of 0 disables the limit."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
         self.place: str | None = None
-        """The line at which the present transaction was interrupted."""
+        """The source location at which the current transaction was interrupted, if it was."""
         self.is_stuck = False
         self._stuck_seconds = max(STUCK_SECONDS_MIN, STUCK_LIMITS * seconds)
         self._is_running = False
@@ -119,7 +120,7 @@ class TimeLimit(SliceObserver):
         self._lock = threading.RLock()
 
     def start(self) -> None:
-        """Takes SIGALRM, unless the program uses it. Called in the event loop."""
+        """Install the SIGALRM handler, unless the application has its own. Call this in the event loop."""
         self._thread_id = threading.get_ident()
         is_main = threading.current_thread() is threading.main_thread()
         if self.seconds and is_main and signal.getsignal(signal.SIGALRM) == signal.SIG_DFL:
@@ -132,7 +133,7 @@ class TimeLimit(SliceObserver):
         self._has_alarm = False
 
     def end_process_if_stuck(self) -> None:
-        """Lets the kernel end the process if C code computes for ever. That may keep all threads waiting."""
+        """Have the kernel kill the process if C code never returns, since it may be holding the GIL."""
         self._ends_process = self._has_alarm
         if self._ends_process and sys.__stderr__ is not None:
             faulthandler.register(signal.SIGVTALRM, sys.__stderr__, chain=True)
@@ -153,13 +154,12 @@ class TimeLimit(SliceObserver):
     def _set_timers(self, *, is_importing: bool = False) -> None:
         if self._is_armed:
             step = self.seconds / STEPS
-            signal.setitimer(
-                signal.ITIMER_REAL, step, step
-            )  # it repeats, because a full stack fails the handler
+            # The timer repeats because the handler can fail when the stack is at the recursion limit.
+            signal.setitimer(signal.ITIMER_REAL, step, step)
         self._postpone_kill(is_importing=is_importing)
 
     def _postpone_kill(self, *, is_importing: bool) -> None:
-        """Restarts the SIGVTALRM timer. It counts all threads, so it must expire only if the GIL is stuck."""
+        """Restart the SIGVTALRM timer. It counts all threads, so it must expire only if the GIL is stuck."""
         if self._ends_process:
             allowance = IMPORT_SECONDS_MAX if is_importing else 0.0
             signal.setitimer(signal.ITIMER_VIRTUAL, self._stuck_seconds + allowance)
@@ -176,11 +176,11 @@ class TimeLimit(SliceObserver):
             self._stop_monitoring()
 
     def enter(self) -> None:
-        """Lets the code from here to `leave` be interrupted."""
+        """Allow the running code to be interrupted until `leave` is called."""
         self._is_running = True
 
     def leave(self) -> str | None:
-        """Returns the line at which the code was interrupted, or None if it finished in time."""
+        """Return the location at which the code was interrupted, or None if it finished in time."""
         self._is_running = False
         place = self.place
         self.place = None
@@ -189,7 +189,7 @@ class TimeLimit(SliceObserver):
     # ------------------------------------------------------------------------------------------ interrupting
 
     def look(self, seconds: float) -> bool:
-        """Checks on the loop's thread. The watchdog calls this after waiting `seconds`.
+        """Check on the loop's thread. The watchdog calls this after waiting `seconds`.
 
         Returns:
             Whether a transaction under this limit has been running since the previous call.
@@ -230,13 +230,14 @@ class TimeLimit(SliceObserver):
         if self._tool_id is not None:
             self._stalled_alarms += 1
         self._check(self._alarm_meter)
-        before, self._alarmed_at = self._alarmed_at, (id(frame), frame.f_lasti)
+        before = self._alarmed_at
+        self._alarmed_at = (id(frame), frame.f_lasti)
         if self._is_late and self._is_running:
             self._monitor(self._slice)
             self.interrupt(frame, is_busy=before == self._alarmed_at)
 
     def _check(self, meter: _Meter) -> None:
-        """Decides whether the transaction is late. Must be called in the loop's thread."""
+        """Decide whether the transaction has exceeded the limit. Must be called in the loop's thread."""
         if self._is_late or self._stalled_alarms >= STEPS or meter.charge() >= self.seconds:
             self._is_late = True
         else:
@@ -248,7 +249,7 @@ class TimeLimit(SliceObserver):
         return self._is_running and spent < IMPORT_SECONDS_MAX and _is_in_import(frame)
 
     def interrupt(self, frame: FrameType, *, is_busy: bool = False) -> None:
-        """Raises TimeLimitExceeded, unless this frame must not get it. A busy one loops or waits."""
+        """Raise TimeLimitExceeded if that is safe in `frame`. `is_busy` means it is looping or blocked."""
         file = frame.f_code.co_filename
         is_safe = file.startswith(_VALUES) if _is_casty(file) else is_busy or not _is_python(file)
         if not (self._is_running and is_safe) or self._is_protected_import(frame):
@@ -259,7 +260,7 @@ class TimeLimit(SliceObserver):
         raise TimeLimitExceeded
 
     def _monitor(self, monitored_slice: int) -> None:
-        """Calls `_on_event` for each call and each turn of a loop."""
+        """Enable `sys.monitoring`, so that every function call and loop iteration triggers `_on_event`."""
         with self._lock:
             self._monitored_slice = monitored_slice
             free = (each for each in _TOOL_IDS if sys.monitoring.get_tool(each) is None)
@@ -274,7 +275,7 @@ class TimeLimit(SliceObserver):
     def _on_event(self, code: CodeType, source: int, target: int = -1) -> None:
         if threading.get_ident() != self._thread_id or target > source or code.co_filename == __file__:
             return
-        if self._monitored_slice != self._slice:  # the other thread has come too late
+        if self._monitored_slice != self._slice:  # the watchdog's probe was meant for an earlier slice
             self._stop_monitoring()
             return
         self._stalled_alarms = 0
@@ -287,7 +288,8 @@ class TimeLimit(SliceObserver):
 
     def _stop_monitoring(self) -> None:
         with self._lock:
-            tool_id, self._tool_id = self._tool_id, None
+            tool_id = self._tool_id
+            self._tool_id = None
             if tool_id is not None:
                 sys.monitoring.set_events(tool_id, _EVENTS.NO_EVENTS)
                 sys.monitoring.free_tool_id(tool_id)
@@ -311,7 +313,7 @@ def _is_python(file: str) -> bool:
 
 
 def place_of(frame: FrameType) -> str:
-    """The innermost line of the user's code in this transaction; not that of a package, if there is another."""
+    """Format the innermost source location in user code, preferring the application over its libraries."""
     stack = takewhile(lambda each: each[0].f_code.co_name != "_run_turn", traceback.walk_stack(frame))
     frames = [each for each, _ in stack]
     files = {each: each.f_code.co_filename for each in frames}

@@ -1,11 +1,11 @@
-"""`Transaction`: one message, and all the actors that it asks (spec REPLICA-16). Pure.
+"""`Transaction`: the handling of one message, including all nested asks (spec REPLICA-16). Pure.
 
-How it works. Each actor that gets a message has an `Invocation`. When that ends, its writes join a list. An
-actor that is asked again reads a draft of its keys with its earlier writes. An invocation that fails cuts the
-list back to its savepoint. At the end, the list becomes one set of writes.
+Each message to an actor has an `Invocation`, whose writes are appended to a list when it returns. An actor
+that is asked again reads a draft that includes its earlier writes. A failed invocation truncates the list
+to its savepoint. Finally, the list is merged into one set of writes.
 
-What must never happen: a transaction changes the data that it reads. So it can be thrown away at any moment,
-and an actor can iterate over its table while it asks.
+A transaction never modifies the data that it reads. It can therefore be discarded at any time, and an actor
+can ask other actors while iterating over a table.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import Writes
 
 DEPTH_MAX: Final = 32
-"""So many actors may run inside one another. That is far from the recursion limit of Python."""
+"""The maximum depth of nested asks, chosen to stay well below Python's recursion limit."""
 
 type Counts = Mapping[tuple[str, ...], int]
 """How many timers, messages and jobs of each type an actor has made in this transaction."""
 
 
 class UnreadableError(Exception):
-    """This version of the program cannot run a message. Another version may be able to.
+    """This application version cannot run a message, although another version might.
 
-    `kind` is the type of the error for the asker, and `address` the actor. `row` is the stored value that
-    cannot be read, if it is part of a table.
+    `kind` is the error type reported to the caller, and `address` identifies the actor. If a table row
+    could not be decoded, `row` holds its bytes.
     """
 
     def __init__(self, kind: str, text: str, address: str, row: bytes | None = None) -> None:
@@ -57,7 +57,7 @@ class Step(Protocol):
 
 
 class Transaction:
-    """Reads the view, which must not change meanwhile. Without a `cause`, it gets a random one."""
+    """Collects the writes of all actors that one message reaches. `view` must not change while it runs."""
 
     __slots__ = (
         "_causation_id",
@@ -75,11 +75,14 @@ class Transaction:
         self.view = view
         self.may_ask = may_ask
         self.read: dict[str, None] = {}
-        """The actors that it has read, also those that do not exist."""
+        """The addresses of the actors that were read, including actors that do not exist."""
         self.unreadable: UnreadableError | None = None
-        """It ends the whole transaction, even if `receive` has caught it."""
+        """The error that aborts the whole transaction, even if `receive` catches it."""
         self.conversions = 0
-        """How many states of another version it converts. With one, a limit is not the fault of its message."""
+        """The number of actors migrated by this transaction.
+
+        If a migration exceeds the time or size limit, the message stays queued: a later deploy may fix it.
+        """
         self._causation_id = causation_id
         self._running: list[str] = []
         self._steps: list[Step] = []
@@ -87,60 +90,61 @@ class Transaction:
 
     @property
     def causation_id(self) -> bytes:
-        """The id of the message that has begun it."""
+        """The id of the message that started the transaction, or a random id if it has none."""
         self._causation_id = self._causation_id or platform.current().random.randbytes(ids.ID_BYTES)
         return self._causation_id
 
     def abort(self, error: UnreadableError) -> UnreadableError:
-        """Ends the whole transaction. Returns the first of such errors."""
+        """Abort the whole transaction, and return the first error that aborted it."""
         self.unreadable = self.unreadable or error
         return self.unreadable
 
     def begin_conversion(self) -> None:
-        """Notes that a state may need a conversion, which the time limit may interrupt."""
+        """Count a possible migration in advance, because the time limit may interrupt it."""
         self.conversions += 1
 
     def cancel_conversion(self) -> None:
-        """Notes that this state needs none."""
+        """Undo `begin_conversion` for an actor that turned out to need no migration."""
         self.conversions -= 1
 
     def state_of(self, address: str) -> tuple[SortedMap, Counts]:
-        """The keys of an actor and its counts, with its changes so far."""
+        """Return an actor's data and effect counts, including its earlier changes in this transaction."""
         self.read[address] = None
-        if (step := self._latest.get(address)) is None:
+        step = self._latest.get(address)
+        if step is None:
             return self.view.data, {}
         draft = step.data.draft(store_keys.ranges_of(address))
         step.writes.apply_to(draft)
         return draft, step.counts
 
     def check_ask(self, address: str) -> None:
-        """Raises ReentrancyError if this actor cannot run now."""
+        """Raise ReentrancyError if the actor is already running, or if asks are nested too deeply."""
         if address in self._running or len(self._running) >= DEPTH_MAX:
             why = "it is running" if address in self._running else f"asks nest at most {DEPTH_MAX} deep"
             chain = " → ".join([*self._running, address])
             raise ReentrancyError(f"{address} cannot be asked, because {why}: {chain}; use send")
 
     def begin(self, address: str) -> int:
-        """Notes that an actor runs, and returns its savepoint."""
+        """Mark an actor as running, and return a savepoint for `roll_back`."""
         self._running.append(address)
         return len(self._steps)
 
     def end(self, step: Step) -> None:
-        """Keeps the changes of the actor that has begun last."""
+        """Finish the innermost invocation, keeping its changes."""
         step.previous = self._latest.get(self._running.pop())
         if step.writes.keys or step.writes.ranges:
             self._latest[step.address] = step
             self._steps.append(step)
 
     def roll_back(self, savepoint: int) -> None:
-        """Undoes the changes of the actor that has begun last, and of those that it has asked."""
+        """Undo the innermost invocation, including the changes of the actors that it asked."""
         self._running.pop()
         while len(self._steps) > savepoint:
             step = self._steps.pop()
             self._latest[step.address] = step.previous
 
     def result(self) -> tuple[Writes, list[Channel]]:
-        """Ends the transaction, and returns its writes and the channels of the messages that it sent."""
+        """Finish the transaction, and return its writes and the channels of the messages that it sent."""
         steps = self._steps
         # Steps refer back to the transaction. Breaking the cycle frees them without the garbage collector.
         self._steps = []

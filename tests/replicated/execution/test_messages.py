@@ -56,7 +56,7 @@ MISTAKES: dict[str, tuple[Script, str]] = {
     ),
     "adds": (lambda self, ctx: setattr(self, "more", 1), "has added the attribute 'more'"),
     "deletes": (lambda self, ctx: delattr(self, "value"), "has deleted the attribute 'value'"),
-    "nested table": (lambda self, ctx: self.notes.append(Table()), "a Table must be an attribute itself"),
+    "nested table": (lambda self, ctx: self.notes.append(Table()), "a Table must be a top-level attribute"),
     "shared table": (lambda self, ctx: setattr(self, "value", self.rows), "hold the same Table"),
     "reply": (lambda self, ctx: self.rows, r"the reply cannot be sent.*use dict\(table\)"),
     "too large": (lambda self, ctx: self.notes.append(bytes(1 << 24)), "MessageTooLargeError"),

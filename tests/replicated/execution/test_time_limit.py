@@ -403,7 +403,7 @@ async def test_a_message_that_ends_or_hangs_each_leader_is_set_aside(
         await client.ref("good", Buggy).ask(Look(), timeout=BOUND)
         began = time.monotonic()
         for attempt in count():
-            if "for buggy/a has ended processes" in logs():
+            if "for buggy/a repeatedly crashed the process" in logs():
                 break
             if how in ("ask", "send") or not attempt:  # these end the leader before their commit
                 with contextlib.suppress(CastyError):

@@ -153,7 +153,7 @@ async def test_the_error_names_the_chain_and_the_depth_is_limited(client: Client
     deeper: Do = do(lambda self, ctx: ctx.ref(f"it/{int(ctx.key) + 1}").ask(deeper))
     with pytest.raises(ActorFailedError, match="asks nest at most 32 deep"):
         await client.ref("it/1").ask(deeper)
-    with pytest.raises(ActorFailedError, match="a query asks only queries"):
+    with pytest.raises(ActorFailedError, match="from a read-only query; ask a Query"):
         await client.ref("it/a").ask(read(lambda self, ctx: ctx.ref("it/b").ask(ADD)))
 
 
@@ -274,7 +274,7 @@ async def test_only_actors_send_internal_messages(system: DistributedActorSystem
         await ctx.ref("it/b").ask(secret)
 
     for caller in (system, client):
-        with pytest.raises(NotPermittedError, match="only replicated actors send Secret"):
+        with pytest.raises(NotPermittedError, match="only replicated actors may send Secret"):
             await caller.ref("it/a", Scripted).ask(secret)
     await client.ref("it/a").ask(do(inside))
     await asyncio.sleep(1)

@@ -64,7 +64,7 @@ class Listener(TraceHandler):
         text = f"{world.name_of(host)}: {record.getMessage()}"
         if "\nINFO forged" in logging.Formatter().format(record):
             world.violate("no text of a client begins a line of the log", repr(text))
-        elif "has ended processes" in text:
+        elif "repeatedly crashed the process" in text:
             world.has_set_aside = True
             if not world.counts["hostile act: crash"] or " for hostile/" not in text:
                 world.violate("no harmless message is set aside", text)
