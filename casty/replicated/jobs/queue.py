@@ -1,14 +1,15 @@
-"""`JobQueue`, the built-in replicated actor that has all open jobs of one class (spec JOB-1 to JOB-5).
+"""`JobQueue`: the built-in replicated actor that holds one class's unfinished jobs (spec JOB-1 to JOB-5).
 
     enqueue ──▶ waiting ── take ──▶ running ── report, or its deadline ──▶ Done or Failed
                    │                   │
                    └──←── paused ──←───┘
 
-A running job has a timer for its deadline, and a paused one for its next attempt. A waiting job is only two
-rows. A waiting job of an actor that an operator has paused is held: it keeps its place, and `take` skips it.
+The stored phase "paused" means waiting to retry. Such a job has a timer for its next attempt, and a running
+job has one for its deadline. A waiting job needs no timer. If an operator pauses a job's actor, the job keeps
+its position in the ready queue, and `take` skips it.
 
-What must never happen: the actor gets `Done` or `Failed` while an attempt may still act. It would undo the job
-too early. So an outcome waits until the running attempt has ended.
+An actor must never receive `Done` or `Failed` while an attempt can still have side effects, because it might
+compensate for the job too early. The outcome is therefore withheld until the running attempt is over.
 """
 
 from __future__ import annotations
@@ -54,24 +55,24 @@ from casty.values.packing import (
 
 TAKE_MAX: Final = 64
 TAKE_BYTES: Final = 256 << 10
-"""One `take` ends at so many jobs or bytes, or at half an entry. So it is short, and it always fits."""
+"""Limits on the jobs and bytes in one `take`, which keep it fast. It also stops at half a log entry."""
 
 SKIP_MAX: Final = 256
-"""One `take` looks at so many jobs while a name is paused. The next one goes on behind the held ones."""
+"""The maximum number of jobs that one `take` examines during a pause. The next one continues from there."""
 
 PROBLEM_MAX: Final = 1000
-"""Operators see so many characters of an error."""
+"""The maximum length of an error message that is stored for operators."""
 
 GRACE_SECONDS: Final = 10.0
-"""A new leader lets no deadline pass for so long, because the workers could not report without a leader."""
+"""How long a new leader postpones deadlines, because workers could not report during the election."""
 
 UNREADABLE_MILLIS: Final = 5000, 300_000
-"""The first and the longest pause of a job that a worker cannot read. Another version may take it then."""
+"""The initial and maximum retry delay for a job that a worker cannot decode. Another version may succeed."""
 
 CANCELLED: Final = "the job was cancelled"
 
 LATE_SECONDS: Final = 7 * 86_400.0
-"""A job that has failed stays so long if one of its attempts may still report a success."""
+"""How long a failed job is retained if an overdue attempt could still report success."""
 
 type Phase = Literal["waiting", "running", "paused", "failed"]
 
@@ -80,10 +81,10 @@ _OUTCOMES: Final = get_args(Outcome.__value__)
 
 @dataclass(slots=True)
 class Progress:
-    """What changes about a job."""
+    """The mutable state of a queued job."""
 
     since: int
-    """When it has entered its phase, in milliseconds."""
+    """When the job entered its current phase, as Unix time in milliseconds."""
     enqueued: int
     phase: Phase = "waiting"
     timer: bytes = b""
@@ -91,32 +92,36 @@ class Progress:
     attempts: int = 0
     may_have_acted: bool = False
     is_overdue: bool = False
-    """An attempt has passed its deadline without a report."""
+    """Whether any attempt has passed its deadline without a report."""
     problem: str = ""
-    """Why the last attempt has failed."""
+    """Why the last attempt failed."""
     result: bytes | None = None
     error: bytes | None = None
-    """With a result or an error, there is no further attempt. A result wins."""
+    """Once `result` or `error` is set, the job is not retried. If both are set, `result` wins."""
     cluster: bytes = b""
-    """The start of the cluster's id when it was enqueued. A restore changes the id, and forgets attempts."""
+    """A prefix of the cluster id at enqueue time. It reveals a restore, which may have lost attempts."""
 
 
 _fields_of: Final = attrgetter(*Progress.__match_args__)
 
 
 class JobQueue(SystemActor):
-    """Its key is the name of the class. Its rows are plain arrays, by the stamps of the jobs."""
+    """The queue for one job class, whose wire name is the actor's key.
+
+    Jobs are stored as plain arrays, keyed by revision. The attribute names are part of the storage format,
+    and `StoredQueue` reads them directly.
+    """
 
     def __init__(self) -> None:
         self.entries = Table[bytes, list[Any]]()
         self.progress = Table[bytes, list[Any]]()
         self.line = Table[bytes, None]()
-        """The jobs that wait, by the time and the stamp."""
+        """The ready queue: jobs waiting for a worker, keyed by time and revision."""
         self.counts: dict[Phase, int] = {"waiting": 0, "running": 0, "paused": 0, "failed": 0}
         self.attempts = 0
         self.failures = 0
         self.served = 0
-        """When a worker has last reported an attempt, in milliseconds. `StoredQueue` reads all of these."""
+        """When a worker last reported an attempt, as Unix time in milliseconds."""
 
     @property
     def _now(self) -> int:
@@ -147,23 +152,27 @@ class JobQueue(SystemActor):
             case ["report", bytes(revision), int(serial), str(outcome), bytes(data)] if outcome in _OUTCOMES:
                 self._report(revision, serial, cast("Outcome", outcome), data)
             case _:
-                raise ValueError(f"a job queue takes take, report and status, not {shown(msg)}")
+                raise ValueError(f"a job queue accepts only take, report and status, not {shown(msg)}")
         if ctx.is_new and not self.entries:
             ctx.stop()
 
     def _earlier_queue(self) -> str | None:
-        """The queue that this class has under its name in another version."""
+        """Return the address of the queue that the job class used before it was moved, if any."""
         queue = self.context.effects.queue_for(self.context.key)
-        self.context.depend_on(job_messages.NAME)  # so an observer looks again, if there is none yet
+        self.context.depend_on(job_messages.NAME)  # wake observers when a queue is created
         return None if queue == self.context.address else queue
 
     def _status(self) -> Status:
         first = next(self._ready_keys(Pauses.of(self.context.view.data)), None)
-        waiting, since = (0, None) if first is None else (self.counts["waiting"], store_keys.time_of(first))
+        waiting = 0
+        since = None
+        if first is not None:
+            waiting = self.counts["waiting"]
+            since = store_keys.time_of(first)
         return Status(waiting, self.counts["running"], self.counts["paused"], since, self.attempts)
 
     def _ready_keys(self, pauses: Pauses) -> Iterator[bytes]:
-        """The places in the line, without those that are known to be held."""
+        """Iterate over the keys of the ready queue, skipping jobs that are already known to be paused."""
         if not pauses:
             return iter(self.line)
         if ALL in pauses:
@@ -174,7 +183,7 @@ class JobQueue(SystemActor):
     # ------------------------------------------------------------------------------------------ the phases
 
     def _leave(self, revision: bytes) -> Progress:
-        """Takes a job out of its phase. `_enter` or `_delete` follows."""
+        """Remove a job from its current phase. The caller must then call `_enter` or `_delete`."""
         progress = Progress(*self.progress[revision])
         self.counts[progress.phase] -= 1
         if progress.phase == "waiting":
@@ -184,7 +193,7 @@ class JobQueue(SystemActor):
         return progress
 
     def _enter(self, revision: bytes, progress: Progress, phase: Phase, seconds: float = 0.0) -> None:
-        """All phases but the first end after `seconds`."""
+        """Move a job into `phase`. Every phase except "waiting" times out after `seconds`."""
         progress.phase = phase
         progress.since = self._now
         self.counts[phase] += 1
@@ -203,7 +212,7 @@ class JobQueue(SystemActor):
     # ---------------------------------------------------------------------------------------- the messages
 
     def _enqueue(self, revision: bytes, entry: list[Any]) -> None:
-        """An operator may send a job again while it still waits for a late report."""
+        """Add a job. It may already be present if an operator retries it while a report is overdue."""
         progress = Progress(self._now, self._now, cluster=self._cluster)
         if revision in self.progress:
             earlier = self._leave(revision)
@@ -213,11 +222,12 @@ class JobQueue(SystemActor):
         self._enter(revision, progress, "waiting")
 
     def _take(self, count: int) -> list[list[Any]]:
-        taken, room = list[list[Any]](), min(TAKE_BYTES, self.context.environment.bytes_max // 2)
-        key_bytes = 8 * (
-            len(store_keys.actor_key(self.context.address)) + 64
-        )  # of the rows and the timer of one job
-        pauses, skipped = Pauses.of(self.context.view.data), False
+        taken: list[list[Any]] = []
+        room = min(TAKE_BYTES, self.context.environment.bytes_max // 2)
+        # An upper bound on the store keys that are written for one job's rows and timer.
+        key_bytes = 8 * (len(store_keys.actor_key(self.context.address)) + 64)
+        pauses = Pauses.of(self.context.view.data)
+        skipped = False
         for ready_key in list(islice(self._ready_keys(pauses), SKIP_MAX if pauses else count)):
             revision = ready_key[TIME_BYTES:]
             entry = Entry(*self.entries[revision])
@@ -226,9 +236,8 @@ class JobQueue(SystemActor):
                 break
             if pauses and pauses.holds(entry.actor):
                 skipped = True
-                if (
-                    store_keys.time_of(ready_key) < self._now
-                ):  # another job may still get a place before a newer one
+                # Within the current millisecond, another job could still be inserted ahead of this one.
+                if store_keys.time_of(ready_key) < self._now:
                     self.context.write(ready_queue_start_key(self.context.address), ready_key + b"\0")
                 continue
             progress = self._leave(revision)
@@ -240,15 +249,16 @@ class JobQueue(SystemActor):
         return taken
 
     def _report(self, revision: bytes, serial: int, outcome: Outcome, data: bytes) -> None:
-        """A report may come late, and more than once."""
+        """Record the outcome of an attempt. Reports can arrive late or more than once."""
         if outcome in ("done", "rejected"):
-            check_msgpack(data)  # it becomes a part of a message
+            check_msgpack(data)  # the bytes are embedded in `Done` or `Failed` without being decoded
             self.context.effects.check_job_size("its result", data)
             if decoding_cost(data, most := decoding_cost_limit(self.context.environment.bytes_max)) > most:
                 raise too_expensive_error(most)
         if revision not in self.progress:
             return
-        seen, text = Progress(*self.progress[revision]), data[:PROBLEM_MAX].decode(errors="replace")
+        seen = Progress(*self.progress[revision])
+        text = data[:PROBLEM_MAX].decode(errors="replace")
         if seen.phase == "failed":
             if outcome == "done":
                 self._record_late_success(revision, data)
@@ -262,15 +272,19 @@ class JobQueue(SystemActor):
         is_current = seen.phase == "running" and serial == seen.serial
         if is_current:
             self.served = self._now
-            seen.problem = text if outcome in ("failed", "unreadable") else seen.problem
+            if outcome in ("failed", "unreadable"):
+                seen.problem = text
             seen.may_have_acted |= outcome in ("failed", "lost")
-            seen.attempts -= outcome in ("returned", "unreadable")
+            if outcome in ("returned", "unreadable"):
+                seen.attempts -= 1  # the handler never started
         self._save(revision, seen)
         if is_current:
-            unread = (
-                _backoff(*UNREADABLE_MILLIS, seen.serial - seen.attempts) if outcome == "unreadable" else None
-            )
-            self._continue(revision, 0.0 if outcome == "returned" else unread)
+            delay = None
+            if outcome == "returned":
+                delay = 0.0
+            elif outcome == "unreadable":
+                delay = _backoff(*UNREADABLE_MILLIS, seen.serial - seen.attempts)
+            self._continue(revision, delay)
         elif seen.phase != "running" and (seen.result is not None or seen.error is not None):
             self._continue(revision)
 
@@ -284,7 +298,7 @@ class JobQueue(SystemActor):
             self._continue(revision)
 
     def _on_timer(self, revision: bytes) -> None:
-        if revision not in self.progress:  # an operator has sent the dead letter of this timer again
+        if revision not in self.progress:  # an operator retried this timer's dead letter
             return
         progress = Progress(*self.progress[revision])
         grace = GRACE_SECONDS - (self._now - self.context.view.began) / 1000
@@ -296,16 +310,17 @@ class JobQueue(SystemActor):
         elif grace > 0:
             self._enter(revision, self._leave(revision), "running", grace)
         else:
-            progress.problem = "its worker has not reported until the deadline"
+            progress.problem = "the worker did not report before the deadline"
             progress.may_have_acted = progress.is_overdue = True
             self._save(revision, progress)
             self._continue(revision)
 
-    # --------------------------------------------------------------------------------------------- the end
+    # ------------------------------------------------------------------------------- retrying and finishing
 
     def _continue(self, revision: bytes, retry_delay: float | None = None) -> None:
-        """Ends a job that no attempt works on, or prepares the next attempt. By default the pause grows."""
-        entry, progress = Entry(*self.entries[revision]), self._leave(revision)
+        """Finish a job that has no running attempt, or schedule its retry, by default with backoff."""
+        entry = Entry(*self.entries[revision])
+        progress = self._leave(revision)
         if progress.error is None and progress.attempts == entry.max_attempts:
             progress.error = self._error(f"attempt {progress.attempts} was the last: {progress.problem}")
         if progress.result is not None:
@@ -317,24 +332,18 @@ class JobQueue(SystemActor):
         elif retry_delay == 0:
             self._enter(revision, progress, "waiting")
         else:
-            self._enter(
-                revision,
-                progress,
-                "paused",
-                retry_delay or _backoff(entry.retry_delay, entry.max_retry_delay, progress.attempts),
-            )
+            delay = retry_delay or _backoff(entry.retry_delay, entry.max_retry_delay, progress.attempts)
+            self._enter(revision, progress, "paused", delay)
 
     def _fail(self, revision: bytes, entry: Entry, progress: Progress, error: bytes) -> None:
         self.failures += 1
         progress.may_have_acted |= progress.cluster != self._cluster
         fields = {"job": entry.job, "error": error, "may_have_acted": pack(progress.may_have_acted)}
         failed = record_of_packed(FAILED_TYPE, fields | {"id": pack(ids.text_of(entry.id))})
-        is_void = error == self._error(CANCELLED) and not progress.may_have_acted  # so it needs no operator
-        end = JobEnd(
-            revision,
-            None if is_void else job_messages.enqueue((revision, entry)),
-            describe_encoded_error(error)[:PROBLEM_MAX],
-        )
+        # A job that was canceled before it had any effect needs no dead letter.
+        is_void = error == self._error(CANCELLED) and not progress.may_have_acted
+        retry_message = None if is_void else job_messages.enqueue((revision, entry))
+        end = JobEnd(revision, retry_message, describe_encoded_error(error)[:PROBLEM_MAX])
         self._notify_actor(entry, failed if entry.takes_failed else b"", end)
         if progress.is_overdue:
             self._enter(revision, progress, "failed", LATE_SECONDS)
@@ -346,20 +355,26 @@ class JobQueue(SystemActor):
         self.context.send_encoded(entry.actor, sent)
 
     def _record_late_success(self, revision: bytes, result: bytes) -> None:
-        """The actor has got `Failed`, so an operator must decide."""
+        """Dead-letter a success that arrived after the actor was sent `Failed`, for an operator to resolve."""
         entry = Entry(*self.entries[revision])
-        text = "the job has succeeded after its actor was told that it had failed"
+        text = "the job has succeeded after its actor was sent Failed; check its side effects"
         letter = DeadLetterRecord(self.context.view.now, _done(entry, result), entry.context, entry.id, text)
         self.context.add_dead_letter(entry.actor, letter)
         self._leave(revision)
         self._delete(revision)
 
     def _readable(self, error: bytes) -> bytes:
-        """An error may hold any value of the worker. Its `Failed` must not wait for a deploy (ACTOR-77)."""
+        """Return a worker's error in a form that this node can decode, falling back to its text.
+
+        The error may contain types that only the worker has, and those must not delay `Failed` (ACTOR-77).
+        """
         states = self.context.environment.states
         with suppress(SerializationError):
-            if isinstance(decoded := states.decode_request(error), ApplicationError):
-                return states.encode(decoded) if ORIGINAL in vars(decoded) else error  # marks an unknown class
+            decoded = states.decode_request(error)
+            if isinstance(decoded, ApplicationError):
+                if ORIGINAL in vars(decoded):
+                    return states.encode(decoded)  # encoding it again marks its class as unknown
+                return error
         return self._error(describe_encoded_error(error)[:PROBLEM_MAX])
 
     def _error(self, text: str) -> bytes:
@@ -367,7 +382,7 @@ class JobQueue(SystemActor):
 
 
 def ready_queue_start_key(queue: str) -> bytes:
-    """Its value is a place in the line of that queue. All jobs before it are held."""
+    """Return the store key that holds the ready queue position before which all jobs are paused."""
     return READY_QUEUE_STARTS + queue.encode()
 
 
@@ -376,6 +391,6 @@ def _done(entry: Entry, result: bytes) -> bytes:
 
 
 def _backoff(first_millis: int, millis_max: int, attempts: int) -> float:
-    """The seconds after so many attempts. They differ, so jobs that have failed together do not return so."""
+    """Return the retry delay in seconds: exponential backoff, with jitter to spread out the retries."""
     longest = min(first_millis << min(attempts - 1, 64), millis_max) / 1000
     return longest * platform.current().random.uniform(0.5, 1.0)

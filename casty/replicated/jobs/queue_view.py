@@ -1,4 +1,4 @@
-"""`StoredQueue` reads a `JobQueue` from the store, for operators and backups. No actor runs. Pure."""
+"""Reads a `JobQueue` directly from the store, without running the actor, for operators and backups. Pure."""
 
 from __future__ import annotations
 
@@ -19,11 +19,10 @@ from casty.replicated.store.state_machine import TIME_BYTES, Writes
 from casty.values.packing import pack, unpack
 
 OLDEST_MAX: Final = 100
-"""Operators see so many jobs of a class. Workers take the oldest first, so those with attempts are among
-them."""
+"""The maximum number of jobs listed per class. The oldest run first, so they include the failing ones."""
 
 SEARCH_MAX: Final = 1000
-"""So many rows are searched for them. Failed jobs that wait for a late report lie in between."""
+"""The maximum number of rows scanned for that list, which skips failed jobs that await a late report."""
 
 
 class OpenJob(NamedTuple):
@@ -33,12 +32,12 @@ class OpenJob(NamedTuple):
 
 
 class StoredQueue:
-    """The jobs of one class. Only `jobs` costs more with a longer backlog."""
+    """A view of one job class's stored queue. Only `jobs` scans the whole backlog."""
 
     def __init__(self, data: SortedMap, address: str, record: bytes) -> None:
         self.address = address
         self.name = address.removeprefix(PREFIX)
-        """That of the class on the wire."""
+        """The wire name of the job class."""
         self._data = data
         self._attributes = store_keys.attributes_of(record)
 
@@ -49,21 +48,21 @@ class StoredQueue:
 
     @classmethod
     def at(cls, data: SortedMap, address: str) -> StoredQueue:
-        """The queue with this address, which is stored."""
+        """Return the queue at `address`, which must exist."""
         return cls(data, address, data.get(store_keys.actor_key(address)) or b"")
 
     def entry_key(self, revision: bytes) -> bytes:
-        """That of the entry of a job."""
+        """Return the store key of the job's row in the `entries` table."""
         return self.entries_prefix + sort_key(revision)
 
     def write(self, job: OpenJob, writes: Writes) -> None:
-        """Adds the writes that replace the rows of a job."""
+        """Add the writes that replace a job's rows."""
         for name, row in zip(_TABLES, (job.entry, astuple(job.progress)), strict=True):
             writes.keys[self._prefix(name) + sort_key(job.revision)] = pack([pack(job.revision), pack(row)])
 
     @property
     def entries_prefix(self) -> bytes:
-        """That of the rows of all jobs, also of those that have ended."""
+        """The store prefix of the `entries` table, which also includes retained failed jobs."""
         return self._prefix("entries")
 
     @staticmethod
@@ -71,8 +70,9 @@ class StoredQueue:
         return cast("bytes", unpack(split_row(row)[0]))
 
     def figures(self, now: int) -> dict[str, Any]:
-        """See spec REPLICA-12. `now` is the time of the log in milliseconds."""
-        counts, oldest = self._value("counts"), dict(self._oldest())
+        """Return the queue's statistics (spec REPLICA-12). `now` is the log's time in milliseconds."""
+        counts = self._value("counts")
+        oldest = dict(self._oldest())
         pauses = Pauses.of(self._data)
         since = [store_keys.time_of(ready_key) for ready_key in islice(self._unpaused_ready_keys(pauses), 1)]
         unattended = [] if counts["running"] else [max(time, self._value("served")) for time in since]
@@ -94,30 +94,37 @@ class StoredQueue:
         }
 
     def _unpaused_ready_keys(self, pauses: Pauses) -> Iterator[bytes]:
-        """The first places in the line whose jobs are not held."""
-        line, start = self._prefix("line"), self._data.get(ready_queue_start_key(self.address))
-        rows = self._data.items(line + sort_key(start) if start else line, end_of(line))
+        """Iterate over the keys at the front of the ready queue, skipping the jobs of paused actors."""
+        prefix = self._prefix("line")
+        start = self._data.get(ready_queue_start_key(self.address))
+        first_key = prefix + sort_key(start) if start else prefix
+        rows = self._data.items(first_key, end_of(prefix))
         ready_keys = (_decoded(row)[0] for _, row in islice(rows, OLDEST_MAX))
         return (ready_key for ready_key in ready_keys if not self._is_paused(ready_key[TIME_BYTES:], pauses))
 
     def _is_paused(self, revision: bytes, pauses: Pauses) -> bool:
-        return bool(pauses) and (job := self.find(revision)) is not None and pauses.holds(job.entry.actor)
+        if not pauses:
+            return False
+        job = self.find(revision)
+        return job is not None and pauses.holds(job.entry.actor)
 
     def oldest(self) -> list[OpenJob]:
-        """The first jobs that have not ended, in the order in which they were enqueued."""
+        """Return the oldest unfinished jobs, in the order in which they were enqueued."""
         return [job for revision, _ in self._oldest() if (job := self.find(revision))]
 
     def jobs(self) -> Iterator[OpenJob]:
-        """All jobs that have not ended."""
+        """Iterate over all unfinished jobs."""
         return (job for revision, _ in self._rows("progress") if (job := self.find(revision)))
 
     def find(self, revision: bytes, *, include_failed: bool = False) -> OpenJob | None:
-        """Return an open job, or None. `include_failed` also finds failed jobs that await a late report."""
+        """Return an unfinished job, or None. `include_failed` also finds failed jobs that are retained."""
         entry, progress = (self._data.get(self._prefix(name) + sort_key(revision)) for name in _TABLES)
         if entry is None or progress is None:
             return None
         job = OpenJob(revision, Entry(*_decoded(entry)[1]), Progress(*_decoded(progress)[1]))
-        return None if job.progress.phase == "failed" and not include_failed else job
+        if job.progress.phase == "failed" and not include_failed:
+            return None
+        return job
 
     def _oldest(self) -> Iterator[tuple[bytes, Progress]]:
         rows = ((revision, Progress(*row)) for revision, row in islice(self._rows("progress"), SEARCH_MAX))
@@ -137,10 +144,10 @@ _TABLES: Final = ("entries", "progress")
 
 
 def _decoded(row: bytes) -> list[Any]:
-    """The key and the value."""
+    """Decode a table row into its key and value."""
     return [unpack(part) for part in split_row(row)]
 
 
 def job_statistics(data: SortedMap, now: int) -> dict[str, dict[str, Any]]:
-    """The figures of each class of jobs, by its name on the wire."""
+    """Return the statistics of every job queue, keyed by the wire name of its job class."""
     return {queue.name: queue.figures(now) for queue in StoredQueue.all_in(data)}

@@ -1,8 +1,8 @@
-"""`Workers`: on a node or a light client, they take jobs, run their handlers, and report (spec JOB-6).
+"""Workers fetch jobs from their queues, run the handlers, and report the outcomes (spec JOB-6).
 
-What must never happen: an async handler acts after the deadline of its attempt, because its actor may undo the
-job then. The deadline counts from the `take`, whose reply may come late. So the worker counts from the moment
-at which it has sent the `take`.
+An async handler must never keep running past its attempt's deadline, because the actor may then compensate
+for the job. The deadline starts when the queue handles `take`, but the reply can be delayed. To be safe,
+the worker measures from the moment it sent the request.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ from casty.values.registry import TypeRegistry, wire_name
 logger = logger_of(__name__)
 
 CALL_SECONDS: Final = 30.0
-"""For a `take` or a report. Several elections take less."""
+"""The timeout for fetching jobs or reporting an outcome. It is long enough for several elections."""
 
 PAUSE_SECONDS: Final = 1.0
-"""After a call has failed."""
+"""The delay before a failed call to the queue is retried."""
 
 REPORT_SECONDS: Final = 1.0
 """How long a shutdown waits for the last reports."""
@@ -65,7 +65,7 @@ type Report = tuple[Outcome, bytes]
 
 
 class Workers:
-    """All workers of one node or light client."""
+    """All workers of one node or client."""
 
     def __init__(self, endpoint: Endpoint, client: ActorClient, types: TypeRegistry) -> None:
         self.by_class: dict[type, Worker] = {}
@@ -75,7 +75,7 @@ class Workers:
         types.on_register(self._follow_names)
 
     def add(self, job: Any, handler: Handler[Any, Any], concurrency: int, stop_timeout: float) -> None:
-        """See `Client.worker`."""
+        """Validate and register a worker for a job class. Start it if the node or client is running."""
         kind: type[Job[Any]] = job
         if not (is_sendable_class(job) and issubclass(job, Job)):
             raise TypeError(f"job must be a dataclass that derives from Job, not {shown_value(kind)}")
@@ -84,7 +84,7 @@ class Workers:
         checked_seconds("stop_timeout", stop_timeout)
         Limits.of(kind)
         if kind in self.by_class:
-            raise ValueError(f"there is a worker for {kind.__qualname__} already; raise its concurrency")
+            raise ValueError(f"{kind.__qualname__} already has a worker; raise its concurrency instead")
         self._types.admit(kind)
         queue = partial(self._queue_of, kind)
         queue()  # raises if the class has no name
@@ -101,12 +101,12 @@ class Workers:
             worker.follow_name()
 
     def start(self) -> None:
-        """Starts those that were added before the start of the node."""
+        """Start the workers that were registered before the node or client started."""
         for worker in self.by_class.values():
             worker.start()
 
     def retire(self, job: Any) -> None:
-        """Lets the worker of this class take no further job, if there is one."""
+        """Stop fetching jobs of this class. Running attempts continue."""
         if (worker := self.by_class.get(job)) is not None:
             worker.retire()
 
@@ -116,7 +116,7 @@ class Workers:
 
 
 class Worker:
-    """Works on the jobs of one queue."""
+    """Runs the jobs of one queue, up to `concurrency` at a time."""
 
     def __init__(
         self,
@@ -141,18 +141,19 @@ class Worker:
         self._slot_freed = asyncio.Event()
         self._is_stopping = False
         self._is_waiting = False
-        """It observes its queue, and no `take` is open."""
+        """Whether the worker is watching its queue for jobs, with no `take` in flight."""
         self._taker: asyncio.Task[None] | None = None
         self._handlers: dict[asyncio.Task[None], bytes] = {}
-        """Each has a place. The value is the stamp of its job."""
+        """Maps each running handler, which occupies one concurrency slot, to its job's revision."""
         self._unreported: set[tuple[bytes, int]] = set()
-        """The attempts whose report was refused. They keep their places, so full disks stop the worker."""
+        """Attempts whose report was refused. They keep their slots, so a full disk causes backpressure."""
         self._calls: OrderedSet[asyncio.Task[Any]] = OrderedSet()
-        """The `take`, and each attempt until it is reported."""
+        """The tasks that a shutdown waits for: the `take` in flight, and all unreported attempts."""
 
     def follow_name(self) -> None:
-        """Goes to another queue if `register_type` has named the class. Attempts report to their own."""
-        before, self._address = self._address, self._queue()
+        """Switch queues if `register_type` renamed the job class. Running attempts report to the old one."""
+        before = self._address
+        self._address = self._queue()
         if before != self._address and self._is_waiting and self._taker is not None:
             self._taker.cancel()
             self._taker = None
@@ -168,13 +169,14 @@ class Worker:
             self._taker.cancel()
 
     async def stop(self) -> None:
-        """Lets the attempts end, cancels those that take too long, and waits for their reports."""
+        """Shut down gracefully: wait for running attempts, cancel slow ones, and wait for the reports."""
         self.retire()
         await _wait(self._handlers, self._stop_timeout)
         for handler in self._handlers:
             handler.cancel()
         deadline = asyncio.get_running_loop().time() + REPORT_SECONDS
-        while self._calls and (seconds := deadline - self._endpoint.loop.time()) > 0:  # a `take` adds attempts
+        # A `take` that is still in flight can add attempts, so waiting once is not enough.
+        while self._calls and (seconds := deadline - self._endpoint.loop.time()) > 0:
             await _wait(self._calls, seconds)
 
     def _begin[T](self, call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -201,13 +203,15 @@ class Worker:
             while self._free_slots <= 0:
                 self._slot_freed.clear()
                 await self._slot_freed.wait()
-            outcome: bool | CastyError | None = None if has_taken else await self._wait_for_jobs()
+            outcome: bool | CastyError | None = None
+            if not has_taken:
+                outcome = await self._wait_for_jobs()
             if outcome is None:
                 taking = self._begin(self._take())
                 outcome = await asyncio.shield(taking)
             has_taken = outcome is True
             if isinstance(outcome, CastyError):
-                self._warn(type(outcome), f"the worker cannot take from {self._address}: {outcome}")
+                self._warn(type(outcome), f"cannot fetch jobs from {self._address}, will retry: {outcome}")
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def _wait_for_jobs(self) -> CastyError | None:
@@ -224,8 +228,10 @@ class Worker:
             self._is_waiting = False
 
     async def _take(self) -> bool | CastyError:
-        """Begins attempts. Returns whether more jobs may wait."""
-        sent_at, room, queue = self._endpoint.loop.time(), self._free_slots, self._address
+        """Fetch jobs and start them. Return whether more may be waiting, or the error if the call failed."""
+        sent_at = self._endpoint.loop.time()
+        room = self._free_slots
+        queue = self._address
         try:
             response = await self._client.session.call(queue, job_messages.take(room), None, CALL_SECONDS)
             taken = self._client.reply_in(response, queue, "take")
@@ -238,10 +244,12 @@ class Worker:
     # ------------------------------------------------------------------------------------------ one attempt
 
     async def _attempt(self, queue: str, attempt: Attempt, sent_at: float) -> None:
-        loop, variables = self._endpoint.loop, self._variables.copy()
+        loop = self._endpoint.loop
+        variables = self._variables.copy()
+        # A thread cannot be canceled, so the retries of one stuck job could otherwise fill every slot.
         if 2 * self._free_slots <= self._concurrency and attempt.revision in self._handlers.values():
             await self._report(
-                queue, attempt, "failed", b"an earlier attempt still runs, and its worker is half full"
+                queue, attempt, "failed", b"an earlier attempt is still running, and the worker is half full"
             )
             return
         restore_context(variables, self._endpoint.tracing, self._client.replies, attempt.context)
@@ -263,19 +271,23 @@ class Worker:
             await self._report(queue, attempt, *report)
 
     async def _handle(self, attempt: Attempt, sent_at: float) -> Report | None:
-        """Returns None if the handler still runs."""
+        """Run the handler and return its outcome, or None if its thread is still running at shutdown."""
         try:
             job = await self._client.name_collisions.decoded(partial(self._decode, attempt.job))
         except SerializationError as error:
-            self._warn("unreadable", f"a job of {attempt.actor} waits for another worker: {error}")
+            self._warn(
+                "unreadable", f"cannot decode a job of {attempt.actor}, so it waits for another worker: {error}"
+            )
             return "unreadable", _text(str(error))
-        now, timeout = self._endpoint.loop.time(), attempt.timeout / 1000
+        now = self._endpoint.loop.time()
+        timeout = attempt.timeout / 1000
         deadline = min(now, sent_at + MARGIN_SECONDS / 2) + timeout
         if self._is_stopping or deadline - now < timeout / 2:  # other handlers may have blocked the loop
             return "returned", b""
         ctx = JobContext(ids.text_of(attempt.id), attempt.number, attempt.actor)
         tracing = self._endpoint.tracing
-        scope, thread = asyncio.timeout_at(deadline), None
+        scope = asyncio.timeout_at(deadline)
+        thread = None
         try:
             with nullcontext() if tracing is None else tracing.around("work", self._client.ref(ctx.actor), job):
                 if _is_async(self._handler):
@@ -290,14 +302,17 @@ class Worker:
             return self._encoded("rejected", error)
         except GeneratorExit:
             raise
-        except BaseException as raised:  # also SystemExit: the job would end one worker after the other
+        except BaseException as raised:  # including SystemExit, or the job would stop every worker in turn
             if is_cancelled(raised):
-                return None if thread and thread.cancelled() else ("failed", b"its worker has shut down")
+                if thread and thread.cancelled():
+                    return None
+                return "failed", b"its worker has shut down"
             if isinstance(raised, KeyboardInterrupt) and thread is None:
                 raise
             failure = safe_exception(raised)
             text = f"{type(failure).__name__}: {text_of(failure)}"
-            text = f"it has not ended within {attempt.timeout / 1000:g} s" if scope.expired() else text
+            if scope.expired():
+                text = f"timed out after {timeout:g} s"
             who = f"attempt {ctx.attempt} of the job {type(job).__qualname__} of {ctx.actor}"
             self._warn(type(failure), f"{who} has failed: {text}", failure)
             return "failed", _text(text)
@@ -306,7 +321,9 @@ class Worker:
     def _decode(self, data: bytes) -> object:
         job = self._codec.decode(data)
         if wire_name(type(job)) != wire_name(self._kind):
-            raise SerializationError(f"it is a {wire_name(type(job))}, and not a {wire_name(self._kind)}")
+            raise SerializationError(
+                f"the job has type {wire_name(type(job))}; expected {wire_name(self._kind)}"
+            )
         return job
 
     def _encoded(self, outcome: Outcome, value: object) -> Report:
@@ -320,16 +337,17 @@ class Worker:
         return outcome, data
 
     def _encoded_text(self, error: ApplicationError, problem: CastyError) -> bytes:
-        """Encodes the replacement for an error that cannot be sent, and logs why (ACTOR-77)."""
+        """Encode a text-only replacement for an error that cannot be sent, and log why (ACTOR-77)."""
         self._warn(type(error), text_only_warning(f"a job of {self._address}", error, problem))
         return self._codec.encode(text_only(error))
 
     def _lost(self, error: CastyError) -> Report:
-        self._warn("lost", text := f"the result of a job of {self._address} cannot be sent: {error}")
+        text = f"the result of a job of {self._address} cannot be sent: {error}"
+        self._warn("lost", text)
         return "lost", _text(text)
 
     async def _report(self, queue: str, attempt: Attempt, outcome: Outcome, data: bytes) -> None:
-        """Repeats the report until the queue has it. A copy has no effect there."""
+        """Report an outcome, retrying until the queue receives it. The queue ignores duplicates."""
         is_shortened = False
         while not self._endpoint.is_ending:
             message = job_messages.report(attempt, outcome, data)
@@ -341,7 +359,7 @@ class Worker:
                 await asyncio.sleep(PAUSE_SECONDS)
             except CastyError as error:
                 if outcome not in ("done", "rejected"):
-                    break  # the attempt ends at its deadline
+                    break  # the queue will time the attempt out
                 if outcome == "rejected" and not is_shortened:
                     data = self._encoded_text(
                         application_error(self._codec, describe_encoded_error(data), data), error
@@ -360,7 +378,7 @@ def _is_async(handler: Callable[..., object]) -> bool:
 
 
 def _call(handler: Handler[Any, Any], job: object, ctx: JobContext) -> Any:
-    """Runs a plain handler. A future cannot hold a StopIteration."""
+    """Run a synchronous handler, converting StopIteration because a future cannot hold it."""
     try:
         return handler(job, ctx)
     except StopIteration as error:
@@ -372,5 +390,6 @@ def _text(text: str) -> bytes:
 
 
 async def _wait(tasks: Iterable[asyncio.Task[Any]], seconds: float) -> None:
-    if others := [task for task in tasks if task is not asyncio.current_task()]:
+    others = [task for task in tasks if task is not asyncio.current_task()]
+    if others:
         await asyncio.wait(others, timeout=seconds)
