@@ -15,9 +15,17 @@ from casty.replicated.store.keys import KEY_BYTES_MAX
 
 
 class Query[R](Request[R]):
-    """A request that only reads. A replicated actor answers it without an entry in the log.
+    """Base class for read-only requests whose reply has type `R`.
 
-    The answer misses nothing that was done before the call. What `receive` changes meanwhile is thrown away.
+    A replicated actor answers a query without writing to the log. The reply reflects every write that
+    completed before the call. Any changes that `receive` makes while handling a query are discarded.
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from casty import Query
+        >>> @dataclass
+        ... class GetBalance(Query[int]):
+        ...     currency: str
     """
 
     __slots__ = ()
@@ -28,53 +36,78 @@ class Query[R](Request[R]):
 
 
 class QueryOf[M, R](Protocol):
-    """A `Query[R]` that is also an M."""
+    """A `Query[R]` that is also of the message type `M`. Used only for type checking."""
 
     def _queried(self) -> tuple[M, R]: ...
 
 
 def is_query(message: object) -> TypeGuard[Query[Any]]:
-    """Whether the message only reads."""
+    """Return whether the message is a read-only query."""
     return isinstance(message, Query)
 
 
 class ReplicatedActor[M](Receiver[M], LazyAttributes, ABC):
-    """An actor whose state survives the loss of any minority of the members. It takes messages of type M.
+    """Base class for actors whose state survives the loss of any minority of the cluster's members.
 
-    `system.replicate("account", Account)` declares the class on every member. Then `ref("account/42")` on
-    any node gives the ref of one account, and its first message creates it.
+    `M` is the type of the messages that the actor accepts. Call `system.replicate("account", Account)` on
+    every member to declare the class. Any node can then address an account with `ref("account/42")`. The
+    first message creates the actor.
 
-    The attributes are the state. The constructor sets all of them, to values that a message may contain or to a
-    `Table`. Each message gets a new object with the saved attributes (ACTOR-41).
+    The actor's state is its instance attributes. The constructor must set all of them, each to a
+    serializable value or a `Table`. Every message is handled by a new instance that is loaded from the
+    saved attributes (ACTOR-41).
 
-    If a new version of the class renames attributes, it defines the static method `migrate(stored: dict[str,
-    Any]) -> dict[str, Any]`. It gets the stored attributes whenever their names differ from those of the class
-    (ACTOR-61), or the type of one has changed (ACTOR-95).
+    To rename an attribute or change its type, define the static method `migrate(stored: dict[str, Any]) ->
+    dict[str, Any]`. Casty calls it with the stored attributes whenever their names (ACTOR-61) or types
+    (ACTOR-95) differ from those that the constructor sets.
+
+    Example:
+        >>> import casty.testing
+        >>> class Counter(casty.ReplicatedActor[int]):
+        ...     def __init__(self):
+        ...         self.total = 0
+        ...
+        ...     async def receive(self, msg, ctx):
+        ...         self.total += msg
+        ...         ctx.reply(self.total)
+        >>> async def main():
+        ...     cluster = casty.testing.Cluster()
+        ...     system = await cluster.start(1, lambda node: node.replicate("counter", Counter))
+        ...     visits = system.ref("counter/visits", Counter)
+        ...     print(await visits.ask(2), await visits.ask(3))
+        >>> casty.testing.run(main)
+        2 5
     """
 
     __slots__ = ()
 
     context: ReplicatedContext[M]
-    """The `ctx` of the current message. The constructor has none."""
+    """The context of the message being handled. It is not available in the constructor."""
 
     idempotency_seconds: ClassVar[float] = 86_400.0
-    """How long an actor keeps the reply to a message with an idempotency key."""
+    """How many seconds the actor remembers its reply to a message that has an idempotency key."""
 
     @abstractmethod
     async def receive(self, msg: M, ctx: ReplicatedContext[M]) -> None:
-        """Handles one message in a transaction. It may ask other replicated actors. The new states, the reply,
-        sent messages, timers and jobs of all these actors take effect together, once (ACTOR-76).
+        """Handle one message in a transaction.
 
-        If it raises, or if something cannot be saved, nothing changes. The asker gets an ApplicationError as it
-        is, and ActorFailedError for all others.
+        The handler may ask other replicated actors. The state changes, sent messages, timers and jobs of
+        all actors involved commit atomically with the reply, exactly once (ACTOR-76).
 
-        It may use any Python, also clocks and random numbers. But it may run more than once, and only one run
-        counts. So it must not act on the outside: it enqueues a job instead. It cannot wait: `sleep` and tasks
-        raise RuntimeError.
+        If the handler raises, or a value cannot be serialized, the transaction is rolled back. An
+        `ApplicationError` reaches the caller unchanged; any other exception becomes `ActorFailedError`.
+
+        The handler does not have to be deterministic, so it may use clocks and random numbers. However, it
+        may run several times before one run commits, so it must not have side effects: enqueue a job
+        instead. It also cannot suspend: `asyncio.sleep` and tasks raise `RuntimeError`.
+
+        Args:
+            msg: The message to handle.
+            ctx: Used to reply, reach other actors, start timers and enqueue jobs.
         """
 
     if TYPE_CHECKING:
-        # No object lives between two messages, so a hook of ordinary actors would never be called.
+        # No instance survives between messages, so the lifecycle hooks of ordinary actors would never run.
         @final
         def on_start(self) -> Never: ...
         @final
@@ -88,23 +121,24 @@ class ReplicatedActor[M](Receiver[M], LazyAttributes, ABC):
 
 
 class ReplicatedContext[M](ABC):
-    """Passed to `receive` of a replicated actor. After `receive` has returned, its methods raise
-    RuntimeError."""
+    """The context passed to `ReplicatedActor.receive`.
+
+    It is valid only until `receive` returns. After that, its methods raise `RuntimeError`.
+    """
 
     __slots__ = ("is_new", "key", "time")
 
     key: str
-    """What follows the slash in the name of the actor; empty if there is none."""
+    """The part of the actor's name after the slash, such as "42" in "account/42", or an empty string."""
     time: float
-    """The present in seconds since 1970, by the clocks of the voters. From message to message it never
-    decreases."""
+    """The current Unix time in seconds, according to the voters' clocks. It never goes backward."""
     is_new: bool
     """Whether the actor did not exist before this message."""
 
     @property
     @abstractmethod
     def self_ref(self) -> ReplicatedRef[M]:
-        """The ref of this actor, which it can give to others."""
+        """A reference to this actor, which can be included in messages."""
 
     # For `type[...]`, mypy refuses an abstract class such as `ReplicatedActor[M]`.
     @overload
@@ -113,28 +147,49 @@ class ReplicatedContext[M](ABC):
     def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> ReplicatedRef[T]: ...
     @abstractmethod
     def ref(self, name: str, actor: Callable[..., ReplicatedActor[Any]] | None = None) -> ReplicatedRef[Any]:
-        """The replicated actor with that name. `actor` is its class, for type checkers.
+        """Return a reference to another replicated actor.
 
-        `ask` runs it at once, in this transaction, and returns a copy of its reply. If it raises, its changes
-        are undone, and the caller may catch the error. An actor that is running already cannot be asked:
-        ReentrancyError. A query asks only queries.
+        `ask` on the reference runs that actor immediately, in the current transaction, and returns a copy
+        of its reply. If that actor raises, its changes are rolled back and you can catch the error. Asking
+        an actor that is already running raises `ReentrancyError`. A query can ask only other queries.
 
-        `send` delivers a message exactly once, after this transaction has taken effect (ACTOR-57). So a later
-        `ask` overtakes it. Both raise SerializationError or TypeError for a message that the receiver cannot
-        get. Refs in messages and in the state work in the same way.
+        `send` delivers a message exactly once, after the current transaction commits (ACTOR-57), so a later
+        `ask` overtakes it. Both methods raise `SerializationError` if the message cannot be serialized, and
+        `TypeError` if the receiver does not accept it. References found in messages or in the actor's state
+        behave the same way.
 
-        Raises ActorNotFoundError if no replicated actors have that name, and TypeError or ValueError for a
-        wrong argument.
+        Args:
+            name: The actor's name, such as "account/42".
+            actor: The actor's class, which lets type checkers verify your messages.
+
+        Returns:
+            A reference to the actor, which does not have to exist yet.
+
+        Raises:
+            ActorNotFoundError: The actor type was not declared with `replicate`.
+            TypeError: `name` is not a string, or the actor is not an instance of `actor`.
+            ValueError: `name` is invalid or reserved.
         """
 
     @abstractmethod
     def enqueue(self, job: Job[Any]) -> JobHandle:
-        """Stores a job when this transaction takes effect. A worker runs it at least once (ACTOR-80).
+        """Enqueue a job, which a worker runs at least once after this transaction commits (ACTOR-80).
 
-        This actor then gets `Done` or `Failed`, if its class takes them for this class of jobs. A `Failed` that
-        it does not take becomes a dead letter. Raises SerializationError or MessageTooLargeError for a job that
-        cannot be stored, TypeError or ValueError for a wrong attribute of its class, and RuntimeError in a
-        query.
+        When the job finishes, this actor receives `Done` or `Failed`, provided that its message type
+        includes them for this job class. A `Failed` that the actor does not accept becomes a dead letter.
+
+        Args:
+            job: The job to run.
+
+        Returns:
+            A handle that you can store in the actor's state to cancel the job later.
+
+        Raises:
+            SerializationError: The job cannot be serialized.
+            MessageTooLargeError: The job is too large to store.
+            TypeError: `job` is not a `Job`, or a setting of its class has the wrong type.
+            ValueError: A setting of the job's class is out of range.
+            RuntimeError: The actor is handling a query.
         """
 
     @overload
@@ -143,7 +198,7 @@ class ReplicatedContext[M](ABC):
     def reply[R](self, value: R, to: Request[R]) -> None: ...
     @abstractmethod
     def reply(self, value: object, to: object = None) -> None:
-        """Sets the reply, which the asker gets after the commit. Only the first reply counts.
+        """Set the reply, which the caller receives after the commit. Only the first reply counts.
 
         If `receive` returns without replying to a `Request[R]` or `Query[R]` whose R excludes None, the
         transaction fails (ACTOR-41). For any other message, the reply defaults to None.
@@ -159,49 +214,121 @@ class ReplicatedContext[M](ABC):
 
     @abstractmethod
     def stop(self) -> None:
-        """Deletes this actor with its rows and timers. What it has sent is delivered, and its jobs run. The
-        next message creates a new actor, which gets none of their results."""
+        """Delete this actor, including its tables and timers, when the transaction commits.
+
+        Messages that it has sent are still delivered, and its jobs still run. The next message to the same
+        name creates a new actor, which does not receive the results of those jobs.
+        """
 
     @abstractmethod
     def send_after(self, delay: float | timedelta, msg: M) -> Timer:
-        """Sends `msg` to this actor once, after at least `delay` seconds, also if the cluster restarts
-        meanwhile.
+        """Send a message to this actor once, after a delay.
 
-        The timer may be kept in the state, and cancelled in a later message (ACTOR-58). A negative timedelta
-        means now. Raises TypeError or ValueError for a wrong delay, and the errors of `send`, as the next three
-        do.
+        The timer is durable: it fires even if the cluster restarts in the meantime (ACTOR-58).
+
+        Args:
+            delay: The minimum delay, in seconds or as a timedelta. A negative timedelta means no delay.
+            msg: The message to deliver.
+
+        Returns:
+            A timer that you can store in the state and cancel while handling a later message.
+
+        Raises:
+            SerializationError: The message cannot be serialized.
+            RuntimeError: The actor is handling a query.
+            TypeError: An argument has the wrong type, or the actor does not accept the message.
+            ValueError: `delay` is out of range.
         """
 
     @abstractmethod
     def send_at(self, time: datetime, msg: M) -> Timer:
-        """Sends `msg` to this actor once, at that time or later. A time in the past means now (ACTOR-84).
+        """Send a message to this actor once, at or after the given time (ACTOR-84).
 
-        Raises ValueError for a datetime without a time zone.
+        Args:
+            time: A timezone-aware datetime. If it is in the past, the timer is due immediately.
+            msg: The message to deliver.
+
+        Returns:
+            A timer that you can store in the state and cancel while handling a later message.
+
+        Raises:
+            SerializationError: The message cannot be serialized.
+            RuntimeError: The actor is handling a query.
+            TypeError: An argument has the wrong type, or the actor does not accept the message.
+            ValueError: `time` has no time zone.
         """
 
     @abstractmethod
     def send_every(self, interval: float | timedelta, msg: M) -> Timer:
-        """Sends `msg` to this actor every `interval` seconds. Times that passed without a leader give one
-        message."""
+        """Send a message to this actor periodically.
+
+        Ticks that are missed while the cluster has no leader are coalesced into one message.
+
+        Args:
+            interval: The period, in seconds or as a timedelta. The minimum is one millisecond.
+            msg: The message to deliver.
+
+        Returns:
+            A timer that you can store in the state and cancel while handling a later message.
+
+        Raises:
+            SerializationError: The message cannot be serialized.
+            RuntimeError: The actor is handling a query.
+            TypeError: An argument has the wrong type, or the actor does not accept the message.
+            ValueError: `interval` is out of range.
+        """
 
     @abstractmethod
     def send_when_idle(self, seconds: float | timedelta, msg: M) -> Timer:
-        """Sends `msg` to this actor when no message has taken effect for `seconds` seconds, and again after
-        each further such time. Queries do not count."""
+        """Send a message to this actor whenever it has been idle for the given time.
+
+        Every committed message restarts the countdown. Queries do not.
+
+        Args:
+            seconds: The idle period, in seconds or as a timedelta. The minimum is one millisecond.
+            msg: The message to deliver.
+
+        Returns:
+            A timer that you can store in the state and cancel while handling a later message.
+
+        Raises:
+            SerializationError: The message cannot be serialized.
+            RuntimeError: The actor is handling a query.
+            TypeError: An argument has the wrong type, or the actor does not accept the message.
+            ValueError: `seconds` is out of range.
+        """
 
 
 class ReplicatedRef[M](ActorRef[M]):
-    """A ref to a replicated actor. It is equal on all nodes, and works on each."""
+    """A reference to a replicated actor. It works on every node, and compares equal across nodes."""
 
     __slots__ = ()
 
     @property
     def node_id(self) -> None:
+        """Always `None`, because a replicated actor does not belong to a single node."""
         return None
 
     async def send(self, msg: M, *, idempotency_key: str | None = None) -> None:
-        """See `ActorRef.send`, and `ask` for the key."""
-        await self._send(msg, idempotency_key if idempotency_key is None else _checked_key(idempotency_key))
+        """Send a message without waiting for its reply.
+
+        Outside `receive`, the message takes effect at most once; use `ask` to learn whether it did. Inside
+        `receive`, it is delivered exactly once after the transaction commits.
+
+        Args:
+            msg: The message to deliver.
+            idempotency_key: A string of 1 to 255 bytes. The actor ignores duplicates with the same key for
+                `idempotency_seconds`, so you can safely send the message again.
+
+        Raises:
+            SerializationError: The message cannot be serialized.
+            MessageTooLargeError: The message exceeds the size limit.
+            TypeError: An idempotency key was given inside `receive`.
+            ValueError: The idempotency key is empty or too long.
+        """
+        if idempotency_key is not None:
+            idempotency_key = _checked_key(idempotency_key)
+        await self._send(msg, idempotency_key)
 
     @overload
     async def ask[R](
@@ -216,20 +343,38 @@ class ReplicatedRef[M](ActorRef[M]):
     def ask(
         self, msg: Any, *, timeout: float | None = 5.0, idempotency_key: str | None = None
     ) -> Coroutine[Any, Any, Any]:
-        """See `ActorRef.ask`. The message takes effect at most once.
+        """Send a message and return the reply once its transaction has committed.
 
-        With an `idempotency_key` of 1 to 255 bytes, you may repeat the call, also from another process. The
-        actor keeps its first reply or ApplicationError for `idempotency_seconds`, and each repetition gets that
-        (ACTOR-78). Other failures keep nothing. The same key with another message raises
-        IdempotencyKeyReusedError. A query ignores the key.
+        Casty retries across leader changes without applying the message twice. Canceling the call does not
+        withdraw a message that was already sent.
 
-        Inside `receive`, the timeout has no effect, and a key raises TypeError.
+        Args:
+            msg: The message to deliver. A `Query` is answered without a log entry.
+            timeout: Seconds to wait, or `None` to wait indefinitely. Ignored inside `receive`.
+            idempotency_key: A string of 1 to 255 bytes that makes your own retries safe, even from another
+                process. The actor remembers its first reply or `ApplicationError` for
+                `idempotency_seconds`, and returns it to every retry (ACTOR-78). Other failures are not
+                remembered. Queries ignore the key.
+
+        Returns:
+            The value passed to `ctx.reply`, or `None`.
+
+        Raises:
+            ApplicationError: The actor rejected the message. Nothing changed.
+            ActorFailedError: The actor raised another exception. Nothing changed.
+            NotExecutedError: The message did not run. It is safe to retry.
+            AskTimeoutError: No reply arrived in time, and the outcome is unknown. Retry with the same key.
+            ResultLostError: The message took effect, but its reply is unavailable.
+            IdempotencyKeyReusedError: The key was already used with a different message.
+            SerializationError: The message cannot be serialized.
+            TypeError: An idempotency key was given inside `receive`.
+            ValueError: The timeout or the idempotency key is invalid.
         """
         if timeout is not None and not (timeout.__class__ is float and 0.0 <= timeout <= SECONDS_MAX):
             timeout = checked_timeout(timeout)
-        return self._ask(
-            msg, timeout, idempotency_key if idempotency_key is None else _checked_key(idempotency_key)
-        )
+        if idempotency_key is not None:
+            idempotency_key = _checked_key(idempotency_key)
+        return self._ask(msg, timeout, idempotency_key)
 
     @abstractmethod
     async def _send(self, msg: M, key: str | None) -> None: ...
@@ -239,12 +384,22 @@ class ReplicatedRef[M](ActorRef[M]):
 
     @abstractmethod
     def observe[R](self, query: QueryOf[M, R]) -> AsyncGenerator[R]:
-        """Yields the answer to the query now, and again after each change of an actor that it has read
-        (ACTOR-60).
+        """Run a query now, and again whenever an actor that it read changes (ACTOR-60).
 
-        A slow reader skips to the latest answer, and never gets an older one. While there is no leader, it
-        waits. Raises TypeError for a message that is no `Query`, and the errors of `ask` that another attempt
-        would get, too.
+        A slow consumer skips to the latest result, and never sees an older result after a newer one.
+        Iteration waits out transient failures, such as a leader election.
+
+        Args:
+            query: The query to run.
+
+        Yields:
+            The current reply to the query.
+
+        Raises:
+            TypeError: `query` is not a `Query`.
+            ApplicationError: The actor rejected the query.
+            ActorFailedError: The actor raised another exception.
+            CastyError: The query failed for another reason that a retry would not fix.
         """
 
 
@@ -255,6 +410,6 @@ def _checked_key(key: str) -> str:
         is_valid = False
     if not is_valid:
         raise ValueError(
-            f"idempotency_key must be a text of 1 to {KEY_BYTES_MAX} bytes, not {shown_value(key)}"
+            f"idempotency_key must be a string of 1 to {KEY_BYTES_MAX} bytes, not {shown_value(key)}"
         )
     return key

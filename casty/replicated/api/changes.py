@@ -1,4 +1,4 @@
-"""The items that `changes` yields. Each has the cursor from which a reader continues after it."""
+"""The items of a change feed. Each carries a cursor from which a reader can resume."""
 
 from __future__ import annotations
 
@@ -7,7 +7,13 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Changed[R]:
-    """The actor with this key exists, and gives this answer to the query."""
+    """A change feed item reporting that an actor was created or updated.
+
+    Args:
+        key: The actor's key.
+        value: The actor's current reply to the feed's query.
+        cursor: Pass this as `after` to `changes` to resume after this item.
+    """
 
     key: str
     value: R
@@ -16,7 +22,14 @@ class Changed[R]:
 
 @dataclass(frozen=True, slots=True)
 class Deleted:
-    """The actor with this key has stopped. The reader may never have seen it."""
+    """A change feed item reporting that an actor was deleted.
+
+    The feed may report the deletion of an actor that the reader has never seen.
+
+    Args:
+        key: The deleted actor's key.
+        cursor: Pass this as `after` to `changes` to resume after this item.
+    """
 
     key: str
     cursor: str = field(repr=False, compare=False)
@@ -24,7 +37,13 @@ class Deleted:
 
 @dataclass(frozen=True, slots=True)
 class QueryFailed:
-    """The actor with this key exists, but an `ask` of the query would raise this error."""
+    """A change feed item reporting that an actor exists, but failed to answer the feed's query.
+
+    Args:
+        key: The actor's key.
+        error: The exception that `ask` would raise for the query.
+        cursor: Pass this as `after` to `changes` to resume after this item.
+    """
 
     key: str
     error: Exception
@@ -33,10 +52,16 @@ class QueryFailed:
 
 @dataclass(frozen=True, slots=True)
 class UpToDate:
-    """The reader has now seen one committed state of all these actors."""
+    """A change feed item reporting that the reader has caught up.
+
+    The items received so far form a consistent snapshot of all actors in the feed.
+
+    Args:
+        cursor: Pass this as `after` to `changes` to resume after this item.
+    """
 
     cursor: str = field(repr=False, compare=False)
 
 
 type Change[R] = Changed[R] | Deleted | QueryFailed | UpToDate
-"""An item of `changes`."""
+"""Any item of a change feed."""

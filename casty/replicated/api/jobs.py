@@ -1,4 +1,4 @@
-"""The interface of jobs: `Job`, what its handler gets, and the messages `Done` and `Failed`."""
+"""The public job API: `Job`, `JobContext`, `JobHandle`, and the messages `Done` and `Failed`."""
 
 from __future__ import annotations
 
@@ -8,37 +8,59 @@ from typing import TYPE_CHECKING, ClassVar, Protocol, Self, cast
 
 from casty.errors import ApplicationError
 
+_RENAMED_SETTINGS = {"pause": "retry_delay", "pause_max": "max_retry_delay"}
+
 
 class Internal:
     """A base class for messages that only replicated actors and their timers may send (ACTOR-79).
 
-    A client or a node that sends one gets NotPermittedError.
+    Sending such a message from a client or a node raises `NotPermittedError`.
     """
 
     __slots__ = ()
 
 
 class Job[R]:
-    """The base class of work outside the cluster, such as a payment. Its handler returns an R.
+    """Base class for background work with side effects, such as charging a credit card.
 
-    A subclass is a dataclass or a pydantic model. `ctx.enqueue` stores one, and a worker runs it at least once
-    (ACTOR-80). Jobs have no order. The attributes below count as they were when the job was enqueued.
+    A subclass must be a dataclass or a pydantic model. `R` is the return type of its handler. An actor
+    stores a job with `ctx.enqueue`, and a worker runs it at least once (ACTOR-80). Jobs run in no
+    particular order. Failed attempts are retried with exponential backoff and jitter.
+
+    Override the class attributes to configure timeouts and retries. Each job keeps the settings that were
+    in effect when it was enqueued.
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from casty import Job
+        >>> @dataclass
+        ... class Charge(Job[str]):
+        ...     cents: int
+        ...     max_attempts = 5
+        ...     retry_delay = 2.0
+        >>> Charge(1250)
+        Charge(cents=1250)
     """
 
     __slots__ = ()
 
     timeout: ClassVar[float] = 60.0
-    """Seconds for one attempt. An async handler is then cancelled; a thread cannot be."""
+    """The time limit per attempt, in seconds. An async handler is then canceled; a thread cannot be."""
 
     max_attempts: ClassVar[int | None] = None
-    """After so many attempts the job has failed; None means no limit."""
+    """The number of attempts after which the job fails, or `None` to retry indefinitely."""
 
     retry_delay: ClassVar[float] = 1.0
-    """Seconds before the second attempt. Each further pause is twice as long, and all are up to a half shorter
-    at random."""
+    """Seconds before the first retry. The delay doubles with each retry; jitter shortens it by up to half."""
 
     max_retry_delay: ClassVar[float] = 300.0
-    """The longest pause in seconds."""
+    """The maximum delay between two attempts, in seconds."""
+
+    def __init_subclass__(cls, **kwargs: object) -> None:
+        super().__init_subclass__(**kwargs)
+        for old, new in _RENAMED_SETTINGS.items():
+            if type(getattr(cls, old, None)) in (int, float):
+                raise TypeError(f"{cls.__qualname__}.{old} was renamed in Casty 0.4; set {new} instead")
 
     if TYPE_CHECKING:
         # As in `Request`: these connect a job with its result, and make R invariant.
@@ -47,76 +69,91 @@ class Job[R]:
 
 
 class JobOf[J, R](Protocol):
-    """A `Job[R]` that is also a J."""
+    """A `Job[R]` that is also of the type `J`. Used only for type checking."""
 
     def _enqueued(self) -> tuple[J, R]: ...
     def _done(self, result: R, /) -> None: ...
 
 
 class JobHandle(Protocol):
-    """A job that was enqueued. Its actor may keep this in its state."""
+    """A handle to an enqueued job. The actor that enqueued the job can store the handle in its state."""
 
     @property
     def id(self) -> str:
-        """The same as in `JobContext`, `Done` and `Failed`."""
+        """The job's id, which also appears in `JobContext`, `Done` and `Failed`."""
         ...
 
     def cancel(self) -> None:
-        """Prevents further attempts. The actor still gets `Done` or `Failed`, when each attempt has ended or
-        has passed its deadline. Undo the job there; otherwise a refund can overtake its payment.
+        """Prevent further attempts to run the job.
 
-        Raises RuntimeError in a query, in another actor, and outside `receive`.
+        The actor still receives `Done` or `Failed` once every attempt has finished or passed its deadline.
+        Wait for that message before compensating; otherwise a refund could overtake its payment.
+
+        Raises:
+            RuntimeError: Called in a query, from another actor, or outside `receive`.
         """
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         """Whether the actor will get no further message about this job."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class JobContext:
-    """Passed to the handler of a job with each attempt."""
+    """Information about the current attempt, passed to a job's handler."""
 
     id: str
-    """A UUID for the idempotency key of a provider. It is the same in each attempt, and after a restore
-    (ACTOR-82)."""
+    """A UUID to use as an idempotency key. It is stable across attempts and backup restores (ACTOR-82)."""
     attempt: int
-    """1 for the first."""
+    """The attempt number, starting at 1."""
     actor: str
-    """The name of the actor that has enqueued the job, with its key."""
+    """The full name of the actor that enqueued the job, such as "order/42"."""
 
 
 type Handler[J, R] = Callable[[J, JobContext], Awaitable[R] | R]
-"""An async function, or a plain one that runs in a thread."""
+"""A job handler: an async function, or a regular function, which runs in a thread."""
 
 
 @dataclass(frozen=True)
 class Done[J](Internal):
-    """A job of this actor has succeeded. The actor gets exactly one `Done` or `Failed` for each job (ACTOR-81).
+    """The message that an actor receives when one of its jobs succeeds.
 
-    Its class takes them if `Done[Charge]` and `Failed[Charge]` are among the types of its messages.
+    Each job produces exactly one `Done` or `Failed` (ACTOR-81). To receive them for a job class `Charge`,
+    include `Done[Charge]` and `Failed[Charge]` in the actor's message type.
     """
 
     job: J
+    """The job that succeeded."""
     result: object
-    """What the handler has returned; `result_of` knows its type."""
+    """The handler's return value. Use `result_of` to get it with its static type."""
     id: str
-    """The same as in `JobContext`."""
+    """The job's id, equal to `JobContext.id`."""
 
     def result_of[R](self, job: Job[R]) -> R:
-        """The result, with the type that this job has declared: `case Done(Charge() as job):`."""
+        """Return `result` with the static type that the job declares.
+
+        Args:
+            job: This message's job, narrowed by a pattern such as `case Done(Charge() as job)`.
+
+        Returns:
+            The handler's return value.
+        """
         return cast("R", self.result)
 
 
 @dataclass(frozen=True)
 class Failed[J](Internal):
-    """A job of this actor has ended without success. Each attempt has ended, or has passed its deadline."""
+    """The message that an actor receives when one of its jobs fails permanently or is canceled.
+
+    By then, every attempt has either finished or passed its deadline.
+    """
 
     job: J
+    """The job that failed."""
     error: ApplicationError
-    """What the handler has raised. For every other reason it is of the base class, with a text."""
+    """The `ApplicationError` that the handler raised, or a plain one that describes any other failure."""
     may_have_acted: bool
-    """False only if each attempt has ended with an ApplicationError, or if none has begun."""
+    """Whether side effects are possible. False only if no attempt started, or all raised `ApplicationError`."""
     id: str
-    """The same as in `JobContext`."""
+    """The job's id, equal to `JobContext.id`."""

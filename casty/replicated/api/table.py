@@ -1,4 +1,4 @@
-"""`Table`: the part of a replicated actor's state that grows. Its rows are read and saved one by one."""
+"""`Table`: a mapping for large actor state, whose rows are loaded and saved individually."""
 
 from __future__ import annotations
 
@@ -12,18 +12,31 @@ from casty.replicated.api.table_state import ABSENT, LAST, TableState
 
 
 class Table[K, V](MutableMapping[K, V]):
-    """A mapping for an attribute of a replicated actor. A message pays only for the rows that it touches.
+    """A sorted mapping for replicated actor state that can grow large.
 
-    A row that was read and changed in place is saved. Iteration is in the order of the keys. Rows may be
-    changed or deleted meanwhile, and it may leave out those that are added. `clear()`, and moving the table to
-    another attribute, cost one operation.
+    A message loads and saves only the rows that it touches, including values that it mutates in place.
+    Clearing a table, or moving it to another attribute, is a single operation regardless of its size.
 
-    Keys are str, bytes, int, UUID, date, datetime, None, enums with such values, and tuples of all these. Other
-    keys raise TypeError. So does a new key that differs from an existing one only in the class of an enum.
-    Declare their type as in `Table[str, int]()`, so that a deploy finds a change of it (ACTOR-95).
+    Iteration is in key order. You may modify or delete rows while iterating; rows that you add may be
+    skipped.
 
-    Values are what a message may contain. A table must be an attribute itself: it cannot be a part of a value
-    or a reply (ACTOR-59).
+    A key can be a str, bytes, int, UUID, date, datetime, None, an enum with such values, or a tuple of any
+    of these. Other keys raise `TypeError`, as does a new key that differs from an existing one only in its
+    enum class. Declare the types, as in `Table[str, int]()`, so that Casty can detect when a deploy changes
+    them (ACTOR-95).
+
+    Values can be anything that a message can contain. A table must be assigned directly to an attribute; it
+    cannot be nested in another value or sent as a reply (ACTOR-59).
+
+    Args:
+        items: The initial rows, as a mapping or as key-value pairs.
+
+    Example:
+        >>> from casty import Table
+        >>> stock = Table[str, int]({"pear": 2, "apple": 5})
+        >>> stock["fig"] = 1
+        >>> list(stock.range("b"))
+        [('fig', 1), ('pear', 2)]
     """
 
     __slots__ = ("__orig_class__", "_state")
@@ -48,7 +61,8 @@ class Table[K, V](MutableMapping[K, V]):
 
     def __setitem__(self, key: K, value: V) -> None:
         state = self._state
-        found = state.key_at(encoded_key := sort_key(key), key)
+        encoded_key = sort_key(key)
+        found = state.key_at(encoded_key, key)
         if found is ABSENT:
             found = key
             if encoded_key in state.deleted:
@@ -57,12 +71,16 @@ class Table[K, V](MutableMapping[K, V]):
                 state.added.setdefault(encoded_key, len(state.added))
             state.count(encoded_key, key, 1)
         elif found != key and _differ(found, key):
-            raise TypeError(f"a Table cannot have both keys {found!r} and {key!r}: they have the same values")
+            raise TypeError(
+                f"a Table cannot have both keys {found!r} and {key!r}, because enum keys are stored by value; "
+                "use distinct values or separate tables"
+            )
         state.touched[encoded_key] = found, value
 
     def __delitem__(self, key: K) -> None:
         state = self._state
-        found = state.key_at(encoded_key := sort_key(key), key)
+        encoded_key = sort_key(key)
+        found = state.key_at(encoded_key, key)
         if found is ABSENT or (found != key and _differ(found, key)):
             raise KeyError(key)
         if state.touched.pop(encoded_key, None) is None or state.stored_row(encoded_key) is not None:
@@ -84,12 +102,24 @@ class Table[K, V](MutableMapping[K, V]):
     def range(
         self, start: K | None = None, stop: K | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[K, V]]:
-        """The keys and values from `start` up to, but without, `stop`; None means no limit.
+        """Iterate over the rows in a range of keys.
 
-        It reads only the rows that it yields, so it serves for pages of a large table.
+        Rows are loaded on demand, so this is an efficient way to paginate a large table.
+
+        Args:
+            start: The inclusive lower bound, or `None` for no bound.
+            stop: The exclusive upper bound, or `None` for no bound.
+            reverse: Whether to iterate in descending key order.
+
+        Returns:
+            An iterator of `(key, value)` pairs.
+
+        Raises:
+            TypeError: A bound is not a valid key.
         """
         state = self._state
-        first, last = b"" if start is None else sort_key(start), LAST if stop is None else sort_key(stop)
+        first = b"" if start is None else sort_key(start)
+        last = LAST if stop is None else sort_key(stop)
         return (
             row
             for encoded_key in state.encoded_keys(first, last, reverse=reverse)
@@ -97,14 +127,14 @@ class Table[K, V](MutableMapping[K, V]):
         )
 
     def clear(self) -> None:
-        """Deletes all rows."""
+        """Delete all rows."""
         self._state.clear()
 
     def __repr__(self) -> str:
         return f"<Table with {len(self):,} rows>"
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a Table cannot be copied in this way; use Table(table) or dict(table)")
+        raise TypeError("a Table cannot be copied with copy or pickle; use Table(table) or dict(table)")
 
 
 state_of: Final[Callable[[Table[Any, Any]], TableState[Any, Any]]] = attrgetter("_state")
@@ -120,7 +150,10 @@ def open_table(state: TableState[Any, Any]) -> Table[Any, Any]:
 
 
 def _differ(found: object, key: object) -> bool:
-    """Whether two unequal keys with one place are two keys. Python finds some times of one moment unequal."""
+    """Return whether two unequal keys with the same encoding are really distinct.
+
+    Only enums make them distinct. Datetimes can compare unequal even though they denote the same instant.
+    """
     if isinstance(found, tuple) and isinstance(key, tuple):
         return any(map(_differ, cast("tuple[object, ...]", found), cast("tuple[object, ...]", key)))
     return found != key and (isinstance(found, Enum) or isinstance(key, Enum))

@@ -1,8 +1,8 @@
-"""The keys of a `Table`: their order, and how a new version finds out that they have changed (ACTOR-95).
+"""Encodes `Table` keys, and detects when a deploy changes their encoding (ACTOR-95).
 
-A row lies at the bytes of its key's values. These depend on the code in two ways. The first is the declared
-type of the keys: `pattern_of` describes it. The second is the values of enums and the fields of named tuples:
-a table counts its `samples_in`, and the record holds each sample with the bytes that it had.
+A row is stored under its encoded key, which depends on application code in two ways. One is the declared
+key type, described by `pattern_of`. The other is the values of enums and the fields of named tuples. To
+detect changes to those, the actor's record stores a sample of each one in use, along with its encoding.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ from casty.base.text import shown
 from casty.values.records import is_named_tuple, record_fields
 
 type Sample = tuple[type, object]
-"""A member of an enum, or a named tuple whose values are the names of its fields. The class comes first,
-because samples of two classes may be equal."""
+"""A class, paired with an enum member or with a named tuple that holds its own field names.
+
+The class is included because samples of different classes can compare equal.
+"""
 
 ANY_KEYS: Final = ".*"
 
@@ -30,7 +32,7 @@ _INTEGER_BYTES_MAX: Final = 127
 
 
 def sort_key(key: object) -> bytes:
-    """Bytes that are ordered as the keys are, and equal if the keys are (spec REPLICA-7). Raises TypeError."""
+    """Encode a key as bytes that preserve its order and equality, or raise TypeError (spec REPLICA-7)."""
     match key:
         case Enum():
             return sort_key(key.value)
@@ -75,10 +77,10 @@ def _integer(number: int) -> bytes:
 
 
 def samples_in(key: Any) -> Iterator[Sample]:
-    """The parts of a key whose `sort_key` another version may change."""
+    """Yield the parts of a key whose encoding could change in another application version."""
     kind = type(cast("object", key))
     if isinstance(key, Flag):
-        bits = list(key)  # it leaves out a member that has several bits, or none
+        bits = list(key)  # iteration omits members that have several bits or none
         is_complete = bits and sum(bit.value for bit in bits) == key.value
         yield from ((kind, member) for member in (bits if is_complete else [key]))
     elif isinstance(key, Enum):
@@ -92,17 +94,23 @@ def samples_in(key: Any) -> Iterator[Sample]:
 
 
 def pattern_of(hint: Any, outer: tuple[object, ...] = ()) -> str:
-    """A regular expression for the keys of a declared type. It admits all where the hint is not understood."""
-    origin, arguments, inner = get_origin(hint) or hint, get_args(hint), (*outer, hint)
+    """Return a regular expression that describes a declared key type. Unsupported hints match any key."""
+    origin = get_origin(hint) or hint
+    arguments = get_args(hint)
+    inner = (*outer, hint)
     if hint in outer:
         return ANY_KEYS
-    if isinstance(hint, TypeAliasType | NewType):
-        return pattern_of(hint.__supertype__ if isinstance(hint, NewType) else hint.__value__, inner)
+    if isinstance(hint, NewType):
+        return pattern_of(hint.__supertype__, inner)
+    if isinstance(hint, TypeAliasType):
+        return pattern_of(hint.__value__, inner)
     if origin in (Union, UnionType):  # pyright: ignore[reportDeprecated]
         return f"(?:{'|'.join(pattern_of(each, inner) for each in arguments)})"
     if origin is tuple and arguments and ... not in arguments:
         return f"t{''.join(pattern_of(each, inner) for each in arguments)};"
-    return _pattern_of_class(cast("type[object]", origin), inner) if isinstance(origin, type) else ANY_KEYS
+    if isinstance(origin, type):
+        return _pattern_of_class(cast("type[object]", origin), inner)
+    return ANY_KEYS
 
 
 def _pattern_of_class(cls: type[object], outer: tuple[object, ...]) -> str:
@@ -118,7 +126,7 @@ def _pattern_of_class(cls: type[object], outer: tuple[object, ...]) -> str:
 
 
 def matches(pattern: str, key: object) -> bool:
-    """Whether the key equals one of the type with this `pattern_of`."""
+    """Return whether a key has the type described by `pattern`, a result of `pattern_of`."""
     return re.fullmatch(pattern, _form_of(key)) is not None
 
 

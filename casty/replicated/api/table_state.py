@@ -17,13 +17,13 @@ from casty.values.packing import pack, unpack
 
 @dataclass(slots=True)
 class Rows:
-    """Where the stored rows of a table are."""
+    """The location of a table's rows in the store, and the function that decodes them."""
 
     data: SortedMap
     prefix: bytes
     decode: Callable[[bytes], Any]
     fault: str = ""
-    """Why the rows are no longer where their keys belong; empty if they are."""
+    """Explains how a deploy has changed the encoding of the stored keys. Empty if it has not."""
 
 
 class TableState[K, V]:
@@ -47,16 +47,16 @@ class TableState[K, V]:
         self.touched: dict[bytes, tuple[K, V]] = {}
         """The rows that were read or set, by `sort_key`."""
         self.deleted: set[bytes] = set()
-        """Stored rows that are gone."""
+        """The encoded keys of the stored rows that this message deleted."""
         self.added: dict[bytes, int] = {}
-        """Numbers the places that were empty when they were first set. An iteration skips later ones."""
+        """The insertion order of new keys, so that an iterator can skip those added after it started."""
         self._order: SortedMap | None = None
-        """The keys of the rows as they are now. It is made when an iteration meets a change."""
+        """The current keys in order. Built only when a modified table is iterated."""
         self._stored_size: int | None = None
-        """None until `len` asks for it."""
+        """The number of stored rows, or None until `len` needs it."""
         self._growth = 0
         self._samples = samples
-        """How often the keys have each sample."""
+        """How many times each enum member or named tuple class occurs in the keys."""
 
     def size(self) -> int:
         if self._stored_size is None:
@@ -65,7 +65,6 @@ class TableState[K, V]:
         return self._stored_size + self._growth
 
     def clear(self) -> None:
-        """Deletes all rows."""
         self._is_cleared = True
         self._order = self._samples = self._stored_size = None
         self._growth = 0
@@ -78,27 +77,25 @@ class TableState[K, V]:
         return self._rows.data.get(self._rows.prefix + encoded_key)
 
     def row_at(self, encoded_key: bytes) -> tuple[K, V] | None:
-        if (
-            encoded_key not in self.touched
-            and self._rows is not None
-            and (row := self.stored_row(encoded_key)) is not None
-        ):
-            key, value = split_row(row)
-            self.touched[encoded_key] = self._rows.decode(key), self._rows.decode(value)
+        if encoded_key not in self.touched and self._rows is not None:
+            row = self.stored_row(encoded_key)
+            if row is not None:
+                key, value = split_row(row)
+                self.touched[encoded_key] = self._rows.decode(key), self._rows.decode(value)
         return self.touched.get(encoded_key)
 
     def key_at(self, encoded_key: bytes, sought: object = None) -> Any:
-        """The key of the row at this place, or `ABSENT`. `sought` is a key that belongs there."""
+        """Return the decoded key of a row, or `ABSENT`. Passing the key as `sought` can avoid decoding."""
         if encoded_key in self.touched:
             return self.touched[encoded_key][0]
         if self._rows is None or (row := self.stored_row(encoded_key)) is None:
             return ABSENT
-        if sought.__class__ in (str, bytes) and not self._samples:  # no other key has this place
+        if sought.__class__ in (str, bytes) and not self._samples:  # no other key has this encoding
             return sought
         return self._rows.decode(split_row(row)[0])
 
     def count(self, encoded_key: bytes, key: object, change: int) -> None:
-        """Notes a row more or less."""
+        """Update the bookkeeping after a row is added (`change` is 1) or removed (-1)."""
         self._growth += change
         if self._order is not None:
             self._order.set(self._prefix + encoded_key, b"" if change > 0 else None)
@@ -126,15 +123,21 @@ class TableState[K, V]:
         return order
 
     def encoded_keys(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
-        """It looks up each leaf anew, because the caller may change the table between two places."""
-        prefix, added = self._prefix, len(self.added)
-        start, stop = prefix + start, prefix + stop
+        """Yield the encoded keys in a range. The caller may modify the table while iterating."""
+        prefix = self._prefix
+        added = len(self.added)
+        start = prefix + start
+        stop = prefix + stop
         while start < stop:
+            # Look up each leaf afresh, in case the table has changed since the previous one.
             leaves = self._present_order().parts(start, stop, reverse=reverse)
             keys = next(leaves, _NO_LEAF)[0] or next(leaves, _NO_LEAF)[0]  # only the first one may have none
             if not keys:
                 return
-            start, stop = (start, keys[0]) if reverse else (keys[-1] + b"\0", stop)
+            if reverse:
+                stop = keys[0]
+            else:
+                start = keys[-1] + b"\0"
             for key in keys[::-1] if reverse else keys:
                 encoded_key = key[len(prefix) :]
                 if encoded_key not in self.touched:
@@ -144,15 +147,15 @@ class TableState[K, V]:
                     yield encoded_key
 
     def stored_prefix(self) -> bytes | None:
-        """Where the stored rows are; None if there are none."""
+        """Return the store prefix of the table's rows, or None if the table is new or was cleared."""
         return None if self._rows is None or self._is_cleared else self._rows.prefix
 
     def fault(self) -> str:
-        """See `Rows.fault`. Such a table serves only for `as_dict`."""
+        """Describe how the key encoding has changed, or return "". If it has, only `as_dict` is reliable."""
         return "" if self._rows is None else self._rows.fault
 
     def as_dict(self) -> dict[Any, Any]:
-        """All rows, wherever they are. Raises SerializationError if two keys are now equal."""
+        """Load all rows, even if their key encoding is outdated. Raise SerializationError if keys collide."""
         rows: dict[Any, Any] = {}
         for key, value in filter(None, map(self.row_at, self.encoded_keys(b"", LAST))):
             if key in rows:
@@ -165,26 +168,27 @@ class TableState[K, V]:
         return bool(self.touched or self.deleted or self._is_cleared)
 
     def samples(self) -> Counter[Sample] | None:
-        """How often the keys have each sample."""
+        """Return how many times each enum member or named tuple class occurs in the keys."""
         return self._samples and +self._samples
 
     def save(self, prefix: bytes, encode: Callable[[object], bytes], writes: Writes) -> None:
-        """Adds the writes that save the table under this prefix."""
+        """Add the table's changed rows to `writes`, under the store prefix `prefix`."""
         if self._is_cleared and self._rows is not None and self._rows.data.first(prefix) is not None:
             writes.delete_prefix(prefix)
         for encoded_key in sorted(self.deleted):
             writes.keys[prefix + encoded_key] = None
         for encoded_key, (key, value) in self.touched.items():
-            if (row := pack([encode(key), encode(value)])) != self.stored_row(encoded_key):
+            row = pack([encode(key), encode(value)])
+            if row != self.stored_row(encoded_key):
                 writes.keys[prefix + encoded_key] = row
 
 
 def split_row(row: bytes) -> list[bytes]:
-    """The encoded key and value of a stored row."""
+    """Split a stored row into its encoded key and value."""
     return cast("list[bytes]", unpack(row))
 
 
 ABSENT: Final = object()
 _NO_LEAF: Final[tuple[list[bytes], list[bytes]]] = ([], [])
 LAST: Final = end_of(b"z")
-"""Higher than every `sort_key`."""
+"""An upper bound for all encoded keys."""

@@ -1,4 +1,4 @@
-"""The dataclasses of Casty itself that states and messages hold. Each node and client accepts them."""
+"""Casty's own dataclasses that can appear in states and messages. All nodes and clients accept them."""
 
 from __future__ import annotations
 

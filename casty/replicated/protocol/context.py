@@ -1,4 +1,4 @@
-"""The context variables that travel with a message, a timer or a job, as bytes."""
+"""Encodes and restores the context variables that propagate with a message, timer or job."""
 
 from __future__ import annotations
 
@@ -14,21 +14,23 @@ logger = logger_of(__name__)
 
 
 def encode_context(tracing: Tracing | None, codec: ValueCodec) -> bytes | None:
-    """The caller's variables that travel; None if there are none. Those that cannot be sent are left out."""
-    headers = tracing.headers() if tracing is not None else None
+    """Encode the propagated context, or return None if it is empty. Unserializable variables are skipped."""
+    if tracing is None:
+        return None
+    headers = tracing.headers()
     if not headers:
         return None
     for name, value in list(headers.items()):
         try:
             codec.encode(value)
         except SerializationError as error:
-            logger.debug("the context variable %s is left out: %s", name, error)
+            logger.debug("context variable %s cannot be serialized and is not propagated: %s", name, error)
             del headers[name]
     return codec.encode(headers)
 
 
 def restore_context(variables: Context, tracing: Tracing | None, codec: ValueCodec, data: bytes | None) -> None:
-    """Sets the variables that `encode_context` has saved."""
+    """Decode a result of `encode_context`, and set its context variables in `variables`."""
     if data is None or tracing is None:
         return
     try:
@@ -36,5 +38,5 @@ def restore_context(variables: Context, tracing: Tracing | None, codec: ValueCod
         for variable in tracing.variables:
             if variable.name in headers:
                 variables.run(variable.set, headers[variable.name])
-    except (SerializationError, TypeError) as error:  # a trace must never cost a message
-        logger.debug("the context of a message is left out: %s", error)
+    except (SerializationError, TypeError) as error:  # a tracing problem must not fail the message
+        logger.debug("ignoring a message's propagated context, which cannot be decoded: %s", error)

@@ -32,7 +32,7 @@ class HandleOwner(Protocol):
 
 
 current: Final[ContextVar[HandleOwner | None]] = ContextVar("casty_invocation", default=None)
-"""The invocation whose code runs now."""
+"""The invocation that is currently running."""
 
 
 def running(what: str) -> HandleOwner:
@@ -46,32 +46,33 @@ def running(what: str) -> HandleOwner:
 @reject_old_attributes(is_over="is_done")
 @dataclass(frozen=True, slots=True)
 class StoredTimer:
-    """A `Timer` that can be a part of the state."""
+    """A `Timer` that can be stored in a replicated actor's state."""
 
     key: bytes
-    """`store_keys.TimerRecord.handle`."""
+    """The store key that identifies the timer (`TimerRecord.handle`)."""
 
     def cancel(self) -> None:
-        """Sends no further message."""
+        """Cancel the timer, so that it sends no more messages."""
         running("a timer").effects().cancel_timer(self.key)
 
     @property
     def is_done(self) -> bool:
-        """Whether no further message will come."""
+        """Whether the timer will send no more messages."""
         return running("a timer").effects().timer(self.key) is None
 
 
+@reject_old_attributes(is_over="is_done")
 @dataclass(frozen=True, slots=True)
 class StoredJob:
-    """A `JobHandle` that can be a part of the state."""
+    """A `JobHandle` that can be stored in a replicated actor's state."""
 
     id: str
     key: bytes
-    """`store_keys.job_key`."""
+    """The store key that exists for as long as the actor is waiting for the job's outcome."""
 
     def cancel(self) -> None:
         running("the handle of a job").effects().cancel_job(self.key)
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         return running("the handle of a job").effects().queue_of(self.key) is None

@@ -1,7 +1,7 @@
-"""The messages of a job queue, as actors, workers and operators make them (spec JOB-1). Pure.
+"""The messages that actors, workers and operators send to a job queue (spec JOB-1). Pure.
 
-They are plain arrays. So a worker in any language can send them, and each leader can run them, also one whose
-code lacks the class of the job.
+They are plain arrays, so that a worker can be written in any language, and a leader can handle them even if
+its code does not define the job's class.
 """
 
 from __future__ import annotations
@@ -16,31 +16,31 @@ from casty.values.packing import pack, unpack
 
 NAME: Final = "$jobs"
 PREFIX: Final = NAME + "/"
-"""The key of a queue is the name of its jobs' class on the wire."""
+"""A queue's address is this prefix followed by the wire name of the job class."""
 
 DONE_TYPE: Final = "casty:Done"
 FAILED_TYPE: Final = "casty:Failed"
 HANDLE_TYPE: Final = "casty:Job"
 
 MARGIN_SECONDS: Final = 5.0
-"""The deadline of an attempt is so much later than its timeout, for the way to its worker and back."""
+"""Added to an attempt's timeout to get its deadline, allowing for the round trip to the worker."""
 
 STATUS: Final = pack(["status"])
 
 type Outcome = Literal["done", "rejected", "lost", "failed", "returned", "unreadable"]
-"""How an attempt has ended.
+"""The outcome of an attempt, as reported by its worker.
 
-done         the data is the result
-rejected     the data is an ApplicationError
-lost         it has acted, but its result cannot be sent; the data is a text, as for the next three
-failed       another attempt may succeed
-returned     it has not begun
-unreadable   it has not begun, because the worker cannot read the job
+done         The handler succeeded. The data is its result.
+rejected     The handler raised an ApplicationError, which is the data.
+lost         The handler ran, but its result cannot be sent. Here and below, the data is an error message.
+failed       The handler failed, but a retry may succeed.
+returned     The worker released the job without starting it.
+unreadable   The worker did not start the job, because it cannot decode it.
 """
 
 
 class Limits(NamedTuple):
-    """The attributes of a job's class, with times in milliseconds."""
+    """The timeout and retry settings of a job class. Durations are in milliseconds."""
 
     timeout: int
     max_attempts: int | None
@@ -49,7 +49,7 @@ class Limits(NamedTuple):
 
     @classmethod
     def of(cls, kind: type[Job[Any]]) -> Limits:
-        """Raises TypeError or ValueError for a wrong attribute."""
+        """Read the settings of a job class. Raise TypeError or ValueError if one is invalid."""
 
         def millis(name: str) -> int:
             seconds = checked_seconds(f"{kind.__qualname__}.{name}", getattr(kind, name), least=0.001)
@@ -61,7 +61,7 @@ class Limits(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """A job in its queue. It never changes."""
+    """The immutable part of a queued job. Durations are in milliseconds."""
 
     id: bytes
     actor: str
@@ -76,12 +76,12 @@ class Entry(NamedTuple):
 
 
 class Attempt(NamedTuple):
-    """A job that a worker has taken."""
+    """One attempt at a job, as handed to a worker."""
 
     revision: bytes
-    """It names the job in its queue. The id may repeat after a restore."""
+    """Identifies the job within its queue. Unlike `id`, it is never reused after a restore."""
     serial: int
-    """It names this attempt; also those that were given back have one."""
+    """The attempt's sequence number. Unlike `number`, it also counts attempts that were never started."""
     number: int
     id: bytes
     actor: str
@@ -91,15 +91,15 @@ class Attempt(NamedTuple):
 
 
 class Status(NamedTuple):
-    """The answer to "status"."""
+    """A queue's reply to "status". `paused` counts the jobs that are waiting to retry."""
 
     waiting: int
     running: int
     paused: int
     since: int | None
-    """The time in milliseconds since which the first job waits for a worker."""
+    """When the first ready job started waiting for a worker, as Unix time in milliseconds."""
     attempts: int
-    """All that were begun since the queue exists."""
+    """The total number of attempts started since the queue was created."""
 
 
 def enqueue(*jobs: tuple[bytes, Entry]) -> bytes:
@@ -107,11 +107,13 @@ def enqueue(*jobs: tuple[bytes, Entry]) -> bytes:
 
 
 def enqueue_in(receiver: str, message: bytes) -> tuple[bytes, Entry] | None:
-    """The stamp and the job if this is a stored `enqueue`, such as the dead letter of a failed job."""
+    """Extract the job from a stored "enqueue" message, such as a dead letter. Return None for others."""
     if not receiver.startswith(PREFIX):
         return None
     fields = cast("list[Any]", unpack(message))
-    return (fields[1], Entry(*fields[2])) if fields[0] == "enqueue" else None
+    if fields[0] != "enqueue":
+        return None
+    return fields[1], Entry(*fields[2])
 
 
 def cancel(revision: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""Compares the result of a job with the R of its `Job[R]`, which a deploy may have changed (VALUE-12)."""
+"""Checks a job's result against its declared type, which a deploy may have changed (VALUE-12)."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ LOOSE_TYPE: Final = "casty:Loose"
 
 @dataclass(frozen=True, slots=True)
 class Loose:
-    """A result that did not fit the R of the version that has made it. Python does not enforce hints."""
+    """Wraps a result that already violated its annotation when produced, so that no deploy is blamed."""
 
     value: object
 
 
 def marked(job: object, result: object) -> object:
-    """The result as it is sent."""
+    """Prepare a job's result for sending, wrapping it in `Loose` if it violates its declared type."""
     return result if _fits(job, result) else Loose(result)
 
 
 def checked(done: Done[object]) -> Done[object]:
-    """The message as its actor gets it. Raises SerializationError if the result has the type of another R."""
+    """Prepare a `Done` for delivery. Raise SerializationError if the job's result type has changed."""
     if isinstance(done.result, Loose):
         return replace(done, result=done.result.value)
     if not _fits(done.job, done.result):
         raise SerializationError(
             f"the result of a {type(done.job).__qualname__} is a {type(done.result).__qualname__}, which "
-            "does not fit the R of its Job[R] now: declare Job[Old | New] while such results exist"
+            "no longer matches its declared result type; declare Job[Old | New] while such results exist"
         )
     return done
 

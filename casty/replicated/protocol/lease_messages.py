@@ -11,10 +11,10 @@ NAME: Final = "$lease"
 PREFIX: Final = NAME + "/"
 
 MILLIS_MIN: Final = 100
-"""A shorter lease would end while it is renewed."""
+"""The minimum lease duration. A shorter lease would expire before it could be renewed."""
 
 MILLIS_MAX: Final = 3_600_000
-"""A holder that has died blocks the others for its duration, so that has a limit."""
+"""The maximum lease duration, which limits how long a crashed holder can block everyone else."""
 
 LOOK: Final = pack(["look"])
 
@@ -22,7 +22,7 @@ _TAKE_START: Final = pack(["take", *range(5)])[:6]
 
 
 class Holder(NamedTuple):
-    """The answer to "look", if the lease is held. The three ids name a process."""
+    """A lease's current holder, as returned by "look". The three ids together identify a process."""
 
     token: int
     node_id: str
@@ -31,7 +31,10 @@ class Holder(NamedTuple):
 
 
 def take(seen: int, node_id: str, store_id: bytes, boot_id: bytes, millis: int) -> bytes:
-    """`seen` is the token of an earlier boot of the same store, or 0 for a lease that is free."""
+    """Encode a request to acquire a lease.
+
+    `seen` is 0 for a free lease, or the token that the same node held before it restarted.
+    """
     return pack(["take", seen, node_id, store_id, boot_id, millis])
 
 

@@ -1,4 +1,4 @@
-"""`reply_in`: the reply or the error that an asker gets for a response. A client and an actor get the same."""
+"""Converts a response into the reply or exception for its caller, whether a client or another actor."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _ERRORS: Final[dict[str, type[CastyError]]] = {
 
 
 def reply_in(codec: ValueCodec, response: Response, address: str, message: object) -> Any:
-    """The reply in a response. Raises the error of every other one."""
+    """Return the decoded reply of a successful response, or raise the error of an unsuccessful one."""
     if response.status == OK:
         try:
             return codec.decode(response.data)
@@ -59,14 +59,14 @@ def reply_in(codec: ValueCodec, response: Response, address: str, message: objec
     if kind == LOST:
         raise ResultLostError(with_actor(text, address, message))
     if kind == CURSOR_EXPIRED:
-        raise CursorExpiredError(f"{text}; empty your copy of {address!r}, and begin again without a cursor")
+        raise CursorExpiredError(f"{text}; clear your copy of {address!r} and start again without a cursor")
     if kind in _ERRORS:
-        raise _ERRORS[kind](with_actor(f"the message has no effect: {text}", address, message))
+        raise _ERRORS[kind](with_actor(f"the message had no effect: {text}", address, message))
     raise ActorFailedError(kind, text, None, address, type(message).__qualname__).with_effect("no")
 
 
 def error_text(response: Response) -> str:
-    """The type and the text of the error in a response, for a dead letter."""
+    """Format the error in a response as "Type: message", for dead letters and telemetry."""
     if response.status == REJECTED:
         kind, text, _ = cast("list[Any]", unpack(response.data))
         return f"{kind}: {text}" if text else str(kind)

@@ -1,6 +1,6 @@
-"""The requests of clients and their responses, as the frames REQUESTS and RESPONSES hold them (spec SESSION-8).
+"""The payloads of the REQUESTS and RESPONSES frames (spec SESSION-8). Pure.
 
-Pure. A frame has requests of one kind, so the leader checks their session once.
+All requests in a frame are of the same kind, so the leader has to check their session only once.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from casty.log.calls.log_service import ERRORS, code_of
 from casty.values.packing import decoding_cost, has_form, is_array, pack, unpack
 
 ACTOR: Final = "$replicas"
-"""The actor of each member that lists keys, and answers operators."""
+"""The service on each member that lists actor keys and handles administrative requests."""
 
 OPEN: Final = "open"
 CLOSE: Final = "close"
@@ -31,22 +31,21 @@ FEED: Final = "changes"
 READS: Final = (QUERY, FORWARD, OBSERVE, FEED)
 
 OK: Final = "ok"
-"""The data is the encoded reply."""
+"""The request succeeded. The data is the encoded reply."""
 REJECTED: Final = "rejected"
-"""The actor has raised an ApplicationError. The data is an array of its type, its text and its encoded
-value."""
+"""The actor raised an ApplicationError. The data is an array of its type, message and encoded value."""
 FAILED: Final = "failed"
-"""The message has used its serial, and has changed nothing. The data is the type and the text of the error."""
+"""The message consumed its sequence number but changed nothing. The data is the error's type and text."""
 EXPIRED: Final = "expired"
-"""The caller has no such session, or no longer. This request has had no effect; an earlier one may have."""
+"""The session is unknown or has expired. This request had no effect, but an earlier attempt may have."""
 OUTDATED: Final = "outdated"
-"""The client has given up the request, or its reply is forgotten. This request has had no effect."""
+"""The client abandoned the request, or its reply was discarded. This attempt had no effect."""
 OUT_OF_ORDER: Final = "early"
-"""The request before it is missing. This one has had no effect; the client repeats both."""
+"""The preceding request has not arrived. This one had no effect, and the client resends both."""
 UNCHANGED: Final = "unchanged"
 """The observed actor has not changed for a while."""
 GONE: Final = "deleted"
-"""Only in a page of changes: the actor has stopped."""
+"""The actor was deleted. This status appears only in change feed pages."""
 
 NOT_FOUND: Final = "$ActorNotFoundError"
 OVERLOADED: Final = "$OverloadedError"
@@ -56,71 +55,72 @@ NOT_PERMITTED: Final = "$NotPermittedError"
 KEY_REUSED: Final = "$IdempotencyKeyReusedError"
 CURSOR_EXPIRED: Final = "$CursorExpiredError"
 LOST: Final = "$ResultLostError"
-"""The types of the failures that are not the actor's own (spec REPLICA-1)."""
+"""The error types for failures that come from Casty rather than from the actor (spec REPLICA-1)."""
 
 TIME_LIMIT: Final = "TimeLimitExceeded"
 POISON_MESSAGE: Final = "SetAside"
-"""Those of a message that takes too long, and of one that has ended processes (spec REPLICA-17)."""
+"""The error types for a message that runs too long or repeatedly crashes the process (spec REPLICA-17)."""
 
 NIL: Final = pack(None)
 
 SESSION_BYTES: Final = 16
 
 FRAME_BYTES: Final = 32 << 10
-"""A frame ends at about this size, which every node accepts. A larger request or response has its own."""
+"""The target frame size, which every node accepts. A larger request or response is sent on its own."""
 
 ITEM_BYTES: Final = 64
-"""What a request or a response needs besides its address and its data."""
+"""The overhead of a request or response, in addition to its address and data."""
 
 ITEMS_MAX: Final = 4096
-"""A frame with more items is refused, because it would block the event loop."""
+"""The maximum number of items in a frame. Handling more would block the event loop."""
 
 KIND_MAX: Final = 200
 TEXT_MAX: Final = 10_000
-"""Characters of an error that a response holds: enough for a traceback, and they fit the smallest frame."""
+"""The maximum length of an error message: enough for a traceback, yet within the smallest frame limit."""
 
 
 class Owner(NamedTuple):
-    """The client or node that has sent a message, as its certificate shows it (spec SESSION-1)."""
+    """The identity of a message's sender, taken from its certificate (spec SESSION-1)."""
 
     name: str
-    """Its role and its name; empty without TLS."""
+    """The sender's role and name, or an empty string without TLS."""
     is_member: bool
     may_work: bool
 
 
 class Response(NamedTuple):
-    """What a client gets for a request that the leader has not refused."""
+    """The result of a request that the leader accepted."""
 
     status: str
     data: bytes = b""
 
 
 type OutcomeCallback = Callable[[Response | CastyError], None]
-"""Takes the outcome of a request."""
+"""A callback that receives a request's response, or the error with which it was refused."""
 
 type Answer = tuple[int, str, bytes]
-"""A response on its way: the id of the request, the status or the code of a refusal, and the data."""
+"""A response in wire form: the request id, the status or error code, and the data."""
 
 
 def failure(kind: str, text: str) -> Response:
-    """The response for an error: its type and its text, as ActorFailedError shows them."""
+    """Build a FAILED response from an error's type name and message, truncating both."""
     kind = kind[:KIND_MAX]
-    return Response(FAILED, (f"{kind}: {text[:TEXT_MAX]}" if text else kind).encode(errors="replace"))
+    description = f"{kind}: {text[:TEXT_MAX]}" if text else kind
+    return Response(FAILED, description.encode(errors="replace"))
 
 
 def refusal(number: int, error: CastyError) -> Answer:
-    """The answer for a request that has no response."""
+    """Build the answer that refuses the request with the id `number`."""
     return number, code_of(error), str(error)[:TEXT_MAX].encode(errors="replace")
 
 
 def outcome_of(status: str, data: bytes) -> Response | CastyError:
-    """The response or the refusal in an answer."""
+    """Convert an answer from the wire into a response, or into an exception if the request was refused."""
     if status in _STATUSES:
         return Response(status, data)
     if status in ERRORS:
         return ERRORS[status](data.decode(errors="replace"))
-    return ProtocolError("BAD_MESSAGE", "SESSION-8", f"a response has the status {shown(status)}")
+    return ProtocolError("BAD_MESSAGE", "SESSION-8", f"a response has the unknown status {shown(status)}")
 
 
 class SessionRequest(NamedTuple):
@@ -130,12 +130,12 @@ class SessionRequest(NamedTuple):
 
 
 class MessageRequest(NamedTuple):
-    """A message that the leader runs at most once for its session and serial."""
+    """A message that the leader runs at most once per session and sequence number (`serial`)."""
 
     id: int
     sequence: int
     after: int
-    """The serial of the message that must run first, or 0."""
+    """The sequence number of the message that must run first, or 0."""
     address: str
     """Empty for a message that only acknowledges earlier responses."""
     message: bytes
@@ -207,9 +207,9 @@ class RequestFrame(NamedTuple):
 
     kind: str
     session: bytes
-    """Empty if this kind needs none."""
+    """The session id, or empty if this kind of request needs no session."""
     first_open: int
-    """The lowest serial whose response the client still waits for."""
+    """The lowest sequence number that the client still has in flight."""
     items: list[Sequence[Any]]
     """The requests as arrays, in which an absent budget is omitted. `REQUEST_TYPES` names their fields."""
 
@@ -218,7 +218,7 @@ class RequestFrame(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> RequestFrame:
-        """Raises ProtocolError if the data, or one of the requests, has another form."""
+        """Decode a REQUESTS payload. Raise ProtocolError if it, or any request in it, is malformed."""
         fields = _unpacked(data)
         if not has_form(fields, _FRAME) or fields[0] not in _ITEMS or fields[2] >> 63:
             raise _bad("REQUESTS.requests", fields, "a kind, a session, first_open and an array of requests")
@@ -226,10 +226,12 @@ class RequestFrame(NamedTuple):
         if len(frame.items) > ITEMS_MAX:
             raise _bad("REQUESTS.requests", frame.items, f"at most {ITEMS_MAX:,} requests")
         if len(frame.session) != (SESSION_BYTES if frame.kind in (MESSAGE, CLOSE) else 0):
-            raise _bad("REQUESTS.requests", frame.session, "16 bytes for messages and close, and else none")
+            expected = "a 16-byte session id for message and close, and an empty one otherwise"
+            raise _bad("REQUESTS.requests", frame.session, expected)
         forms, expected = _ITEMS[frame.kind]
         is_message = frame.kind == MESSAGE
         for item in frame.items:
+            # Shifting by 63 bits gives a nonzero result for both negative and oversized integers.
             if not has_form(item, forms) or (item[0] | item[1] | item[2] if is_message else item[0]) >> 63:
                 raise _bad("REQUESTS.requests", item, f"{expected}, with integers from 0 to 2^63-1")
             if frame.kind in (MESSAGE, QUERY) and type(item[-1]) is int and item[-1] >> 63:
@@ -238,7 +240,7 @@ class RequestFrame(NamedTuple):
 
 
 def decode_answers(data: bytes) -> list[Answer]:
-    """The content of RESPONSES. Raises ProtocolError if it has another form."""
+    """Decode a RESPONSES payload. Raise ProtocolError if it is malformed."""
     items = _unpacked(data)
     if not is_array(items) or len(items) > ITEMS_MAX:
         raise _bad("RESPONSES.responses", items, f"an array of at most {ITEMS_MAX:,} responses")
@@ -249,6 +251,7 @@ def decode_answers(data: bytes) -> list[Answer]:
 
 
 def _unpacked(data: bytes) -> object:
+    """Unpack a payload. Invalid or too expensive data is returned as is, and fails the caller's check."""
     try:
         return (
             data if len(data) > FRAME_BYTES and decoding_cost(data, _WEIGHT_MAX) > _WEIGHT_MAX else unpack(data)
@@ -264,7 +267,7 @@ def _bad(field: str, value: object, expected: str) -> ProtocolError:
 _STATUSES: Final = frozenset({OK, REJECTED, FAILED, EXPIRED, OUTDATED, OUT_OF_ORDER, UNCHANGED})
 
 _WEIGHT_MAX: Final = 16 * ITEMS_MAX
-"""More than that of a frame with the longest kind of request."""
+"""A limit on decoding cost that no valid frame reaches."""
 
 _FRAME: Final = [(str, bytes, int, list)]
 _ANSWER: Final = [(int, str, bytes)]
@@ -293,4 +296,4 @@ _ITEMS: Final[Mapping[str, tuple[Sequence[tuple[type, ...]], str]]] = {
         "id, name, message, context, cursor and up_to_date",
     ),
 }
-"""The types of the fields of each kind of request, and their names."""
+"""For each kind of request: the permitted field types, and a description for error messages."""

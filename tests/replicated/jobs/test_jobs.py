@@ -96,14 +96,14 @@ class Owner(ReplicatedActor[Message]):
                 ctx.reply([handle.id for handle in handles])
                 await self.receive(then, ctx)
             case Done(_, result, id):
-                assert self.handles[id].is_over
+                assert self.handles[id].is_done
                 self.ends[len(self.ends)] = id, result
             case Failed(_, error, may_have_acted, id):
                 self.ends[len(self.ends)] = id, (type(error).__name__, str(error)[:200], may_have_acted)
             case Ends():
                 ctx.reply(list(self.ends.values()))
             case Open():
-                ctx.reply(sum(not handle.is_over for handle in self.handles.values()))
+                ctx.reply(sum(not handle.is_done for handle in self.handles.values()))
             case "cancel":
                 for handle in self.handles.values():
                     handle.cancel()
@@ -223,7 +223,7 @@ ENDINGS: dict[str, tuple[Callable[[], object], str, str, bool]] = {
     "foreign value": (raising(DeclinedError(HTTPStatus.GONE)), "ApplicationError", "DeclinedError: 410", False),
     "error": (raising(OSError("reset")), "ApplicationError", "attempt 1 was the last: OSError: reset", True),
     "cancelled inside": (raising(asyncio.CancelledError()), "ApplicationError", "CancelledError", True),
-    "timeout": (lambda: asyncio.sleep(11), "ApplicationError", "has not ended within 10 s", True),
+    "timeout": (lambda: asyncio.sleep(11), "ApplicationError", "timed out after 10 s", True),
     "no value": (object, "ApplicationError", "cannot be sent", True),
     "large": (lambda: bytes(3 << 20), "ApplicationError", "the limit is", True),
     "huge": (lambda: bytes(20 << 20), "ApplicationError", "cannot be sent", True),
@@ -280,7 +280,7 @@ async def test_a_success_after_failed_is_a_dead_letter(world: World) -> None:
     world.cluster.heal()
     await asyncio.sleep(40)
     [(_, text, may_have_acted)] = await world.ends()
-    assert "has not reported until the deadline" in text
+    assert "did not report before the deadline" in text
     assert may_have_acted
     [letter] = (await world.operate("outbox"))["letters"]
     assert "has succeeded after" in letter["error"]
@@ -503,7 +503,7 @@ async def test_jobs_without_a_worker_cause_no_work(world: World, monkeypatch: py
 async def test_only_a_queue_sends_results(world: World) -> None:
     """[ACTOR-79]."""
     [name] = await world.begin(Pay(1))
-    with pytest.raises(NotPermittedError, match="only replicated actors send Done"):
+    with pytest.raises(NotPermittedError, match="only replicated actors may send Done"):
         await world.system.ref("owner", Owner).ask(Done(Pay(1), 1, name))
     with pytest.raises(ActorFailedError, match=r"enqueue\(\) takes a Job, not 1"):
         await world.begin(1)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
@@ -535,3 +535,9 @@ async def test_a_class_may_get_its_name_after_its_worker(cluster: Cluster) -> No
     await world.begin(Pay(7))
     await asyncio.sleep(1)
     assert await world.ends() == [7]
+
+
+@pytest.mark.parametrize(("old", "new"), [("pause", "retry_delay"), ("pause_max", "max_retry_delay")])
+def test_a_renamed_job_setting_fails_with_its_new_name(old: str, new: str) -> None:
+    with pytest.raises(TypeError, match=f"Old.{old} was renamed .* set {new} instead"):
+        type("Old", (Job,), {old: 2.0})

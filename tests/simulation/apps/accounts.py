@@ -292,7 +292,7 @@ class Account(ReplicatedActor[Message]):
         ends = {key: hold.timers[0] for key, hold in self.holds.items()}
         for kinds, handles in ((("Done", "Failed"), self.jobs), (("expire",), ends)):
             for key, handle in handles.items():
-                if handle.is_over != (run.order.kind in kinds and run.order.source == key):
+                if handle.is_done != (run.order.kind in kinds and run.order.source == key):
                     self.node.world.violate("a handle says whether it is over", f"not that of {key} in {run}")
 
     def _add(self, amount: int) -> None:
