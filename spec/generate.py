@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes every generated file: constants, tables, schemas, golden vectors. --check lists the stale ones."""
+"""Write every generated file: constants, tables, schemas, golden vectors. --check lists the stale ones."""
 
 from __future__ import annotations
 

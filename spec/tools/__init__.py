@@ -1,1 +1,1 @@
-"""The generators behind `spec/generate.py`: one module for each kind of file, two that read the source."""
+"""The generators behind `spec/generate.py`: one module per output, plus a parser and a validator."""

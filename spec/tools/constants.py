@@ -1,4 +1,4 @@
-"""Writes the Python modules with the constants, tables and rules of the specification.
+"""Write the Python modules with the constants, tables and rules of the specification.
 
 The library uses `casty/base/_protocol.py`. The conformance suite does not import the library, so it has its own
 `conformance/_protocol.py`, and the rules in `conformance/_rules.py`.

@@ -1,4 +1,4 @@
-"""Writes the tables of `tools/wire_dump/casty.lua`, the dissector for Wireshark and tshark."""
+"""Write the tables of `tools/wire_dump/casty.lua`, the dissector for Wireshark and tshark."""
 
 from __future__ import annotations
 

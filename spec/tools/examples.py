@@ -1,4 +1,4 @@
-"""Formats a golden frame as an annotated hex dump, for `tables.py`."""
+"""Format a golden frame as an annotated hex dump, for `tables.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Writes `pitfalls.md` from `pitfalls.toml`, and checks that each test and rule it names exists."""
+"""Write `pitfalls.md` from `pitfalls.toml`, and check that each test and rule it names exists."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads `protocol.toml` into typed values."""
+"""Read `protocol.toml` into typed values."""
 
 from __future__ import annotations
 

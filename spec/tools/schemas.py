@@ -1,4 +1,4 @@
-"""Writes the schemas: CDDL (RFC 8610) for payloads, JSON Schema for the files of golden vectors."""
+"""Write the schemas: CDDL (RFC 8610) for payloads, JSON Schema for the files of golden vectors."""
 
 from __future__ import annotations
 

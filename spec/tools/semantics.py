@@ -1,4 +1,4 @@
-"""Checks `protocol.toml` for contradictions, such as repeated ids and references to missing types."""
+"""Check `protocol.toml` for contradictions, such as repeated ids and references to missing types."""
 
 from __future__ import annotations
 

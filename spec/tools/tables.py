@@ -1,4 +1,4 @@
-"""Writes the tables of the pages, between `<!-- generated: NAME -->` and `<!-- end -->`.
+"""Write the tables of the pages, between `<!-- generated: NAME -->` and `<!-- end -->`.
 
 NAME is one of `frame`, `limits`, `types`, `fields TYPE` (or `fields TYPE.form`), `structs`, `extensions`,
 `errors`, `ask errors`, `rules PAGE`, `example VECTOR-ID`.

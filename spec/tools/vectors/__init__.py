@@ -1,6 +1,6 @@
-"""Writes the golden vectors below `spec/vectors`, with a msgpack encoder of its own.
+"""Write the golden vectors under `spec/vectors`, using an independent msgpack encoder.
 
-Nothing here uses the library or a msgpack package, so that none of their errors can hide in the golden bytes.
+Nothing here uses the library or a msgpack package, so that none of their bugs can hide in the golden bytes.
 """
 
 from __future__ import annotations

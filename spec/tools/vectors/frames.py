@@ -1,4 +1,4 @@
-"""Vectors of the frame itself (layout, partial arrival, size limit) and of PING, ERROR and lookups."""
+"""Vectors for the frame itself (layout, partial arrival, size limit) and for PING, ERROR and lookups."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Vectors of PEER_LIST: hellos and peer lists."""
+"""Vectors for PEER_LIST: hellos and peer lists."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Vectors of fingerprints, and of the ids of timers, sent messages and jobs (JOB-2)."""
+"""Vectors for fingerprints, and for the ids of timers, sent messages and jobs (JOB-2)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Invalid vectors: each field of each payload once missing and once with each wrong type."""
+"""Invalid vectors: every payload field omitted in turn, and given each wrong type."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Vectors of the `$kv` service: commands with their results, snapshots and digests (KV-4 to KV-6)."""
+"""Vectors for the `$kv` service: commands with their results, snapshots and digests (KV-4 to KV-6)."""
 
 from __future__ import annotations
 

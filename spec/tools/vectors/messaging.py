@@ -1,4 +1,4 @@
-"""Vectors of ACTOR_MSG, ASK_REQ, ASK_RES, CONTEXT, REQUESTS and RESPONSES."""
+"""Vectors for ACTOR_MSG, ASK_REQ, ASK_RES, CONTEXT, REQUESTS and RESPONSES."""
 
 from __future__ import annotations
 

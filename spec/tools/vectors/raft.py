@@ -1,4 +1,4 @@
-"""Vectors of the Raft messages."""
+"""Vectors for the Raft messages."""
 
 from __future__ import annotations
 

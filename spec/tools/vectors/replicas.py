@@ -1,4 +1,4 @@
-"""Vectors of replicated actors: logs with the snapshot after them, table keys, ids, and what is invalid."""
+"""Vectors for replicated actors: logs and their resulting snapshots, table keys, ids, and invalid data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Vectors of user values: each type, with its limits, as the payload of an ACTOR_MSG."""
+"""Vectors for user values: each type, with its limits, as the payload of an ACTOR_MSG."""
 
 from __future__ import annotations
 
