@@ -11,7 +11,7 @@ from tests.raft.shorthand import N2, N3, N4, append, no, noop, server, success, 
 
 
 def test_a_late_acknowledgement_does_not_lower_what_a_follower_has() -> None:
-    """LEADER-6: "match_index of a follower never falls": 9, then 3, is 9."""
+    """LEADER-6: "match_index of a follower never decreases": 9, then 3, is 9."""
     n1 = leader(1, size=5)
     (first,) = n1.appends(N2)
     n1.hears(N2, yes(first))

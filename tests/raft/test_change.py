@@ -206,7 +206,7 @@ def test_a_voter_that_is_away_stays_one_while_others_change() -> None:
 
 
 def test_a_cluster_keeps_at_least_one_voter() -> None:
-    """MEMBERS-1: "only voters must not be empty"."""
+    """MEMBERS-1: "only voters must be non-empty"."""
     n1 = steady(1)
     n1.changes(remove=THREE)
     assert (n1.results, n1.terms) == (["refused"], (1, 2))
@@ -315,7 +315,7 @@ def test_a_newcomer_that_comes_back_with_another_store_ends_the_change() -> None
 
 
 def test_after_the_joint_list_there_is_no_way_back() -> None:
-    """MEMBERS-9: "There is no way back from the first step", however long it takes."""
+    """MEMBERS-9: "The first step is irreversible", however long it takes."""
     n1 = steady(1)
     n1.changes(remove=[N3], timeout=1)
     acknowledge(n1, N2)
@@ -370,8 +370,8 @@ def automatic() -> Server:
 
 
 def test_a_lost_disk_is_replaced_after_five_election_timeouts() -> None:
-    """MEMBERS-12: "when a voter or learner was away for five election timeouts, while a server with its node
-    id and another store id was connected"."""
+    """MEMBERS-12: "a voter or learner was unreachable for five election timeouts, while a server with its node
+    id and another storage id was connected"."""
     n1 = automatic()
     passes(n1, N2, N3)
     n1.connects(COPY)
@@ -406,7 +406,7 @@ def test_a_voter_that_is_merely_away_is_not_replaced() -> None:
 
 
 def test_a_leader_replaces_no_disk_unless_it_is_told_to() -> None:
-    """MEMBERS-12: "If a leader is told to replace lost disks"."""
+    """MEMBERS-12: "If a leader is configured to replace lost disks"."""
     n1 = steady(1)
     n1.connects(COPY)
     passes(n1, N2, COPY, times=40)

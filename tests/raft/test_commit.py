@@ -247,7 +247,7 @@ def test_the_next_entries_carry_the_commit_index() -> None:
 
 
 def test_without_entries_the_commit_index_is_told_soon() -> None:
-    """COMMIT-7: "also if it has no new entries to send". Each server is told once."""
+    """COMMIT-7: "even if it has no new entries to send". Each server is told once."""
     n1 = unhurried()
     n1.proposes(b"a")
     acknowledge(n1, N2)

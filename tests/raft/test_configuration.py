@@ -80,7 +80,7 @@ WRONG: list[Any] = [
 
 @pytest.mark.parametrize("wrong", WRONG)
 def test_anything_else_is_the_senders_mistake(wrong: Any) -> None:
-    """FORM-8, MEMBERS-1: "Each list is a member list, but only voters must not be empty"."""
+    """FORM-8, MEMBERS-1: "Each list is a member list, but only voters must be non-empty"."""
     with pytest.raises(ValueError, match=r"^a configuration is|^a member is|must be sorted"):
         decode_configuration(msgpack.packb(wrong))
 

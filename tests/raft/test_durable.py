@@ -154,7 +154,7 @@ def test_entries_after_a_snapshot_travel_with_it() -> None:
 
 
 def test_an_older_write_does_not_make_a_newer_snapshot_durable() -> None:
-    """SNAP-4: "installed true leaves only when the snapshot is durable"."""
+    """SNAP-4: "installed true is sent only when the snapshot is durable"."""
     book = Book(1)
     book.appends(1, 1)
     old = book.write().token

@@ -35,7 +35,7 @@ def test_a_reply_leaves_at_once_when_nothing_is_being_written() -> None:
 
 
 def test_the_leaders_entries_leave_while_it_still_writes_them() -> None:
-    """PERSIST-3, thesis §10.2.1: "AppendEntries requests may leave before the leader's own write is
+    """PERSIST-3, thesis §10.2.1: "AppendEntries requests may be sent before the leader's own write is
     durable"."""
     n1 = leader(1)
     acknowledge(n1, N2, N3)
@@ -62,7 +62,7 @@ def test_no_request_leaves_before_its_term_is_durable() -> None:
 
 
 def test_a_heartbeat_is_answered_at_once_for_the_durable_part() -> None:
-    """APPEND-8: "at once for the part that is durable, and again when the rest is"."""
+    """APPEND-8: "immediately for the part that is durable, and again when the rest is"."""
     n1 = member(1, 1)
     n1.slow = True
     n1.hears(N2, append(1, *commands(3, 1, 1), prev=(2, 1), seq=1))

@@ -54,7 +54,7 @@ def test_a_batch_stays_within_its_limit() -> None:
 
 
 def test_a_command_larger_than_a_batch_travels_alone() -> None:
-    """LEADER-8, limit batch_bytes_max: "one entry larger than this travels alone"."""
+    """LEADER-8, limit batch_bytes_max: "a larger entry is sent on its own"."""
     n1 = steady(1, options=Options(expected_size=3, batch_bytes_max=1000))
     n1.disconnects(N2)
     n1.proposes(b"small", bytes(5000), b"small")

@@ -187,7 +187,7 @@ def test_a_server_that_is_removed_a_second_time_is_told_again() -> None:
 
 
 def test_a_member_that_lost_its_disk_gets_a_copy() -> None:
-    """MEMBERS-6: "a connected server whose node id the configuration has with another store id"."""
+    """MEMBERS-6: "a connected server whose node id the configuration has with another storage id"."""
     n1 = steady(1)
     n1.connects(COPY)
     (probe,) = n1.appends(COPY)

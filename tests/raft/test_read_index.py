@@ -70,7 +70,7 @@ def test_a_read_costs_one_round_trip_and_no_entry() -> None:
 
 
 def test_an_answer_to_an_earlier_request_does_not_count() -> None:
-    """READ-2: "that the leader sent after the read had come". n2 may have elected another leader since."""
+    """READ-2: "that the leader sent after the read had arrived". n2 may have elected another leader since."""
     n1 = steady(1)
     n1.wait(HEARTBEAT)
     earlier = n1.appends(N2)
