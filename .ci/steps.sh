@@ -1,7 +1,7 @@
-# What .ci/run and .ci/full share: the installation, and the running of steps.
+# Shared by .ci/run and .ci/full: installs the environment and runs the steps.
 #
 # A step is a function. Each line of STAGES names steps that run in parallel. The arguments of the script select steps.
-# A failed step does not end the run; the last line names all that failed. A skipped test or case fails its step.
+# The run continues after a failed step, and its last line lists the failures. A skipped test or case fails its step.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
@@ -14,7 +14,7 @@ heading() {
     printf '\n== %s (%ss)\n' "$*" "$SECONDS"
 }
 
-# Prints a Python of version $1, or fails. Those of conda-forge are optimized: the tests take two thirds of the time.
+# Prints a Python of version $1, or fails. The optimized conda-forge builds cut the test time by a third.
 python_of() {
     local folder=$INSTALLED/python$1
     if ! command -v micromamba >/dev/null; then
@@ -49,17 +49,17 @@ install() {
     ./tools/dev run python -m tests.support.needs # fails if one is missing, and says how to get it
 }
 
-# To collect the tests compiles them; otherwise each worker would do that. The tests show each error again.
+# Collecting the tests compiles them once, rather than in every worker. The test run reports any errors again.
 compile_tests() {
     CASTY_WORKERS=0 ./tools/dev test --collect-only --quiet >/dev/null || true
 }
 
-# The seed is fixed, so that a change fails for what it has changed. `conformance run model` tries other plays.
+# The seed is fixed so that a commit fails only because of its own changes. `conformance run model` tries other seeds.
 conformance() {
     ./tools/dev conformance run --seed ci --no-unexpected-skips --out "$(mktemp -d)" "$@"
 }
 
-# Runs cases on the event loop that every Python has. The other nodes use uvloop, which is installed for the tests.
+# Runs cases on the standard asyncio event loop. The other nodes use uvloop, which is installed for the tests.
 conformance_of_our_node() {
     conformance "$@" --strict --reference "${JAVASCRIPT[*]}" -- casty node --event-loop asyncio
 }

@@ -174,7 +174,7 @@ PAGES = (metrics, options, errors, commands)
 @program
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="write nothing")
+    parser.add_argument("--check", action="store_true", help="fail if a page is out of date; write nothing")
     only_checks, stale = parser.parse_args(arguments).check, 0
     for page in PAGES:
         path, text = FOLDER / f"{page.__name__}.md", "\n".join([NOTE, "", *page(), ""])

@@ -79,9 +79,9 @@ def _parse() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("simulator", choices=("core", "apps", "refactorings"))
-    add("seeds", type=_seeds, nargs="?", default=range(100), help="one seed, or A..B without B (0..100)")
-    add("--jobs", type=_jobs, default=2, help="number of processes (2)")
-    add("--minutes", type=_minutes, help="start no more seeds after this time")
+    add("seeds", type=_seeds, nargs="?", default=range(100), help="a seed, or A..B excluding B (default: 0..100)")
+    add("--jobs", type=_jobs, default=2, help="number of processes (default: 2)")
+    add("--minutes", type=_minutes, help="stop starting new seeds after this many minutes")
     add("--keep-going", action="store_true", help="do not stop at the first failure")
     add("--until-failure", action="store_true", help="print only the first failure, in one line")
     add("--guided", action="store_true", help="core: vary seeds that reach new situations")

@@ -70,12 +70,12 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         default=(),
         type=peers,
         metavar="NAMES",
-        help=f"also measure other projects, such as --peers=etcd,pykka; all without names "
+        help=f"also measure other projects, such as --peers=etcd,pykka; all if none is named "
         f"({', '.join(peer.module for peer in PEERS)}). Installs them under .bench",
     )
-    add("--only", type=works, metavar="WORKS", help="measure only these, such as --only=transfer,checkout")
-    add("--baseline", type=Path, metavar="FOLDER", help="also measure the Casty of this checkout")
-    add("--rounds", type=positive, default=10, metavar="N", help="how often to measure each (default: 10)")
+    add("--only", type=works, metavar="WORKLOADS", help="workloads to measure, such as --only=transfer,checkout")
+    add("--baseline", type=Path, metavar="FOLDER", help="another Casty checkout to compare with")
+    add("--rounds", type=positive, default=10, metavar="N", help="samples per workload (default: 10)")
     add("--nodes", type=int, choices=NODES, default=3, help="the size of the cluster (default: 3)")
     add("--command", type=positive, default=16, metavar="BYTES", help="the size of a command (default: 16)")
     add(
@@ -83,14 +83,14 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=positive,
         default=replicated.ACTORS,
         metavar="N",
-        help="how many actors or waiting jobs; a tenth as many rows and timers (default: %(default)s)",
+        help="number of actors or waiting jobs; a tenth as many rows and timers (default: %(default)s)",
     )
     add(
         "--clients",
         type=positive,
         default=targets.IDLE_CLIENTS,
         metavar="N",
-        help="how many idle clients (default: %(default)s)",
+        help="number of idle clients (default: %(default)s)",
     )
     add("--tls", action="store_true", help="encrypt the connections; not with --peers")
     add(

@@ -26,7 +26,7 @@ def main() -> int:
     """Ends with 1 at the first failure, and keeps its logs."""
     parser = argparse.ArgumentParser(prog="tools/dev deploy-check", description="Checks casty/docs/deploy.")
     parser.add_argument("check", nargs="*", help=f"{', '.join(CHECKS)} (default: all)")
-    parser.add_argument("--write", action="store_true", help="only write the page of the alerts")
+    parser.add_argument("--write", action="store_true", help="only regenerate the alerts page")
     arguments = parser.parse_args()
     if unknown := set(arguments.check) - set(CHECKS):
         parser.error(f"unknown checks: {', '.join(sorted(unknown))}")

@@ -48,10 +48,10 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         )
         add = own.add_argument
         if workload not in (deploys, hosts):  # they have no random faults
-            add("--seconds", type=float, default=60, help="begin no round after this (%(default)s)")
+            add("--seconds", type=float, default=60, help="seconds to keep starting rounds (default: %(default)s)")
             add("--rounds", type=int, help="run this many rounds of faults, however long they take")
-            add("--seed", type=int, default=random.randrange(1 << 30), help="of the faults (random)")
-        add("--keep", type=Path, metavar="DIR", help="keep the nodes' data and logs in DIR, which is empty")
+            add("--seed", type=int, default=random.randrange(1 << 30), help="fault seed (default: random)")
+        add("--keep", type=Path, metavar="DIR", help="keep the nodes' data and logs in DIR (must be empty)")
         workload.add_options(own)
     options = parser.parse_args(arguments)
     if options.keep is not None and any(options.keep.glob("*")):

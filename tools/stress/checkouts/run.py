@@ -196,7 +196,7 @@ def _copy(folder: Path) -> dict[str, tuple[object, ...]]:
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--random-keys", action="store_true", help="plant a bug that the test must find: a key for each attempt"
+        "--random-keys", action="store_true", help="inject a bug for the test to find: a new key per attempt"
     )
 
 

@@ -153,7 +153,7 @@ async def _passes(change: str, folder: Path, places: asyncio.Semaphore) -> bool:
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("words", nargs="*", help="run only the rows whose change contains one of these")
-    parser.add_argument("--jobs", type=int, default=3, help="so many rows run at once (%(default)s)")
+    parser.add_argument("--jobs", type=int, default=3, help="rows to run in parallel (default: %(default)s)")
 
 
 async def stress(options: argparse.Namespace, folder: Path) -> None:

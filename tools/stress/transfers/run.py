@@ -313,8 +313,8 @@ async def _carry_out(
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--busy", action="store_true", help="the machine is overloaded: a delay is no failure")
-    add("--rolling", action="store_true", help="only shut each leader down, and start it again")
+    add("--busy", action="store_true", help="tolerate delays, for use on an overloaded machine")
+    add("--rolling", action="store_true", help="inject no faults except graceful leader restarts")
     add("--memory", action="store_true", help="run nodes without disks")
 
 
