@@ -1,4 +1,4 @@
-"""A test that is a coroutine runs in a loop of its own, within a bound."""
+"""Shared pytest setup. Each async test runs in its own event loop, with a timeout."""
 
 from __future__ import annotations
 

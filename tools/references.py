@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes the pages of `casty/docs/reference` that come from the code. With --check, fails if one is stale."""
+"""Generate the pages of `casty/docs/reference` that are derived from the code."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Simulates clusters with all kinds of faults in virtual time. Each seed is one cluster.
 
-`core` simulates only the core of Raft. `apps` runs an application on whole nodes, with connections, threads and
+`core` simulates only the core of Raft. `apps` runs an application on full nodes, with connections, threads and
 disks, while an operator restores, deploys and so on. It checks the guarantees by what the clients saw, and is
 many times slower. `refactorings` deploys random changes of a random program, and rolls them back.
 
@@ -79,7 +79,13 @@ def _parse() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("simulator", choices=("core", "apps", "refactorings"))
-    add("seeds", type=_seeds, nargs="?", default=range(100), help="a seed, or A..B excluding B (default: 0..100)")
+    add(
+        "seeds",
+        type=_seeds,
+        nargs="?",
+        default=range(100),
+        help="a seed, or A..B excluding B (default: 0..100)",
+    )
     add("--jobs", type=_jobs, default=2, help="number of processes (default: 2)")
     add("--minutes", type=_minutes, help="stop starting new seeds after this many minutes")
     add("--keep-going", action="store_true", help="do not stop at the first failure")

@@ -1,4 +1,4 @@
-"""`LogLimiter`: repeated log lines are left out."""
+"""`LogLimiter` suppresses repeated log lines."""
 
 from __future__ import annotations
 

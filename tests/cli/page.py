@@ -1,4 +1,4 @@
-"""Runs the commands of `casty/docs/operations/` on machines that are directories.
+"""Run the commands in `casty/docs/operations/`, with a directory standing in for each machine.
 
 The pages share one cluster, in the order of their index.
 `python -m tests.cli.page` writes the output into the pages. `test_docs.py` compares it.

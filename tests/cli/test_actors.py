@@ -1,4 +1,4 @@
-"""`casty actors`, and what `casty status` says about replicated actors: whole nodes in virtual time."""
+"""`casty actors`, and what `casty status` says about replicated actors: full nodes in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What operators see of jobs, and what they can do: whole nodes in virtual time."""
+"""Operator commands for inspecting and managing jobs, in virtual time."""
 
 from __future__ import annotations
 

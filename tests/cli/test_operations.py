@@ -1,4 +1,4 @@
-"""The commands for a running cluster, when something is wrong. `test_docs.py` runs them when all is well."""
+"""Error handling in the cluster administration commands. `test_docs.py` covers the happy path."""
 
 from __future__ import annotations
 

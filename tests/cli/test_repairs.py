@@ -1,4 +1,4 @@
-"""The repairs of `casty actors`: whole nodes in virtual time."""
+"""The repair subcommands of `casty actors`, in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`casty status` agrees with the truth: whole nodes in virtual time."""
+"""`casty status` reports the actual state of a simulated cluster."""
 
 from __future__ import annotations
 

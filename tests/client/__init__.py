@@ -1,1 +1,1 @@
-"""Tests of the light client and of the blocking client."""
+"""Tests of the async and blocking clients."""

@@ -1,4 +1,4 @@
-"""What the members of these tests run, and the addresses of a `Cluster`."""
+"""Actors for the client tests, and helpers for finding a `Cluster`'s addresses."""
 
 from __future__ import annotations
 

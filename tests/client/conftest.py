@@ -1,4 +1,4 @@
-"""A cluster in virtual time, and a light client of it."""
+"""Fixtures: a cluster in virtual time and a client connected to it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member in a process of its own, and `members`, which starts some.
+"""A cluster member that runs as a subprocess, and the `members` helper that starts several.
 
 python -m tests.client.member NODE_ID SIZE [SEED]
 """

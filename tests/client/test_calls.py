@@ -1,4 +1,4 @@
-"""The calls of a light client, their errors and its end, in virtual time."""
+"""Client calls, errors and shutdown, in virtual time."""
 
 from __future__ import annotations
 

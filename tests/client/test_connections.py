@@ -1,4 +1,4 @@
-"""A light client finds the leader and follows it, over one connection. In virtual time."""
+"""A client finds the leader and follows it, over one connection. In virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A light client outlives the members that have its leases and its messages."""
+"""A client survives the loss of the members that were handling its leases and messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Light clients with certificates, on real sockets."""
+"""Clients with certificates, on real sockets."""
 
 from __future__ import annotations
 

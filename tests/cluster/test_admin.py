@@ -1,4 +1,4 @@
-"""Changes of the members and of the leader through the public interface, on real nodes."""
+"""Membership changes and leadership transfer through the public API, on real nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`error.effect` agrees with what the actor has done (ACTOR-75): whole nodes in virtual time."""
+"""`error.effect` agrees with what the actor has done (ACTOR-75): full nodes in virtual time."""
 
 from __future__ import annotations
 

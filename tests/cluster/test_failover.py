@@ -1,4 +1,4 @@
-"""Fast failover on whole nodes, in virtual time."""
+"""Fast failover on full nodes, in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What blocks the event loop of a node is in its log."""
+"""A node logs the code that blocks its event loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Public methods before the start, after the end and outside their event loop: each has a clear error."""
+"""Public methods raise clear errors before startup, after shutdown and on the wrong event loop."""
 
 from __future__ import annotations
 

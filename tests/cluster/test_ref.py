@@ -1,4 +1,4 @@
-"""`ref(name, Class)` works alike on a node and on a light client."""
+"""`ref(name, Class)` works alike on a node and on a client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients, sessions and tokens when another cluster takes the place of theirs."""
+"""Clients, sessions and fencing tokens after their cluster is replaced by another."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The distributed examples of the first description, as they are written there.
+"""The distributed examples from the original project description, run as written.
 
-Only addresses, paths and sleeps are replaced, and names that the examples leave open are given.
+Only addresses, paths and sleeps are replaced, and undefined names get stand-ins.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Shutdown: a node ends in order and leaves nothing open."""
+"""A node shuts down gracefully and leaks no resources."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Running the suite as a user does, against small nodes, and looking for what it leaves behind."""
+"""Helpers that run the conformance suite against small nodes and check for leaked resources."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A dialler and a node on plain sockets, and a relay between them."""
+"""A dialer and a node on plain sockets, and a relay between them."""
 
 from __future__ import annotations
 

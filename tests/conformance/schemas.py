@@ -1,4 +1,4 @@
-"""As much of JSON Schema as the schemas of this project use; a keyword it does not know is an error."""
+"""A validator for the subset of JSON Schema that this project uses. Unknown keywords are errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What hypothesis makes messages and users' values of, and how many."""
+"""Hypothesis strategies and settings for generating messages and user values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The certificates of the suite are what its cases say of them, to the strictest reader there is."""
+"""The suite's certificates have the properties that its cases assume, under strict verification."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the harness of live clusters concludes from wires and histories: no more than they show, and no less."""
+"""The live-cluster harness draws exactly the conclusions that traces and histories support."""
 
 from __future__ import annotations
 

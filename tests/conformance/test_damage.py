@@ -1,4 +1,4 @@
-"""What the cases of damaged disks do to files is what a crash could have done."""
+"""The disk-damage cases only corrupt files in ways that a real crash could."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The suite against nodes that are wrong in one way each: the right state and status, nothing left behind."""
+"""The suite gives the right verdict and exit status for nodes with one bug each, and cleans up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a run is told, what it says, and how it ends: settings, selection, states and statuses."""
+"""The conformance command line: settings, case selection, verdicts and exit statuses."""
 
 from __future__ import annotations
 

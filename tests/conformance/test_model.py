@@ -1,4 +1,4 @@
-"""The pure parts of the group `model`, its shrinker, and the way from a failure to its replay."""
+"""Model-based testing: the pure logic, the shrinker and replaying failures."""
 
 from __future__ import annotations
 

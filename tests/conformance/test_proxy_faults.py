@@ -1,4 +1,4 @@
-"""What a network under orders does to frames, byte for byte."""
+"""The exact effect of the proxy's injected faults on frames."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a network under orders does to connections, and how it knows whose they are."""
+"""How the fault-injecting proxy disrupts connections and identifies their owners."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What faults make of a frame, and by which chance, without a socket."""
+"""Fault plans: how frames are altered and with what probability, tested without sockets."""
 
 from __future__ import annotations
 

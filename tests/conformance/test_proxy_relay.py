@@ -1,4 +1,4 @@
-"""A relay of which nothing is asked: every byte and every end arrives as it was sent."""
+"""Without injected faults, a relay forwards every byte and every close unchanged."""
 
 from __future__ import annotations
 

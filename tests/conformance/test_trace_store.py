@@ -1,4 +1,4 @@
-"""Tests of the trace file: it holds all records, and a damaged file is reported with the place."""
+"""Trace files preserve every record, and corruption is reported with its location."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""A verdict always comes, and soon: a broken invariant ends a case, and traces, logs and checks are bounded.
-It blames the right rule."""
+"""Every case reaches a verdict in bounded time and space, and blames the right rule."""
 
 from __future__ import annotations
 

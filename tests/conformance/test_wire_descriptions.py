@@ -1,4 +1,4 @@
-"""Frames as people see them: a line, a tree, bytes with carets."""
+"""Human-readable frame formats: one-line summaries, trees and annotated bytes."""
 
 from __future__ import annotations
 

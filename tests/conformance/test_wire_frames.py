@@ -1,4 +1,4 @@
-"""Frames are found however the stream is cut (FRAME-2), and refused by their heads alone (FRAME-4)."""
+"""Frames are parsed however the stream is split (FRAME-2), and rejected by header alone (FRAME-4)."""
 
 from __future__ import annotations
 

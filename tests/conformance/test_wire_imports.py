@@ -1,4 +1,4 @@
-"""The suite stands by itself: it imports nothing of the library, and its lower half nothing of pytest."""
+"""The conformance suite never imports the library, and its lower layers never import pytest."""
 
 from __future__ import annotations
 

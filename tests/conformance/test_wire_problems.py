@@ -1,4 +1,4 @@
-"""A mistake is named by its path and its bytes, with what was expected and what stands there."""
+"""Decoding errors report the field path, the bytes, and the expected and actual values."""
 
 from __future__ import annotations
 

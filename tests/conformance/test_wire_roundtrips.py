@@ -1,4 +1,4 @@
-"""What is written is what is read, in value and in kind (VALUE-1), and in the shortest form (PAYLOAD-7)."""
+"""Values round-trip with their types (VALUE-1) and use the shortest encoding (PAYLOAD-7)."""
 
 from __future__ import annotations
 

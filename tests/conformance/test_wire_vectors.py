@@ -1,4 +1,4 @@
-"""The suite's codec reads every golden vector as it says; so does the library's; they share nothing else."""
+"""The suite's codec and the library's independent codec both agree with every golden vector."""
 
 from __future__ import annotations
 

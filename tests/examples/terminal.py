@@ -1,4 +1,4 @@
-"""Runs an example as its reader does: with the files and the command of its page, in a folder of its own."""
+"""Run an example as a reader would: in a fresh directory, with the files and command on its page."""
 
 from __future__ import annotations
 

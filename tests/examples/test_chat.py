@@ -1,4 +1,4 @@
-"""The chat of the first description, in one process and in two."""
+"""The chat example, in one process and in two."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages show the examples as they are."""
+"""The example pages match the example source files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The explanations of a node that is not ready: they match the state of its cluster."""
+"""A node's not-ready reasons match the actual state of its cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`system.health()` judges only its own node: whole nodes in virtual time."""
+"""`system.health()` judges only its own node: full nodes in virtual time."""
 
 from __future__ import annotations
 

@@ -7,12 +7,12 @@ and that their failures blame a rule that it breaks.
     python -m tests.mutants --benign            the harmless changes, through every case of their layer
     python -m tests.mutants --reference CMD     another implementation, where a case wants one
 
-A case that cannot be played, for want of a program of the system or of the other implementation, finds nothing:
-its mutants survive. Such cases are listed and counted, also for benign changes. If a case fails that should
-not, its evidence and the changed library stay in a temporary folder, whose path is printed.
+A case that cannot run, because a system program or the other implementation is missing, kills no
+mutants. Such cases are listed and counted, even with --benign. If a case fails unexpectedly, its
+evidence and the mutated library are kept in a temporary directory, whose path is printed.
 
-Exit status 0: all were found (or, benign, none complained about). 1: some were not as they should be; they are
-listed.
+The exit status is 0 if every mutant was killed (with --benign, if no case failed). Otherwise it is 1,
+and the unexpected results are listed.
 """
 
 from __future__ import annotations

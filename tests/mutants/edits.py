@@ -1,4 +1,4 @@
-"""Changes code that is named by its function and its syntax, so that it may be moved and formatted."""
+"""Apply mutations located by function name and syntax, so they survive moves and reformatting."""
 
 from __future__ import annotations
 

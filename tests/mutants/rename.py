@@ -1,14 +1,15 @@
-"""`python -m tests.mutants.rename OLD=NEW ...`: carries the tables along when code is renamed or moved.
+"""`python -m tests.mutants.rename OLD=NEW ...` updates the mutant tables after a rename or move.
 
     python -m tests.mutants.rename Poll=VoteRound        a class, a function, an attribute, a variable
     python -m tests.mutants.rename raft.following=raft.follower
     python -m tests.mutants.rename                       only notes where moved code is now
 
-OLD is replaced wherever it is a whole word in the code or the address of an entry; names of entries, cases and
-rules stay. All pairs are replaced at once, so that two names can be exchanged. Code that has left its function
-is looked for in all others. Entries that then do not fit are listed.
+OLD is replaced wherever it occurs as a whole word in an entry's code or address. Names of entries,
+cases and rules are unchanged. All pairs are replaced simultaneously, so two names can be swapped. If
+code is no longer in its function, all other functions are searched. Entries that still do not apply are
+listed.
 
-Exit status 0: every entry fits. 1: some do not.
+The exit status is 0 if every entry applies, and 1 otherwise.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""An entry of the tables finds its code wherever that has moved, or fails and names itself."""
+"""A mutant entry finds its code after a move, or fails with an error that names the entry."""
 
 from __future__ import annotations
 

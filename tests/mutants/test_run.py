@@ -1,4 +1,4 @@
-"""A run of a mutant tells which cases were not played, keeps the evidence, and notices a stale mutant."""
+"""A mutation run reports skipped cases, keeps the evidence and detects stale mutants."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the tests with TLS begin with."""
+"""Fixtures for the TLS tests."""
 
 from __future__ import annotations
 

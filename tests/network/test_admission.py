@@ -1,4 +1,4 @@
-"""`AdmissionControl`: what strangers and clients may send and use, on real sockets (CLIENT-5, CLIENT-6)."""
+"""`AdmissionControl`: limits on unidentified peers and clients, on real sockets (CLIENT-5, CLIENT-6)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Addresses that a client gives as its own, and that lead to another node (PEER-4)."""
+"""Clients that advertise an address belonging to another node (PEER-4)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Slow readers and fast senders: what waits, what is dropped, and when a connection ends."""
+"""Backpressure: what is queued, what is dropped and when a slow connection is closed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Peer lists: which nodes are dialled, which are ignored, and their limits."""
+"""Peer lists: which nodes are dialed, which are ignored, and their limits."""
 
 from __future__ import annotations
 

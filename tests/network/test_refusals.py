@@ -1,4 +1,4 @@
-"""`Refusals`: a node that its seeds refuse, and the error of `wait_ready` then."""
+"""`Refusals`: the error that `wait_ready` raises when a node's seeds refuse it."""
 
 from __future__ import annotations
 

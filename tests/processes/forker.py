@@ -1,4 +1,4 @@
-"""A node that forks while it runs, in the way that the first argument names, when a line comes.
+"""A node that forks when it reads a line of input. The first argument selects how it forks.
 
 Standard output: `READY {"listen": …}`, then `CHILD pid`. The child waits for a signal that never comes.
 """

@@ -1,5 +1,4 @@
-"""A program whose classes are its own, two nodes of it in two processes. The first argument is how the second
-starts.
+"""A two-process program that defines its own classes. The argument selects the start method.
 
 Standard output: what the second node's process learned, as JSON.
 """

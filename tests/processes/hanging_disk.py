@@ -1,5 +1,4 @@
-"""`casty node` on a disk that hangs: the first argument names the call, the second how many calls succeed
-before."""
+"""`casty node` with a hanging disk. Arguments: the call that hangs, and how many succeed first."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`casty node` in a process that can be told to open every descriptor it may, and to close them again.
+"""`casty node` in a process that exhausts and releases its file descriptors on command.
 
 Standard input: `hoard` is answered with HOARDED and how many there were, `let go` with LET GO.
 """

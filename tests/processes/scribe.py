@@ -1,4 +1,4 @@
-"""A program that uses the library: appends commands until its disk fails, and prints what it was told then.
+"""A program that appends commands until its disk fails, then prints the errors it received.
 
 The first argument says how it runs its node, as a `block` or with `serve`, the second where it keeps its data.
 """

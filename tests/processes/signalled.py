@@ -1,4 +1,4 @@
-"""The program `casty`, which gets a signal at the moment that the first three arguments name."""
+"""Run `casty` and send it a signal at the point specified by the first three arguments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The first thing the README tells a reader to type."""
+"""The demo command from the README."""
 
 from __future__ import annotations
 

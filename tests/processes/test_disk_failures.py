@@ -1,4 +1,4 @@
-"""A disk that fails or hangs: the process ends in time, logs one line, and breaks no promise."""
+"""When a disk fails or hangs, the process exits promptly, logs one line and keeps its guarantees."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member restarts with an older copy of its directory: it is refused, and nothing is lost (HELLO-11)."""
+"""A member restarted from a stale data directory is refused, and no data is lost (HELLO-11)."""
 
 from __future__ import annotations
 

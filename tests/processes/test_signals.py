@@ -1,4 +1,4 @@
-"""SIGTERM and SIGINT end a node at any moment, also repeatedly (spec LAUNCH-4)."""
+"""SIGTERM and SIGINT stop a node at any point, even when sent repeatedly (spec LAUNCH-4)."""
 
 from __future__ import annotations
 

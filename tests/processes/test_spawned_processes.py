@@ -1,5 +1,4 @@
-"""Two processes of one program, of which `multiprocessing` starts the second: its classes have one name in
-both."""
+"""A program's classes have the same wire names in a process started by `multiprocessing`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The cost of the hot paths, in counts instead of seconds, is held to `tests/project/costs.toml`."""
+"""Operation counts on the hot paths are checked against `tests/project/costs.toml`."""
 
 from __future__ import annotations
 

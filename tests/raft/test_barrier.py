@@ -1,4 +1,4 @@
-"""Barriers: when a server has everything that was committed before a call (paper §8)."""
+"""Barriers wait until a server has every entry committed before the call (paper §8)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When an entry is committed, and what the callers learn who proposed it (paper §5.3, §5.4, §8)."""
+"""When entries commit, and what their proposers are told (paper §5.3, §5.4, §8)."""
 
 from __future__ import annotations
 

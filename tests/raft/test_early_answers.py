@@ -1,4 +1,4 @@
-"""What leaves before a write is finished: requests, and acknowledgements of durable entries (APPEND-8)."""
+"""Requests, and acknowledgments of durable entries, need not wait for a pending write (APPEND-8)."""
 
 from __future__ import annotations
 

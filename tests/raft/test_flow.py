@@ -1,4 +1,4 @@
-"""How much a leader sends without an answer, and how many proposals it accepts (spec LEADER-8)."""
+"""Flow control: a leader's limits on in-flight entries and pending proposals (spec LEADER-8)."""
 
 from __future__ import annotations
 

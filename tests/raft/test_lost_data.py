@@ -1,4 +1,4 @@
-"""A follower that lost what it acknowledged: it has an older copy of its directory, or its disk lied."""
+"""Followers that lose acknowledged entries, through a stale data directory or a faulty disk."""
 
 from __future__ import annotations
 

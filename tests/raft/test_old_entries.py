@@ -1,4 +1,4 @@
-"""Entries that have left the memory: when they may, and how a leader and the application get them again."""
+"""Evicting log entries from memory, and reading them back for replication and for the application."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Servers that the configuration does not name: what is read of them, and how they join."""
+"""Servers outside the configuration: which of their messages are handled, and how they join."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The gate: what must be on the disk before what leaves (Figure 2: "Updated on stable storage before
-responding")."""
+"""State must be durable before the messages that depend on it are sent (paper, Figure 2)."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The specification and its tests hold on to each other: no rule without a test, no pitfall without an
-answer."""
+"""Every rule in the specification has a test, and every known pitfall is addressed."""
 
 from __future__ import annotations
 

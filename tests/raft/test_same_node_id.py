@@ -1,4 +1,4 @@
-"""Which of two servers with one node id the cluster needs more (spec HELLO-12)."""
+"""Which server takes precedence when two claim the same node id (spec HELLO-12)."""
 
 from __future__ import annotations
 

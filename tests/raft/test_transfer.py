@@ -1,4 +1,4 @@
-"""How a leader hands its leadership over, and what the other server does."""
+"""Leadership transfer, on both the leader and the target."""
 
 from __future__ import annotations
 

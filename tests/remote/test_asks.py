@@ -1,4 +1,4 @@
-"""Remote asks: each ends exactly once, with an answer or an error."""
+"""Every remote ask completes exactly once, with a reply or an error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three members with the replicated actors `it` in virtual time, and clients of them."""
+"""Fixtures: a three-member cluster hosting the actor type `it` in virtual time, and its clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a test cannot do through public names: send its own requests, read a store, and cut one direction."""
+"""Access to internals for tests: sending raw requests, reading the store and one-way partitions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What most tests of actors begin with."""
+"""Fixtures for the local actor tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The start of an actor, and what is left if it fails (guarantees.md)."""
+"""Actor startup, and cleanup after a failed start (guarantees.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The stop of an actor, also if it is requested several times (guarantees.md)."""
+"""Stopping an actor, including repeated stop requests (guarantees.md)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The examples of the seed's *Core Concepts*, as written there, and what they print.
+"""The *Core Concepts* examples from the original project description, and their output.
 
-Only two things differ: sleeps are shorter, and names that the seed leaves open have stand-ins.
+Only two things differ: sleeps are shorter, and undefined names get stand-ins.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Wrong times, counts and flags are rejected everywhere, before anything else happens."""
+"""Invalid durations, counts and flags are rejected before they have any effect."""
 
 from __future__ import annotations
 

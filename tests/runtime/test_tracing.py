@@ -1,4 +1,4 @@
-"""Context variables that travel with messages, and the interceptor (guarantees.md)."""
+"""Context propagation between actors, and the interceptor (guarantees.md)."""
 
 from __future__ import annotations
 

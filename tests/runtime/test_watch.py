@@ -1,4 +1,4 @@
-"""`ctx.watch` and `ref.terminated`: an actor learns of the end of another one."""
+"""`ctx.watch` and `ref.terminated` report that an actor has stopped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that create, read and reject store directories on the real disk."""
+"""Helpers for testing data directories on the real file system."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Series of writes for tests of stores, and a simple model that computes the expected state."""
+"""Write sequences for the storage tests, and a simple model that computes the expected state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The stores under test: files on a real disk, files on a simulated disk, and memory."""
+"""The storage backends under test: real files, simulated files and memory."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Crashes at every moment: a power cut, the end of the process, or a failed system call (STORE-9).
+"""Crash recovery after a power cut, process death or failed system call at any point (STORE-9).
 
-A history of writes runs on a simulated disk. Before each call that changes the disk, the states that a power
-cut could leave there are built, and the store is opened in each: all that a returned `write` promised must be
-there, and nothing but a first part of what the write under way would have added.
+A sequence of writes runs on a simulated disk. Before each call that modifies the disk, the test builds
+the states that a power cut could leave and opens the storage in each. Every completed `write` must be
+present, followed by at most a prefix of the write in progress.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The directory of a store: its owner, its locks and its files (STORE-1, STORE-13, STORE-16)."""
+"""The data directory: ownership, locks and files (STORE-1, STORE-13, STORE-16)."""
 
 from __future__ import annotations
 

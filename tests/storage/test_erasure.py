@@ -1,4 +1,4 @@
-"""The files of a store during an erasure."""
+"""What happens to the storage files during an erasure."""
 
 from __future__ import annotations
 

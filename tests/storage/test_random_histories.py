@@ -1,4 +1,4 @@
-"""Long random series of writes on every store, compared with a simple model (STORE-2)."""
+"""Long random write sequences on every storage backend, compared with a simple model (STORE-2)."""
 
 from __future__ import annotations
 

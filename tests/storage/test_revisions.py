@@ -1,4 +1,4 @@
-"""The revision of a store, and what it remembers of other stores (STORE-18, STORE-19)."""
+"""Storage revisions: a node's own, and those it records for its peers (STORE-18, STORE-19)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The interface `Storage`: all stores give the same results."""
+"""Every implementation of `Storage` gives the same results."""
 
 from __future__ import annotations
 

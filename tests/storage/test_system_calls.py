@@ -1,4 +1,4 @@
-"""The system calls of a store, as recorded by strace."""
+"""The system calls made by file storage, as recorded by strace."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What most tests share."""
+"""Shared test helpers."""
 
 from __future__ import annotations
 

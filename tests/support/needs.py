@@ -1,4 +1,4 @@
-"""What some tests need of the machine, whether it is here, and how to get it.
+"""Detect the system dependencies that some tests need, and explain how to install them.
 
 `@pytest.mark.needs("tshark")` skips a test where tshark is missing. `python -m tests.support.needs` says what
 is missing on this machine and fails if anything is; with `--debian` it prints the Debian packages that bring

@@ -1,4 +1,4 @@
-"""Scripted peers: they can say a correct hello, and then send any bytes."""
+"""Scripted peers that can complete a valid handshake and then send arbitrary bytes."""
 
 from __future__ import annotations
 

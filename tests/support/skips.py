@@ -1,7 +1,7 @@
-"""Which tests did not run: told in plain words at the end, and with `--no-unexpected-skips` a failure.
+"""A pytest plugin that reports tests that did not run.
 
-A plugin of pytest. A test counts as not run if it was skipped or is expected to fail (xfail). `skips.toml` is
-the list of those that may; with the option each other one fails and says why it did not run.
+Both skips and expected failures (xfail) count. With `--no-unexpected-skips`, any such test that is not
+listed in `skips.toml` fails with the reason it did not run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The data of the snapshots that tests make, because a `Snapshot` only describes it."""
+"""Payloads for the snapshots that tests create, since a `Snapshot` holds only metadata."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The simulated computers behave as real ones in what the promises of nodes depend on."""
+"""Simulated machines behave like real ones wherever a node's guarantees depend on it."""
 
 from __future__ import annotations
 

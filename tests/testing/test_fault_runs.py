@@ -1,4 +1,4 @@
-"""`run_with_faults`: finds each broken promise, and names the seed."""
+"""`run_with_faults` detects each kind of guarantee violation and reports the seed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`History`: the checks that no seed of `run_with_faults` shows."""
+"""The `History` checks that no seed of `run_with_faults` exercises."""
 
 from __future__ import annotations
 

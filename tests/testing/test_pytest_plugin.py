@@ -1,4 +1,4 @@
-"""The plugin of pytest: loaded in every project, so it must cost nothing where it is not used."""
+"""The pytest plugin, which loads in every project and so must cost nothing when unused."""
 
 from __future__ import annotations
 

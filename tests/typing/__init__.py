@@ -1,2 +1,1 @@
-"""Programs for type checkers, which never run; `tests/project/test_typing.py` says what checkers make of
-them."""
+"""Programs that `tests/project/test_typing.py` passes to type checkers. They are never executed."""

@@ -1,4 +1,4 @@
-"""Right code: checkers must accept every line and infer every type as written."""
+"""Valid code: type checkers must accept every line and infer the stated types."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The actors and messages that the other files here talk about."""
+"""Actors and messages shared by the typing tests."""
 
 from __future__ import annotations
 

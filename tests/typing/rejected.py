@@ -1,4 +1,4 @@
-"""Wrong code: checkers must reject every line with an ignore, and no other.
+"""Invalid code: type checkers must reject exactly the lines that have an ignore comment.
 
 Each ignore is the test: where a checker accepts the line, it reports the ignore as unused.
 """

@@ -1,1 +1,1 @@
-"""`python tools/bench` measures the speed of Casty, beside the least possible work and other projects."""
+"""`python tools/bench` benchmarks Casty against minimal baselines and other projects."""

@@ -73,7 +73,9 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help=f"also measure other projects, such as --peers=etcd,pykka; all if none is named "
         f"({', '.join(peer.module for peer in PEERS)}). Installs them under .bench",
     )
-    add("--only", type=works, metavar="WORKLOADS", help="workloads to measure, such as --only=transfer,checkout")
+    add(
+        "--only", type=works, metavar="WORKLOADS", help="workloads to measure, such as --only=transfer,checkout"
+    )
     add("--baseline", type=Path, metavar="FOLDER", help="another Casty checkout to compare with")
     add("--rounds", type=positive, default=10, metavar="N", help="samples per workload (default: 10)")
     add("--nodes", type=int, choices=NODES, default=3, help="the size of the cluster (default: 3)")

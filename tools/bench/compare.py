@@ -1,4 +1,4 @@
-"""Measures systems alternately, so that other programs on the machine slow all of them."""
+"""Interleave the measurements of different systems, so that background load affects them all."""
 
 from __future__ import annotations
 

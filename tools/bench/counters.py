@@ -1,4 +1,4 @@
-"""The work of the group `client`: one process adds to counters on several servers, and reads them.
+"""The counter workload of the `client` group: one process increments and reads replicated counters.
 
 This module uses the standard library only, like `bench.worker`.
 """

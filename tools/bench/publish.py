@@ -1,4 +1,4 @@
-"""The published results: one file, from which the chart and the figures of the limits are written."""
+"""Store the published results, and generate the README chart and the numbers in limits.md from them."""
 
 from __future__ import annotations
 

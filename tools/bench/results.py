@@ -1,4 +1,4 @@
-"""What the measurements say: medians, quartiles and ratios. Pure."""
+"""Summary statistics for benchmark samples: medians, quartiles and ratios. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The results as text."""
+"""Format benchmark results as a text table."""
 
 from __future__ import annotations
 

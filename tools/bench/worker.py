@@ -1,4 +1,4 @@
-"""A process of a system that is measured. It does operations when it is told to, and says what they cost.
+"""A benchmark worker process, which runs operations on request and reports their cost.
 
 `python -m bench.peers MODULE ROLE OPTIONS` runs the function ROLE of `bench/peers/MODULE.py`. Such a function
 is an async context manager that yields something `Measured`. This module uses the standard library only,

@@ -1,4 +1,4 @@
-"""Runs the other programs, and says how to install one that is missing."""
+"""Run external programs, with installation hints for any that are missing."""
 
 from __future__ import annotations
 

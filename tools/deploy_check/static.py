@@ -1,4 +1,4 @@
-"""The checks that start no node."""
+"""Deployment checks that need no running node."""
 
 from __future__ import annotations
 

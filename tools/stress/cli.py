@@ -1,4 +1,4 @@
-"""Stress tests: real nodes in processes work while faults occur, and a workload checks their guarantees.
+"""Stress tests: inject faults into real node processes while a workload checks Casty's guarantees.
 
     tools/dev run python tools/stress transfers               60 seconds; prints its seed
     tools/dev run python tools/stress transfers --seed 7      the same faults as in each run with this seed
@@ -48,7 +48,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         )
         add = own.add_argument
         if workload not in (deploys, hosts):  # they have no random faults
-            add("--seconds", type=float, default=60, help="seconds to keep starting rounds (default: %(default)s)")
+            add(
+                "--seconds",
+                type=float,
+                default=60,
+                help="seconds to keep starting rounds (default: %(default)s)",
+            )
             add("--rounds", type=int, help="run this many rounds of faults, however long they take")
             add("--seed", type=int, default=random.randrange(1 << 30), help="fault seed (default: random)")
         add("--keep", type=Path, metavar="DIR", help="keep the nodes' data and logs in DIR (must be empty)")

@@ -1,7 +1,7 @@
 """The program of each node of a stress test. `Nodes.start` gives it its settings in JSON.
 
-The node prints its address, and logs to standard error. It answers each line of standard input with a report,
-and ends when the input is closed. The line is the number of seconds that each sync takes longer from now on.
+The node prints its address and logs to standard error. Each line of standard input sets the extra delay
+of every sync, in seconds, and is answered with a report. The node exits when its input is closed.
 """
 
 from __future__ import annotations

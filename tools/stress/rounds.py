@@ -1,4 +1,4 @@
-"""`Rounds` decides how much of a plan is carried out. A plan is a pure function of its seed, and has no end."""
+"""`Rounds` decides how much of a fault plan to run. Plans are infinite and depend only on their seed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each case of the profile `store` fails a toy store with its fault. A wrong adapter never fails the store."""
+"""Each `store` case detects its bug in a toy store, and adapter errors are never blamed on the store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The sentence about a history says whether a write is lost or an answer is stale."""
+"""The summary of a failed history distinguishes lost writes from stale reads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The schedules of `mixed` depend only on their seed, have all faults, and survive their text."""
+"""Fault schedules of `mixed` are deterministic, cover every fault and round-trip through text."""
 
 from __future__ import annotations
 

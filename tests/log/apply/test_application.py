@@ -1,4 +1,4 @@
-"""Mistakes of the application: the caller gets the error, and the other nodes continue."""
+"""Application errors are reported to the caller while the other nodes keep running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The forms of commands and of snapshots, and the functions that users give."""
+"""Command and snapshot encodings, and the user-supplied functions involved."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The store does not wait for the apply callback (ACTOR-74): whole nodes in virtual time."""
+"""The store does not wait for the apply callback (ACTOR-74): full nodes in virtual time."""
 
 from __future__ import annotations
 

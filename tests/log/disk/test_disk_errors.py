@@ -1,4 +1,4 @@
-"""Disk errors: Raft ends on this node, and all open calls fail."""
+"""A disk error stops Raft on that node and fails all in-flight calls."""
 
 from __future__ import annotations
 

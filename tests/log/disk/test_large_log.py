@@ -1,4 +1,4 @@
-"""Logs that are larger than the memory for them: real nodes read old entries from their disks."""
+"""When the log outgrows its memory budget, nodes read old entries from disk."""
 
 from __future__ import annotations
 

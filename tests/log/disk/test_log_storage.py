@@ -1,4 +1,4 @@
-"""`close_storage`: a node ends in time although its disk hangs, and the store closes later."""
+"""`close_storage`: a node with a hung disk still shuts down on time, and storage closes later."""
 
 from __future__ import annotations
 

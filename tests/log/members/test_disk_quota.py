@@ -1,4 +1,4 @@
-"""Disks that are full or slow: no node ends, a refused command has no effect, and the cluster resumes."""
+"""Full or slow disks: nodes stay up, rejected commands have no effect, and the cluster recovers."""
 
 from __future__ import annotations
 

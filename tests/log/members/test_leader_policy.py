@@ -1,4 +1,4 @@
-"""Which member leads while the members differ in their code and their disks."""
+"""Leader selection when members differ in application version or disk condition."""
 
 from __future__ import annotations
 

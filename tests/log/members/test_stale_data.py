@@ -1,4 +1,4 @@
-"""`StaleDataDetector`: which reports of peers show an older copy (HELLO-11)."""
+"""`StaleDataDetector`: which peer reports reveal a stale data directory (HELLO-11)."""
 
 from __future__ import annotations
 

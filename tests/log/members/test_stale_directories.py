@@ -1,4 +1,4 @@
-"""Nodes that start with an older copy of their data directory: they are refused and log it."""
+"""A node that starts from a stale data directory is refused and logs why."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The calls of one node or light client: exactly once, in one order, and with honest errors."""
+"""Calls in a session take effect exactly once and in order, and errors report the outcome accurately."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages that loop, block or end the process. These need real time and real processes."""
+"""Handlers that loop, block or crash the process. These tests need real time and real processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The limit for the memory of the store."""
+"""The store's memory quota."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sessions on the leader: each message takes effect once, whatever a client repeats or leaves out."""
+"""Sessions on the leader: each message takes effect once, even if a client retries or skips requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The scheduler: no kind of work and no source starves another, and the event loop goes on."""
+"""The scheduler starves no kind of work and no source, and keeps the event loop responsive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each member checks the store with its own code, and `casty actors migrate` makes old code unnecessary."""
+"""The compatibility check on each member, and retiring old code with `casty actors migrate`."""
 
 from __future__ import annotations
 

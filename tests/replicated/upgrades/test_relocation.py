@@ -1,4 +1,4 @@
-"""Classes that move to another module, or change their types, while the store and old clients keep them."""
+"""Classes that move or change types while the store and old clients still use the previous version."""
 
 from __future__ import annotations
 

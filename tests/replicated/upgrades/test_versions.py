@@ -1,4 +1,4 @@
-"""New versions of a class of replicated actors: changed shapes, and members that differ."""
+"""Upgrading a replicated actor class: schema changes and mixed-version clusters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The events that concern the accounts, and what must be true of the accounts afterwards.
+"""Events that involve the accounts, and the invariants checked afterwards.
 
 A batch has no effect only if an earlier one of the same leader has had none. That is rare, so `conflicts` and
 `rush` cause it.

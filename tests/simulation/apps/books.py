@@ -1,4 +1,4 @@
-"""`Books`: the true state of the accounts. It is a serial model of their transactions.
+"""`Books`: a serial reference model of the accounts and their transactions.
 
 `engine` says which transactions each batch has, and each `Run` says what `receive` saw and did. When a batch
 takes effect, the books go through its runs one after the other. They compare each with their own accounts,

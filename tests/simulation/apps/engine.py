@@ -1,5 +1,4 @@
-"""`Engine`: wraps the parts of one node that run replicated actors. It reports to the books, and causes the
-faults that real ones cause too rarely."""
+"""Instrument a node's transaction engine to report to the reference model and inject rare faults."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What happens to a cluster besides the faults: the work of its operator, and their mistakes.
+"""Simulated operator actions and operator mistakes.
 
 Faults may strike during an event, until it calls `require_service`. Each event leaves a cluster that can heal.
 """

@@ -1,4 +1,4 @@
-"""What must be true of a cluster when nothing is wrong with it any more."""
+"""Invariants that must hold once a cluster has healed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Hostile`: a replicated actor whose messages loop, are slow, or end the process."""
+"""`Hostile`: a replicated actor whose handlers loop, run slowly or crash the process."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """The event in which a client is hostile (ACTOR-87, ACTOR-88). No faults strike meanwhile.
 
-It has a computer of its own, writes raw frames to the leader, and reads nothing. The limits of the leader are
-small meanwhile, so that few bytes reach them. Virtual time has no TLS, so no act concerns a role.
+The client runs on its own machine, writes raw frames to the leader and never reads. The leader's limits
+are lowered so that little data is needed to reach them. Roles are not exercised, because the simulation
+has no TLS.
 """
 
 from __future__ import annotations

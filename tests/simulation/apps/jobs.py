@@ -1,4 +1,4 @@
-"""`Jobs`: the truth about the jobs of the accounts. Also their workers, whose handlers have all outcomes."""
+"""`Jobs`: a reference model of the accounts' jobs, and workers that produce every possible outcome."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The events that check progress: without faults, all work is served within a bound, whatever others do.
 
 The bound does not grow with the load, except that timers run in the order of their times. The load comes from
-one more light client, so the users of the other nodes go on with their own checks.
+one more client, so the users of the other nodes go on with their own checks.
 """
 
 from __future__ import annotations

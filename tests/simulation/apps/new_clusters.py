@@ -1,4 +1,4 @@
-"""The events in which clients meet another cluster: one that succeeds theirs, or one that does not."""
+"""Events in which clients reach a different cluster, which may or may not be the successor of theirs."""
 
 from __future__ import annotations
 

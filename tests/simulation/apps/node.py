@@ -1,4 +1,4 @@
-"""`Node`: the program of one computer, a node or a light client. It makes calls, and checks their outcomes."""
+"""`Node`: the program of one computer, a node or a client. It makes calls, and checks their outcomes."""
 
 from __future__ import annotations
 

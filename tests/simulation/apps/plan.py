@@ -1,4 +1,4 @@
-"""What one seed means: the cluster, the work of its users, and the events that it lives through."""
+"""The scenario generated from a seed: cluster configuration, workload and events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The readers of changes. They share one copy of the accounts, as if it was in a database."""
+"""Change feed consumers, which maintain a shared copy of the accounts as if in an external database."""
 
 from __future__ import annotations
 

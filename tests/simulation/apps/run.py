@@ -1,4 +1,4 @@
-"""One seed, from its plan to its verdict."""
+"""Run the application simulation for one seed and report the result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Some applications, each with its own work and events. A failing seed names the command that replays it."""
+"""Run a sample of application simulations. A failing seed prints the command that replays it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The users of a node. Each makes one kind of calls, at random moments, until the world stops working."""
+"""Simulated users. Each makes one kind of call at random times until the workload stops."""
 
 from __future__ import annotations
 

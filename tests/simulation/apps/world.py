@@ -1,4 +1,4 @@
-"""`World`: the computers of one run, how the operator has set them up, and the truth that no node knows.
+"""`World`: the machines in a simulation, their configuration and the ground truth.
 
 Its methods that wait run outside of all event loops. They let virtual time pass, and raise `Broken` as soon as
 a guarantee is broken. So an event is plain sequential code.

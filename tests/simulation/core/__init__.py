@@ -1,4 +1,4 @@
-"""Whole clusters in one process, from one number: virtual time, a hostile network, disks that forget.
+"""Deterministic simulation of Raft clusters, with virtual time, network faults and lossy disks.
 
 A seed decides everything, so a failure is replayed by its seed alone: ``tools/simulate.py core N``.
 """

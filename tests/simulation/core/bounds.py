@@ -1,4 +1,4 @@
-"""What a leader may hold in memory for others, at every moment, whatever they do (LEADER-12)."""
+"""Check that a leader's memory use stays bounded however its peers behave (LEADER-12)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests to change the members and to hand the leadership over, and an exact record of their outcomes.
+"""Request membership changes and leadership transfers, and check their reported outcomes.
 
 DONE is true only if what was asked for has been committed since then. REFUSED and BUSY are true only if the
 request has put nothing into the log. A leader changes the members only for a request that it has not answered

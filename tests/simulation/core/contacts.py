@@ -1,4 +1,4 @@
-"""The other nodes as one process knows them: addresses to dial, connections, and the way that requests take."""
+"""One process's view of its peers: addresses, connections and request routing."""
 
 from __future__ import annotations
 

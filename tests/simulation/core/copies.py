@@ -1,10 +1,10 @@
 """Checks that servers restored from an old copy of their disk are refused, and no others.
 
-What is demanded then. No process that was told of a later revision by the server itself lets the copy in
-(HELLO-11). A server whose disk is the one it always was is never accused, whatever is late, lost or repeated
-(LEADER-10). While no process has let the copy in, every other rule holds as ever. Where one has that could not
-know, the rest of the run proves nothing about safety: the server has forgotten votes and acknowledgements,
-which is more than the algorithm bears.
+A process that has seen a later storage revision from the server itself must refuse the stale copy
+(HELLO-11). A server with an intact disk must never be reported as stale, however messages are delayed,
+lost or duplicated (LEADER-10). All other rules hold until some process admits the copy. If a process
+that could not have known admits it, the rest of the run proves nothing about safety, because Raft does
+not tolerate forgotten votes and acknowledgments.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A leader that no majority reaches gives up and answers its clients in three election timeouts: LEADER-4.
+"""An isolated leader steps down and answers its clients within three election timeouts (LEADER-4).
 
 This is checked while the network is cut, not after it has healed.
 """

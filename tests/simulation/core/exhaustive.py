@@ -1,8 +1,9 @@
-"""Formation, searched: every order of deliveries, timeouts, crashes and losses that the bounds allow.
+"""Bounded exhaustive search of cluster formation, over deliveries, timeouts, crashes and losses.
 
-Mail is a set that only grows: what was sent may arrive at any time, twice, or never. That is more than a
-network does, and it makes loss, delay, duplication and reordering one thing. A store is synced within the step,
-except in the crash that strikes between a step and its sync: then only what the core lets go early has left.
+Sent messages form a set that only grows, so each may arrive at any time, twice or never. This covers
+loss, delay, duplication and reordering with one mechanism. Storage is synced within each step, unless a
+crash strikes before the sync. In that case, only the messages that the core releases early have been
+sent.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Changes of the members, searched: every partition, and every moment at which the network may fail.
+"""Exhaustive search of membership changes, over every partition and every point of network failure.
 
-In one move, two election timeouts pass, and some servers reach each other and no others. One of them times
-out, or is asked for a change. Their mail arrives in order, until all is said or the network is cut after any
-message. So a history of a few moves contains whole elections and whole changes. Stores are
-synced within each step.
+In each move, two election timeouts pass while a subset of the servers is isolated from the rest. One of
+them times out or is asked for a change. Their messages arrive in order until none remain or the network
+is cut. A few moves therefore cover complete elections and membership changes. Storage is synced within
+each step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A machine: a name, a clock that runs as it likes, a disk, and at most one process."""
+"""A simulated machine with a name, an unreliable clock, a disk and at most one process."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""After the heal: a cluster that can go on must, and one that cannot must say so.
+"""Liveness checks: once faults heal, a cluster must either make progress or report that it cannot.
 
-What "can" means is worked out from what the disks hold and nothing else, so that neither a lazy core nor a lazy
-checker gets away with "it was stuck anyway".
+Whether progress is possible is derived from the disk contents alone, so that a bug in the core or the
+checker cannot be excused as an unrecoverable cluster.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What goes wrong: one method for each kind of fault in `plan.FAULTS`; each ends by itself, or at the heal."""
+"""Fault injection, with a method for each of `plan.FAULTS`. Faults last until they expire or heal."""
 
 from __future__ import annotations
 

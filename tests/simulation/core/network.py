@@ -1,8 +1,8 @@
-"""Connections between processes: dialled, answered with a hello, slow, cut, held up, and reset.
+"""Simulated connections: dialing, handshakes, delays, partitions, stalls and resets.
 
 A connection has two ends, and each may think it open when the other knows better. Requests travel from the
-dialler, replies on the same connection back (spec PEER-6). A process that cannot dial another one sends its
-requests on a connection that the other has dialled (spec PEER-13). Within a connection frames keep their order
+dialer, replies on the same connection back (spec PEER-6). A process that cannot dial another one sends its
+requests on a connection that the other has dialed (spec PEER-13). Within a connection frames keep their order
 and none is lost, unless the plan goes beyond TCP.
 """
 

@@ -1,4 +1,4 @@
-"""What a seed decides before anything happens: each run has its own mix of faults, and its own limits.
+"""The scenario generated from a seed. Each run has its own mix of faults and its own limits.
 
 Swarm testing (Groce et al., ISSTA 2012): a run that leaves most kinds of faults out, and does the others often,
 finds what a run with a little of everything never reaches.

@@ -1,4 +1,4 @@
-"""One run of one server: the shell around the core, as thin as the real one, in virtual time."""
+"""A simulated server process: a thin I/O shell around the Raft core, in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a message promises when it leaves must be on the disk at that moment (spec PERSIST-1 to PERSIST-3)."""
+"""Check that the state behind each message is durable when it is sent (spec PERSIST-1 to PERSIST-3)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Clients of read barriers. They check that the server has all earlier commits (paper §8).
 
-They look on and change nothing: a seed has the same history with them and without.
+These clients only observe: a seed produces the same history with or without them.
 """
 
 from __future__ import annotations

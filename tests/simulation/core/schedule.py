@@ -1,4 +1,4 @@
-"""Virtual time: a heap of what is to happen, in whole milliseconds, ties in the order of asking."""
+"""The virtual-time event queue. Times are whole milliseconds, and ties run in insertion order."""
 
 from __future__ import annotations
 

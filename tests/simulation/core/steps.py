@@ -1,4 +1,4 @@
-"""Checks each configuration that a leader appends: whether it may come now, and after the one before it.
+"""Check that each configuration a leader appends is allowed now and may follow the previous one.
 
 Each step alone must keep the cluster safe, whatever the leader intends (spec MEMBERS-7 to MEMBERS-9).
 """

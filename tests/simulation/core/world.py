@@ -1,5 +1,4 @@
-"""Everything of one run: hosts, network, clients, faults and the invariant checker, all drawn from the plan's
-seed."""
+"""The state of one simulation: hosts, network, clients, faults and the invariant checker."""
 
 from __future__ import annotations
 

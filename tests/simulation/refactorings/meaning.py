@@ -1,4 +1,4 @@
-"""What one version must read when another one has written. This model follows the manual, and knows no codec.
+"""A codec-independent model, based on the manual, of how one version reads another's data.
 
 A value is read with its old meaning or not at all. The manual promises some readings, and these must work.
 """

@@ -1,4 +1,4 @@
-"""Some programs, each with its own refactorings. A failing seed names the command that replays it."""
+"""Run a sample of refactoring simulations. A failing seed prints the command that replays it."""
 
 from __future__ import annotations
 

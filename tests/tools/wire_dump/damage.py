@@ -1,7 +1,7 @@
 """Creates damaged inputs for the fuzzer, by changes to the structure of valid ones.
 
-Lengths, types and formats of fields, headers of packets and files; the order, the cut and the repetition of
-segments.
+Mutations affect field lengths, types and formats, and packet and file headers. Segments are also
+reordered, split and duplicated.
 """
 
 from __future__ import annotations

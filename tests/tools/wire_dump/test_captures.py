@@ -1,4 +1,4 @@
-"""Captures of every make give the same frames; damaged ones say where the damage is."""
+"""Every capture format yields the same frames, and corruption is reported with its location."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands: what they write, and what their exit status says."""
+"""The output and exit status of each wire-dump command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Filters say what they mean, and where they make no sense."""
+"""Filter expressions: what they match, and how errors in them are reported."""
 
 from __future__ import annotations
 

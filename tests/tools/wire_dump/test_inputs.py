@@ -1,4 +1,4 @@
-"""Every kind of input is told apart by itself, and gives the same frames."""
+"""Every input format is detected automatically and yields the same frames."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One run of a real cluster: what tcpdump captured, what the relay saw and what the trace kept is the same.
+"""The tcpdump capture, relay output and trace of a recorded cluster run all agree.
 
 Two runs are kept, both captured on the side of the nodes that dial, with
 `tcpdump --immediate-mode -i lo -w FILE 'port A or port B or port C'`, the ports being those of the relays.

@@ -1,4 +1,4 @@
-"""Every wrapping that is taken apart carries the same frames, tshark agrees, and what is left out is named."""
+"""Every supported encapsulation yields the same frames as in tshark, and skipped data is reported."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`live` shows, keeps and never alters what passes; `replay` sends it again and compares."""
+"""`live` displays and saves traffic without altering it; `replay` resends it and compares."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pictures show what happened: who led, what was committed, who died, and what was lost on the way."""
+"""Diagrams show leaders, commits, crashes and lost messages."""
 
 from __future__ import annotations
 

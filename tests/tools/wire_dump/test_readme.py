@@ -1,4 +1,4 @@
-"""The page of the tool shows what the tool does: every command in it is run, and prints what it says."""
+"""Every command in the wire-dump README runs and prints the output shown."""
 
 from __future__ import annotations
 

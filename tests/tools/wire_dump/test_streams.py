@@ -1,4 +1,4 @@
-"""A stream comes out whole however its segments lie in the capture, and a gap is told where there is one."""
+"""TCP streams are reassembled from segments in any order, and gaps are reported."""
 
 from __future__ import annotations
 

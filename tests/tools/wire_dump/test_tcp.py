@@ -1,4 +1,4 @@
-"""What TCP does legally, and captures do to it, changes no frame: nothing is lost without a word."""
+"""Legal TCP behavior and capture artifacts never alter a frame or drop one silently."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is not read is always told, on standard error, and the exit status says when it was everything."""
+"""Skipped input is reported on standard error, and the exit status shows if nothing was readable."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Casty's transfers and checkouts. They are apart from `casty.py`, which also runs with older versions."""
+"""Casty's transfer and checkout workloads, kept out of `casty.py` so that it runs on older versions."""
 
 from __future__ import annotations
 

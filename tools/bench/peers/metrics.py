@@ -1,4 +1,4 @@
-"""Casty with a collector of metrics, to measure what that costs."""
+"""Casty with a metrics collector enabled, to measure its overhead."""
 
 from __future__ import annotations
 

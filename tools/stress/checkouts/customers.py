@@ -1,4 +1,4 @@
-"""`Customers` makes all calls to the shop, through a light client that never fails."""
+"""`Customers` makes all calls to the shop, through a client that never fails."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The workload `deploys`: the rows of the manual's table of changes, as deploys of the example `shop`."""
+"""The `deploys` workload: deploy each schema change listed in the manual to the `shop` example."""

@@ -1,4 +1,4 @@
-"""Each row of the manual's table as versions of the shop. A row has the text of its first column."""
+"""Versions of the shop for each row of the schema change table, identified by its first column."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The workload `hosts`: the blocking client in the servers that run Python programs."""
+"""The `hosts` workload: the blocking client inside Python application servers and task queues."""

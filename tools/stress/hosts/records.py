@@ -1,4 +1,4 @@
-"""`Records`, what the processes of one host have written, and the checks of it."""
+"""`Records`: load and check the results written by one host's processes."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Runs the blocking client in the hosts of Python programs. Start it with `tools/dev hosts`, which installs
-them.
+"""Test the blocking client in Django, Celery and other hosts. `tools/dev hosts` installs them.
 
 Each host has a cluster of three members. It uses the client at import, and then makes the same calls again and
 again. The leader is killed while calls wait for it. The test fails if

@@ -1,4 +1,4 @@
-"""The hosts that are no servers. The argument is `jupyter`, or a start method of `multiprocessing`."""
+"""Hosts other than servers. The argument is `jupyter` or a `multiprocessing` start method."""
 
 import multiprocessing
 import sys

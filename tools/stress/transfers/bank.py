@@ -1,4 +1,4 @@
-"""`Bank` makes the transfers through a light client that never fails, and audits the accounts."""
+"""`Bank` makes the transfers through a client that never fails, and audits the accounts."""
 
 from __future__ import annotations
 

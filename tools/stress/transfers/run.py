@@ -1,6 +1,6 @@
 """Replicated actors move money between 1,000 accounts, while the members change and nodes fail.
 
-A transfer comes from a light client. It sends the money to another account, starts a timer, and enqueues a
+A transfer comes from a client. It sends the money to another account, starts a timer, and enqueues a
 job that charges. More clients run on each member, and on a node that is no member: they use registers,
 counters and texts. The leader also appends commands for the apply callback.
 
