@@ -25,7 +25,7 @@ class Message:
 
 @dataclass(frozen=True)
 class GetUsers(Request[list[str]]):
-    """The reply comes when at least two users are in the room."""
+    """List the users, waiting until at least two have joined."""
 
 
 type Chat = Join | Leave | Message | GetUsers
@@ -62,7 +62,7 @@ class ChatRoom(Actor[Chat]):
 
 
 async def run_node(user: str, port: int) -> None:
-    """The host listens on `port`. The guest takes a free port, and connects to the host."""
+    """Run one user's node. The host listens on `port`, and the guest connects to it."""
     own_port, seeds = (port, []) if user == "host" else (0, [f"127.0.0.1:{port}"])
     system = DistributedActorSystem("127.0.0.1", own_port, seeds, expected_cluster_size=2, node_id=user)
     if user == "host":

@@ -1,4 +1,4 @@
-"""One scheduler in a cluster. Each member can run it, and one does."""
+"""A scheduler that runs on one cluster member at a time."""
 
 from dataclasses import dataclass
 
@@ -8,13 +8,13 @@ from casty.types import Lease
 
 @dataclass(frozen=True)
 class Begin(Request[int | None]):
-    """The reply is the number of the next run, or None if a later scheduler has begun one."""
+    """Start a run and reply with its number, or with None if the fencing token is stale."""
 
     token: int
 
 
 class Runs(ReplicatedActor[Begin]):
-    """The state that must outlast a scheduler."""
+    """A run counter that survives scheduler failovers."""
 
     def __init__(self) -> None:
         self.token = 0
@@ -33,7 +33,7 @@ class Tick:
 
 
 class Scheduler(Actor[Tick]):
-    """An ordinary actor, so it may wait and call the outside."""
+    """The report writer. As an ordinary actor, it is free to perform I/O."""
 
     def __init__(self, lease: Lease) -> None:
         self.lease = lease

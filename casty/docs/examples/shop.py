@@ -1,4 +1,4 @@
-"""The members of a shop. A checkout is one transaction, and each call to a provider is a job."""
+"""The shop's actors. A checkout is one transaction, and each call to a provider is a job."""
 
 from dataclasses import dataclass
 from datetime import timedelta
@@ -43,7 +43,7 @@ class Cancel:
 
 @dataclass(frozen=True)
 class Delivered:
-    """The carrier's webhook. It may come early, twice or never."""
+    """The carrier's delivery notification, which may arrive early, twice or not at all."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ class Show(Query[Summary]):
 
 @dataclass(frozen=True)
 class Take(Request[int], Internal):
-    """The reply is the amount that was taken."""
+    """Withdraw stock or credit, and reply with the amount taken."""
 
     amount: int
 
@@ -100,7 +100,7 @@ class UnknownOrderError(ApplicationError):
 
 
 class Call[R](Job[R]):
-    timeout = 5  # longer than a provider works on a request
+    timeout = 5  # Must exceed the provider's processing time.
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ class Charge(Call[None]):
 
 @dataclass(frozen=True)
 class Ship(Call[str]):
-    """The result is the tracking number."""
+    """Book a shipment and return its tracking number."""
 
     order: str
     items: dict[Product, int]
@@ -122,14 +122,14 @@ class Ship(Call[str]):
 
 @dataclass(frozen=True)
 class Recall(Call[bool]):
-    """Stops the parcel of this `Ship` job, if there is one. The result is False if it is delivered already."""
+    """Recall the parcel booked by a `Ship` job, if any. Return False if it was already delivered."""
 
     shipment: str
 
 
 @dataclass(frozen=True)
 class Refund(Call[None]):
-    """Pays back what this `Charge` job has taken, if anything."""
+    """Refund the payment made by a `Charge` job, if any."""
 
     payment: str
 
@@ -158,7 +158,7 @@ class Stock(ReplicatedActor[Take | Add | Amount]):
 
 
 class Wallet(ReplicatedActor[Take | Add | Amount]):
-    """The credit of a customer. `Take` gets less than it asks for if there is no more."""
+    """A customer's store credit. `Take` withdraws at most the available balance."""
 
     def __init__(self, cents: int) -> None:
         self.cents = cents
@@ -211,7 +211,7 @@ class Order(ReplicatedActor[OrderMessage]):
                 ctx.reply(summary, to=msg)
             case Cancel(reason) if self.status in ("paying", "booking"):
                 self.problem = reason
-                self.jobs[self.status].cancel()  # an attempt may still act, so we undo when the job has ended
+                self.jobs[self.status].cancel()  # An attempt may be running, so undo it only once it finishes.
             case Cancel(reason) if self.status == "shipped":
                 self.problem = reason
                 self.enter("recalling", Recall(self.jobs["booking"].id))
@@ -220,10 +220,10 @@ class Order(ReplicatedActor[OrderMessage]):
             case Done() | Failed() if self.status != "delivered":
                 await self.continue_after(msg)
             case _:
-                pass  # a repetition, or too late
+                pass  # Ignore duplicate and late messages.
 
     async def check_out(self, cart: Checkout) -> None:
-        """All of this takes effect together. If one product is sold out, nothing does."""
+        """Reserve credit and stock, and start the payment. A sold-out product rolls everything back."""
         ctx, self.cart = self.context, cart
         total = sum(PRICES[product] * count for product, count in cart.items.items())
         self.credit = await ctx.ref(f"wallet/{cart.customer}", Wallet).ask(Take(total // 2))

@@ -1,4 +1,4 @@
-"""Keeps a copy of all orders in SQLite. After a restart it continues at its cursor."""
+"""Sync all orders to SQLite, resuming from the saved cursor after a restart."""
 
 import asyncio
 import os

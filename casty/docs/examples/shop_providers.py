@@ -1,4 +1,4 @@
-"""Stands in for a payment provider and a carrier. They act once for each key, and lose each first answer."""
+"""A fake payment provider and carrier. Each action runs once per key, but its first response is an error."""
 
 import asyncio
 from typing import Annotated

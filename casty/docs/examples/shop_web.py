@@ -1,4 +1,4 @@
-"""The web server of the shop. It has no state, so you can run many."""
+"""The shop's web server. It is stateless, so you can run several."""
 
 import asyncio
 import os
@@ -44,8 +44,8 @@ async def check_out(
     idempotency_key: Annotated[str, Header(pattern=r"^[!-~]{1,255}$")],
     response: Response,
 ) -> dict[str, Summary]:
-    """Answers when the order is shipped or has ended. After 202 or 503, repeat the request with its key."""
-    key = str(uuid5(NAMESPACE_URL, f"{customer}/{idempotency_key}"))  # a repetition reaches the same actor
+    """Place an order and wait until it ships or is canceled. After a 202 or 503, retry with the same key."""
+    key = str(uuid5(NAMESPACE_URL, f"{customer}/{idempotency_key}"))  # Retries reach the same actor.
     order = client.ref(f"order/{key}", Order)
     checkout = Checkout(customer, cart.items, cart.card, cart.address)
     await order.ask(checkout, idempotency_key=idempotency_key, timeout=ASK_SECONDS)
@@ -70,7 +70,7 @@ async def cancel(key: Name) -> None:
 
 @app.post("/orders/{key}/delivered", status_code=204)
 async def delivered(key: Name) -> None:
-    """The carrier's webhook."""
+    """Handle the carrier's delivery webhook."""
     await client.ref(f"order/{key}", Order).ask(Delivered(), timeout=ASK_SECONDS)
 
 

@@ -1,4 +1,4 @@
-"""The worker of the shop calls the providers. It has no state, so you can run many."""
+"""The shop's job worker, which calls the providers. It is stateless, so you can run several."""
 
 import os
 from dataclasses import asdict
@@ -15,7 +15,7 @@ async def post(path: str, job: Charge | Ship | Recall | Refund, ctx: JobContext)
     headers = {"Idempotency-Key": ctx.id}  # the same in each attempt, so the provider acts once
     async with aiohttp.request("POST", PROVIDERS + path, json=asdict(job), headers=headers) as response:
         if response.status == 402:
-            raise ApplicationError(await response.text())  # ends the job; after other errors it is repeated
+            raise ApplicationError(await response.text())  # Fails the job. Other errors are retried.
         response.raise_for_status()
         return await response.text()
 

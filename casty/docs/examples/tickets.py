@@ -1,4 +1,4 @@
-"""The members of a ticket service. A customer holds a seat and then pays, or the hold expires."""
+"""The ticket service's actor and payment job. A seat is held until the customer pays or the hold expires."""
 
 import asyncio
 from dataclasses import dataclass
@@ -31,7 +31,7 @@ class Booking:
 
 @dataclass(frozen=True)
 class Hold(Request[bool]):
-    """False if the seat is not free."""
+    """Reserve a seat. The reply is False if it is unavailable."""
 
     seat: int
     customer: str
@@ -39,7 +39,7 @@ class Hold(Request[bool]):
 
 @dataclass(frozen=True)
 class Pay(Request[bool]):
-    """Begins the payment. False if this customer does not hold the seat."""
+    """Start paying for a seat. The reply is False if the customer does not hold it."""
 
     seat: int
     customer: str
@@ -52,7 +52,7 @@ class Expire(Internal):
 
 @dataclass(frozen=True)
 class Seats(Query[list[Booking | None]]):
-    """The booking of each seat; None if it is free."""
+    """List each seat's booking, with None for free seats."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class Charge(Job[None]):
 
 
 class DeclinedError(ApplicationError):
-    """Ends the job. After any other error, the job is repeated."""
+    """The card was declined, so the job fails without being retried."""
 
 
 type Message = Hold | Pay | Expire | Done[Charge] | Failed[Charge] | Seats
@@ -99,7 +99,7 @@ class Event(ReplicatedActor[Message]):
 
 
 async def charge(job: Charge, ctx: JobContext) -> None:
-    """Replace this with the call of a payment provider. Give it `ctx.id` as the idempotency key."""
+    """Simulate a payment. With a real provider, pass `ctx.id` as the idempotency key."""
     await asyncio.sleep(0.05)
     if job.customer == "mallory":
         raise DeclinedError("the card was declined")

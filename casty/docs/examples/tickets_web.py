@@ -1,4 +1,4 @@
-"""The web server of the ticket service. It has no state, so you can run many."""
+"""The ticket service's web server. It is stateless, so you can run several."""
 
 import asyncio
 import json
@@ -43,9 +43,9 @@ async def pay(seat: int, customer: str) -> bool:
 
 
 async def changes() -> AsyncGenerator[str]:
-    """All seats now, and again after each change, as server-sent events.
+    """Stream the seating chart and its updates as server-sent events.
 
-    The stream ends after 3 s, and the browser opens the next one. uvicorn cannot stop while one is open.
+    An open stream blocks uvicorn's shutdown, so each one closes after 3 seconds and the browser reconnects.
     """
     end = asyncio.get_running_loop().time() + 3
     async with aclosing(event.observe(Seats())) as answers:

@@ -1,4 +1,4 @@
-"""The members of a visit counter: one replicated actor for each page."""
+"""A visit counter with one replicated actor per page."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Re
 
 @dataclass(frozen=True)
 class Visit(Request[int]):
-    """Counts one visit. The reply is its number."""
+    """Count a visit and reply with the new total."""
 
 
 class Page(ReplicatedActor[Visit]):

@@ -1,4 +1,4 @@
-"""The web server of the visit counter. All threads of a worker share one blocking client."""
+"""The visit counter's web server. The threads in each worker share one blocking client."""
 
 import os
 
@@ -8,7 +8,7 @@ import casty
 from visits import Page, Visit
 
 client = casty.connect_blocking(os.environ["CASTY_SEEDS"].split(","))
-client.wait_ready(timeout=30)  # optional: wrong options end the server at its start
+client.wait_ready(timeout=30)  # Optional: fail at startup if the client is misconfigured.
 app = Flask(__name__)
 
 
