@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-import casty
 import visits
 from tests.cluster.harness import cluster
 from tests.project.test_docs import BLOCK, blocks, namespace
@@ -16,7 +15,7 @@ PAGE = (DOCS / "guides" / "clients.md").read_text()
 async def test_both_clients_count_visits() -> None:
     assert [name for name, _, _ in BLOCK.findall(PAGE)] == ["connect", "blocking"]
     code = blocks(PAGE)["connect"][0] + blocks(PAGE)["blocking"][0]
-    names = namespace(code, casty=casty, Page=visits.Page, Visit=visits.Visit)
+    names = namespace(code)
     async with cluster(1, cluster="casty") as (system,):
         visits.setup(system)
         seeds = [str(system.listen)]

@@ -10,7 +10,7 @@ import sys
 from argparse import Namespace
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -158,7 +158,6 @@ def test_a_dict_too_large_to_convert_can_be_moved_in_batches(monkeypatch: pytest
     """[ACTOR-95]."""
     guide = ModuleType("deploy_guide")
     monkeypatch.setitem(sys.modules, guide.__name__, guide)
-    vars(guide).update({name: getattr(casty, name) for name in casty.__all__}, dataclass=dataclass, Any=Any)
     exec(CODE["batches"], vars(guide))
     versions: list[Any] = [DictCatalog, TableCatalog, guide.Catalog]
 

@@ -3,28 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
-import sqlite3
 import sys
 import tempfile
 from argparse import Namespace
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import chdir, closing, suppress
-from dataclasses import dataclass
-from datetime import date, datetime, timedelta
-from io import BytesIO
+from collections.abc import Awaitable, Callable
+from contextlib import chdir
+from datetime import date
 from pathlib import Path
-from random import Random
 from types import ModuleType
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import pytest
 
-import casty.events
 import casty.testing
-import casty.types
 from casty import ActorSystem, DistributedActorSystem
 from casty.cli.admin.backup import back_up
 from casty.log.apply.skips import name_of
@@ -54,24 +47,10 @@ def blocks(page: str) -> dict[str, tuple[str, str]]:
 
 
 def namespace(code: str, **more: object) -> dict[str, Any]:
-    """What a block defines, given the public names and the imports any program has."""
+    """Run a code block and return its globals. `more` supplies fakes and the reader's own names."""
     module = sys.modules["casty_docs"] = ModuleType("casty_docs")  # where messages say they come from
     names: dict[str, Any] = vars(module)
-    for package in (casty, casty.events, casty.types, casty.testing):
-        names |= {name: getattr(package, name) for name in package.__all__}
-    names |= {
-        "Any": Any,
-        "Random": Random,
-        "UUID": UUID,
-        "asyncio": asyncio,
-        "dataclass": dataclass,
-        "date": date,
-        "datetime": datetime,
-        "json": json,
-        "suppress": suppress,
-        "timedelta": timedelta,
-        "uuid4": uuid4,
-    } | more
+    names |= more
     program = code.replace("asyncio.run(main())", "")
     exec(compile(program, "<docs>", "exec", dont_inherit=True), names)
     names |= more  # also in place of what the block imports
@@ -213,7 +192,7 @@ async def guide_log() -> None:
 
 async def guide_snapshot() -> None:
     replicate = namespace(blocks(GUIDE)["log"][0])["replicate"]
-    names = namespace(blocks(GUIDE)["snapshot"][0], Callable=Callable, BytesIO=BytesIO)
+    names = namespace(blocks(GUIDE)["snapshot"][0])
     state: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as directory:
         async with loopback("", 0, [], persistence_dir=directory) as system:
@@ -229,7 +208,7 @@ async def guide_snapshot() -> None:
 
 async def guide_disk() -> None:
     """The state of one member is that of a member that comes later, and that of its next start."""
-    names = namespace(blocks(GUIDE)["disk"][0], Iterator=Iterator, Path=Path, closing=closing, sqlite3=sqlite3)
+    names = namespace(blocks(GUIDE)["disk"][0])
     found: list[list[tuple[str, str]]] = []
     with tempfile.TemporaryDirectory() as directory:
         for number in range(2):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import symtable
 import sys
 from pathlib import Path
 
@@ -50,6 +51,22 @@ def test_every_block_has_a_test() -> None:
     assert sorted(name for name, _, _ in BLOCK.findall(PROGRAM.sub("", GUIDE))) == sorted(tested)
     for name, file in ELSEWHERE.items():
         assert f'["{name}"]' in (ROOT / "tests" / file).read_text()
+
+
+def global_names(scope: symtable.SymbolTable) -> set[str]:
+    names = {symbol.get_name() for symbol in scope.get_symbols() if symbol.is_global()}
+    return names.union(*map(global_names, scope.get_children()))
+
+
+def test_no_block_relies_on_the_imports_of_another() -> None:
+    """Some tests run several blocks together, which would hide a missing import."""
+    scopes = {name: symtable.symtable(code, name, "exec") for name, code, _ in BLOCK.findall(GUIDE) if name}
+    symbols = [symbol for scope in scopes.values() for symbol in scope.get_symbols()]
+    imported = {symbol.get_name() for symbol in symbols if symbol.is_imported()}
+    assert "dataclass" in imported
+    for name, scope in scopes.items():
+        defined = {symbol.get_name() for symbol in scope.get_symbols() if symbol.is_local()}
+        assert (global_names(scope) - defined) & imported == set(), name
 
 
 @pytest.mark.parametrize("folder", ["guides", "operations"])

@@ -7,9 +7,7 @@ import sqlite3
 from collections.abc import Callable, Coroutine
 from contextlib import closing
 from datetime import UTC, date, datetime
-from itertools import islice
 from typing import Any
-from uuid import NAMESPACE_URL, uuid5
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -93,7 +91,7 @@ async def timers(cluster: Cluster) -> None:
 @of_block
 async def cron(cluster: Cluster) -> None:
     """[ACTOR-84] Berlin skips 2:30 on 28 March 2027, and repeats it on 31 October."""
-    names, berlin = code("cron", ZoneInfo=ZoneInfo), ZoneInfo("Europe/Berlin")
+    names, berlin = code("cron"), ZoneInfo("Europe/Berlin")
     sent: list[str] = []
     cluster.worker(names["SendReport"], lambda *_: sent.append(f"{cluster.now.astimezone(berlin):%d %H:%M%z}"))
     report = (await start(cluster, names, "Report")).ref("report/sales")
@@ -182,7 +180,7 @@ async def totals(cluster: Cluster) -> None:
 
 @of_block
 async def index(cluster: Cluster) -> None:
-    names = code("index", islice=islice)
+    names = code("index")
     system = await start(cluster, names, "Person", "Task")
     for task, person in (("c", "ann"), ("a", "ann"), ("b", "ann"), ("a", "bob")):
         await system.ref(f"task/{task}").ask(names["Assign"](person))
@@ -195,7 +193,7 @@ async def index(cluster: Cluster) -> None:
 
 @of_block
 async def idempotency(cluster: Cluster) -> None:
-    names = code("model", "transaction", "idempotency", uuid5=uuid5, NAMESPACE_URL=NAMESPACE_URL)
+    names = code("model", "transaction", "idempotency")
     system, book = await start(cluster, names), names["book"]
     async with cluster.connect() as one, cluster.connect() as other:
         first = await book(one, "ann", "k", {"a": 1})
@@ -276,7 +274,7 @@ async def workers(cluster: Cluster) -> None:
 @of_block
 async def changes(cluster: Cluster) -> None:
     """The reader is stopped and started for each look. At the end it meets another cluster."""
-    names = code("model", "changes", sqlite3=sqlite3)
+    names = code("model", "changes")
     receive = names["Event"].receive
 
     async def receive_more(event: Any, msg: Any, ctx: Any) -> None:

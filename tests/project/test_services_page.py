@@ -19,24 +19,9 @@ from tests.support import DOCS
 TESTS: dict[str, Callable[[], Awaitable[None]]] = {}
 
 
-IMPORTS = """
-import logging
-from collections.abc import AsyncIterator, Iterator
-from concurrent.futures import ProcessPoolExecutor
-from contextlib import asynccontextmanager, contextmanager
-from contextvars import ContextVar
-from hashlib import pbkdf2_hmac
-from multiprocessing import get_context
-from pathlib import Path
-from random import random
-from uuid import uuid4
-"""
-"""What the page leaves out."""
-
-
 def code(name: str, **more: object) -> dict[str, Any]:
     """What the block defines. `more` are the names of the reader's own program."""
-    return namespace(IMPORTS + blocks(GUIDE)[name][0], **more)
+    return namespace(blocks(GUIDE)[name][0], **more)
 
 
 def of_block(test: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:

@@ -266,7 +266,7 @@ async def test_members_get_new_commands_one_after_the_other(
     after: object,
     tmp_path: Path,
 ) -> None:
-    """REQUEST-6, COMMIT-6: the steps of change-commands.md. Meanwhile all members append commands."""
+    """REQUEST-6, COMMIT-6: the steps of guides/log.md. Meanwhile all members append commands."""
     async with cluster(each=durable(tmp_path)) as nodes, contextlib.AsyncExitStack() as stack:
         for each in nodes:
             with_ledger(each, old)

@@ -35,3 +35,8 @@ _ROWS: Final = re.findall(r"(?m)^\| (.+) \| (.+) \| (.+) \|$", REFERENCE)[1:]
 CLAIMS: Final = {change: _result(*others) for change, *others in _ROWS}
 
 CODE: Final[dict[str, str]] = dict(re.findall(r"(?s)<!-- test: (\w+) -->\n```python\n(.*?)```", GUIDE))
+
+
+def without_imports(code: str) -> str:
+    """Strip a block's imports, so that the rest can be inserted into a class body."""
+    return re.sub(r"(?m)^from .*\n+", "", code)

@@ -6,7 +6,7 @@ import textwrap
 from dataclasses import dataclass
 from typing import Final
 
-from stress.deploys.page import CODE
+from stress.deploys.page import CODE, without_imports
 from stress.deploys.versions import SHOP, Version
 
 
@@ -236,7 +236,7 @@ ROWS: Final = {
     "remove an attribute": Row(SHOP, old=COUNTED),
     "rename an attribute": Row(
         AVAILABLE,
-        remedy=(method(AVAILABLE, "Stock", CODE["migrate"]),),
+        remedy=(method(AVAILABLE, "Stock", without_imports(CODE["migrate"])),),
         undo=(renaming(SHOP, "Stock", "available", "count"),),
     ),
     "add an attribute after an earlier deploy has removed another": Row(
@@ -321,7 +321,7 @@ ROWS: Final = {
     "add a field with a default to a message": Row(
         trying_out(
             SHOP.after("class Delivered:", '    signature: str = ""').edit(
-                "pass  # a repetition", 'ctx.reply(getattr(msg, "signature", None))  # a repetition'
+                "pass  # Ignore duplicate", 'ctx.reply(getattr(msg, "signature", None))  # a repetition'
             ),
             'assert await order.ask(Delivered("ann")) == "ann"',
         )
