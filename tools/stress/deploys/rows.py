@@ -321,7 +321,7 @@ ROWS: Final = {
     "add a field with a default to a message": Row(
         trying_out(
             SHOP.after("class Delivered:", '    signature: str = ""').edit(
-                "pass  # Ignore duplicate", 'ctx.reply(getattr(msg, "signature", None))  # a repetition'
+                "pass  # Ignore duplicate and late messages.", 'ctx.reply(getattr(msg, "signature", None))'
             ),
             'assert await order.ask(Delivered("ann")) == "ann"',
         )
