@@ -1,1 +1,1 @@
-"""The cases, a module for each chapter of the specification; `conformance.case.load` finds them."""
+"""The conformance cases, one module per topic. `conformance.case.load` discovers them."""

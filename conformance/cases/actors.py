@@ -37,9 +37,9 @@ async def _expect_open(client: Client, *ids: int) -> None:
 
 @case("M-37", "KV-10", level=Level.STRICT, capabilities=ACTORS, harm=Harm.PROTOCOL)
 async def probes_are_spawned(env: CaseEnv) -> None:
-    """`$probes` spawns probes with a name or a number.
+    """`$probes` spawns named and anonymous probe actors.
 
-    given: n1 runs
+    given: n1 is running
     when: a client spawns a probe with the name p and a value, and one without a name. Then it spawns another p
     expect: the name p and a number, and both reply with their value; then ACTOR_FAILED, and p keeps its value
     why: the cases for watches and groups use these actors
@@ -56,13 +56,13 @@ async def probes_are_spawned(env: CaseEnv) -> None:
 
 @case("M-33", "MSG-7", "MSG-11", "MSG-12", level=Level.STRICT, capabilities=ACTORS, harm=Harm.PROTOCOL)
 async def lookup_follows_the_life_of_an_actor(env: CaseEnv) -> None:
-    """An actor is found from its start to its end. A wrong name starts none, and a wrong type ends none.
+    """Lookups find only running actors. An invalid name spawns nothing; a mistyped message stops nothing.
 
-    given: n1 runs
-    when: a client spawns probes with names of 255 and of 256 bytes, both of 128 characters. It sends the first
-        a message that is not a map, asks for its value and stops it. It looks them up in between
+    given: n1 is running
+    when: a client spawns probes with 128-character names of 255 and 256 bytes. It sends the first probe a
+        message that is not a map, asks for its value and stops it, looking up both probes between steps
     expect: the first replies, and is found only while it runs; the second is never found
-    why: other nodes send their messages to what a lookup finds
+    why: other nodes rely on lookups to address their messages
     """
     _, client = await with_client(env)
     name, too_long = "é" * 127 + "p", "é" * 128
@@ -76,7 +76,7 @@ async def lookup_follows_the_life_of_an_actor(env: CaseEnv) -> None:
     await _expect_lookup(client, name, "a probe that runs", found=True)
     await client.value(name, {"op": "stop"})
     await client.connection.receive("ASK_RES", id=_watch(client, name))
-    await _expect_lookup(client, name, "a probe that has ended", found=False)
+    await _expect_lookup(client, name, "a probe that has stopped", found=False)
 
 
 async def _expect_lookup(client: Client, name: str, what: str, *, found: bool) -> None:
@@ -86,14 +86,14 @@ async def _expect_lookup(client: Client, name: str, what: str, *, found: bool) -
 
 @case("M-21", "WATCH-1", level=Level.STRICT, capabilities=ACTORS, harm=Harm.LIVENESS)
 async def ends_of_actors_are_reported(env: CaseEnv) -> None:
-    """A node tells those who watch an actor when and how it has ended.
+    """A node notifies an actor's watchers when the actor stops or fails.
 
     given: the probes p and q on n1
-    when: a client watches both, and an actor that does not exist. Another client also watches p. The first one
-        stops p and lets q fail. Then it watches p again
-    expect: unknown at once for the third; stopped for p, failed for q, each after its end; then unknown for p.
-        The other client gets stopped, too
-    why: who waits for an actor must learn that it is gone
+    when: a client watches both probes and a missing actor, and a second client watches p. The first client
+        stops p, makes q fail, and watches p again
+    expect: unknown immediately for the missing actor; stopped for p and failed for q, as each terminates;
+        then unknown for p. The other client also receives stopped
+    why: a watcher would otherwise wait forever for an actor that is gone
     """
     scripted, client = await with_client(env)
     await _probes(client, "p", "q")
@@ -122,9 +122,9 @@ async def asks_behind_the_end_of_an_actor_are_answered(env: CaseEnv) -> None:
 
     given: the probe p on n1
     when: a client tells p to stop, and asks it three more times in the same write
-    expect: nil for the first ask. ACTOR_STOPPED for the others, or ACTOR_NOT_FOUND if p has ended when they
-        come
-    why: without an answer, the client waits for its timeout, or for ever
+    expect: nil for the first ask. ACTOR_STOPPED for the others, or ACTOR_NOT_FOUND if p has already stopped
+        when they arrive
+    why: without an answer, the client waits for its timeout, or forever
     """
     _, client = await with_client(env)
     await _probes(client, "p")
@@ -140,13 +140,14 @@ async def asks_behind_the_end_of_an_actor_are_answered(env: CaseEnv) -> None:
 
 @case("M-22", "GROUP-1", level=Level.STRICT, capabilities=ACTORS, harm=Harm.LIVENESS)
 async def members_of_groups_are_reported(env: CaseEnv) -> None:
-    """A node tells others which of its actors are members of a group, whenever that changes.
+    """A node reports every change to the set of its actors that belong to a group.
 
     given: the probes p and q on n1
-    when: a client asks for the members of a group, each time with the last number that it got. p joins, q
-        joins, p leaves, q stops
-    expect: no answer before a change; then p, p and q, q, each with a new number; finally no members and 0
-    why: nodes send work to the members
+    when: a client polls a group's members, each time passing the last version number it received. p joins,
+        q joins, p leaves, and q stops
+    expect: no response until something changes; then [p], [p, q] and [q], each with a new version number;
+        finally no members and version 0
+    why: other nodes route work to the group's members
     """
     _, client = await with_client(env)
     await _probes(client, "p", "q")
@@ -174,12 +175,12 @@ async def members_of_groups_are_reported(env: CaseEnv) -> None:
 
 @case("M-23", "PEER-17", level=Level.STRICT, capabilities=ACTORS, harm=Harm.LIVENESS)
 async def shutdown_is_announced(env: CaseEnv) -> None:
-    """A node that shuts down tells the nodes that it is connected with.
+    """A node notifies its connected peers before it shuts down.
 
     given: a client is connected with n1
     when: n1 gets SIGTERM
     expect: a PEER_LIST with leaving true, before the connection ends
-    why: the others can give their work to another node in time
+    why: peers can then redirect their work before the node disappears
     """
     scripted, client = await with_client(env)
     await client.connection.ping()

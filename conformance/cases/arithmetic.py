@@ -17,13 +17,13 @@ MOST, LEAST = 2**64 - 1, -(2**63)
 
 @case("K-20", "KV-6", harm=Harm.SAFETY)
 async def cas_compares_kind_and_value(env: CaseEnv) -> None:
-    """cas needs the expected type and value; nil also matches a missing key.
+    """cas compares both type and value, and nil also matches a missing key.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client calls cas with an expected value of another type, with 0.0 for -0.0, and with nil for a
         missing key and for a key that holds nil
     expect: false if the types differ, else true
-    why: a node that treats true as 1 gets another state than the others
+    why: a node that treats true as 1 diverges from the others
     """
     _, client = await alone(env)
     for present, expected, done in (
@@ -51,11 +51,11 @@ async def cas_compares_kind_and_value(env: CaseEnv) -> None:
 
 @case("K-21", "KV-6", harm=Harm.SAFETY)
 async def incr_adds_exactly(env: CaseEnv) -> None:
-    """incr returns an integer for two integers and a float if one is a float. An impossible sum is refused.
+    """incr returns an integer for two integers, otherwise a float, and rejects invalid sums.
 
-    given: n1 leads a cluster of one
-    when: a client adds numbers near the 64-bit limits, floats to integers, integers to 0.0, and values that
-        have no sum, such as 1 to an empty str
+    given: n1 leads a single-node cluster
+    when: a client adds numbers near the 64-bit limits, floats to integers, integers to 0.0, and
+        incompatible values such as 1 and an empty str
     expect: exact integers, and floats; bad_request and an unchanged value if the sum exceeds 64 bits or is NaN
     why: languages differ here: one wraps around, another rounds, a third uses larger integers
     """
@@ -87,7 +87,7 @@ async def incr_adds_exactly(env: CaseEnv) -> None:
 async def lengths_count_code_points(env: CaseEnv) -> None:
     """append returns the new length in code points. delete returns true for a key that holds nil.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client appends characters of one to four bytes, puts nil under a key and deletes it twice, and puts
         NaN
     expect: lengths in code points, not in bytes or UTF-16 units; true, then false; bad_request
@@ -108,7 +108,7 @@ async def lengths_count_code_points(env: CaseEnv) -> None:
 
 @case("K-23", "KV-4", harm=Harm.SAFETY)
 async def unreadable_command_ends_the_node(env: CaseEnv) -> None:
-    """A node ends if it must apply a command whose data is not msgpack.
+    """A node exits rather than apply a command that is not valid msgpack.
 
     given: n1 follows n2 and has such a command
     when: n2 commits it
@@ -123,7 +123,7 @@ async def unreadable_command_ends_the_node(env: CaseEnv) -> None:
 
 @case("K-29", "KV-4", "REQUEST-1", harm=Harm.SAFETY, capabilities=("replicas",))
 async def unreadable_value_ends_the_node(env: CaseEnv) -> None:
-    """A node ends if it must apply a user's value that is incomplete.
+    """A node exits rather than apply a truncated application command.
 
     given: n1 follows n2 and has a put without its last byte
     when: n2 commits it
@@ -140,10 +140,10 @@ async def only_the_named_entry_is_skipped(env: CaseEnv) -> None:
     """A node skips an unreadable command only if it was told the command's index, term and checksum.
 
     given: n1 follows n2. It has a command that is not msgpack, and a good one after it
-    when: n1 runs four times: without a name, with a wrong checksum, with a wrong term, and with the right name.
-        Each time n2 commits both commands
+    when: n1 runs four times: with no command to skip, with the wrong checksum, with the wrong term, and
+        with the command correctly identified. Each time n2 commits both commands
     expect: exit status 74 three times; then the good command is applied
-    why: if one node skips the command and another does not, their states differ for good
+    why: if one node skips the command and another does not, their states differ permanently
     """
     data = b"\xc1"
     scripted, n2, _ = await follow_n2(env, [Entry(1, "command", data), Entry(1, "command", command())])

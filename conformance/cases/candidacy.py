@@ -28,13 +28,13 @@ from conformance.wire.message import Message, message
 
 @case("E-13", "ELECT-1", "ELECT-3", "PREVOTE-1", harm=Harm.LIVENESS)
 async def campaign_names_term_and_log(env: CaseEnv) -> None:
-    """A server without a leader campaigns with its last log entry, and asks for votes in the next term.
+    """A server without a leader requests votes for the next term, reporting its last log entry.
 
     given: n1 is a member in term 2, and its log ends at (3, 2). It restarts with an election timeout of 200 ms
     when: no leader contacts it
     expect: PRE_VOTE_REQUEST in term 2, and VOTE_REQUEST in term 3 when that is granted. Both have the last
         entry (3, 2), the member list and formation false
-    why: with a wrong last entry it wins votes that it must not get, or loses votes that it needs
+    why: a candidate that misreports its last entry wins votes it should not get, or loses votes it needs
     """
     scripted, n2, n3 = await follow_n2(env, entries(2, 2))
     await scripted.restart_eager()
@@ -53,13 +53,13 @@ async def _expect_no_leader(client: Client, wanted: str) -> None:
 
 @case("E-33", "PREVOTE-3", "TERM-1", harm=Harm.LIVENESS)
 async def denied_pre_vote_tells_the_term(env: CaseEnv) -> None:
-    """A server adopts the higher term of a denied pre-vote and of a denied vote.
+    """A server adopts a higher term from a denied pre-vote or vote.
 
     given: n1, a member in term 1, restarts
     when: n2 denies its pre-vote with term 8. Later n2 and n3 grant their pre-votes, and n2 denies its vote with
         term 20
     expect: PRE_VOTE_REQUEST in term 8, and after the second denial in term 20
-    why: otherwise it asks in an old term for ever
+    why: otherwise it keeps campaigning in a stale term forever
     """
     scripted, n2, _ = await follow_n2(env)
     await scripted.restart_eager()
@@ -112,7 +112,7 @@ async def votes_of_an_older_term_do_not_count(env: CaseEnv) -> None:
 
 @case("E-18", "FORM-7", "VOTE-6")
 async def votes_of_other_nodes_do_not_count(env: CaseEnv) -> None:
-    """Votes of nodes that are not on the member list do not count.
+    """Votes from nodes that are not on the member list do not count.
 
     given: n1 is a member with n2 and n3. It restarts and asks for votes
     when: n8 and n9, which are connected but not on the list, send votes with its seq and term
@@ -138,12 +138,12 @@ def _grant(name: str, asked: Received) -> Message:
 
 @case("E-49", "PREVOTE-1", "ELECT-1", harm=Harm.LIVENESS, takes=3)
 async def late_pre_vote_disturbs_no_election(env: CaseEnv) -> None:
-    """A pre-vote that comes after the server has voted for another one does not count.
+    """A pre-vote does not count if it arrives after the server has voted for another candidate.
 
     given: n1 has learned of term 5, and has asked for pre-votes there
     when: n2 asks for its vote in term 5, and gets it. Then n3 grants the pre-vote
-    expect: n1 accepts the AppendEntries of n2, the leader of term 5
-    why: servers often campaign at the same moment, and each would end the term of the one before
+    expect: n1 accepts the AppendEntries from n2, the leader of term 5
+    why: servers often campaign simultaneously, and each would depose the previous winner
     """
     scripted, n2, n3 = await follow_n2(env)
     await scripted.restart_eager(election_ms=1000)
@@ -161,9 +161,9 @@ async def candidate_refuses_an_old_leader(env: CaseEnv) -> None:
     """A candidate refuses the leader of an older term and stays a candidate.
 
     given: n1 is a candidate in term 2
-    when: n2 sends AppendEntries of term 1; then n3 grants its vote
+    when: n2 sends AppendEntries for term 1; then n3 grants its vote
     expect: n1 refuses n2 with term 2, and leads term 2
-    why: otherwise a deposed leader goes on, or the election fails
+    why: otherwise a deposed leader stays in office, or the election fails
     """
     scripted, n2, n3 = await follow_n2(env)
     await scripted.restart_eager(election_ms=1000)
@@ -178,9 +178,9 @@ async def higher_term_in_a_response_is_adopted(env: CaseEnv) -> None:
     """A leader steps down when a response has a higher term, and remembers that term after `kill -9`.
 
     given: n2 and n3 elected n1
-    when: n2 answers AppendEntries with term 40. n1 asks for pre-votes, is killed and starts again
+    when: n2 answers AppendEntries with term 40. n1 asks for pre-votes, is killed and restarts
     expect: PRE_VOTE_REQUEST in term 40 before the restart, and in term 40 or higher after it
-    why: otherwise it leads beside a newer leader, or uses a term twice
+    why: otherwise it keeps leading alongside a newer leader, or reuses a term
     """
     scripted, n2, _ = await lead(env)
     n2.acks_heartbeats = False
@@ -215,13 +215,13 @@ async def new_leader_sends_entries_at_once(env: CaseEnv) -> None:
 
 @case("E-28", "LEADER-4", "APPEND-10", "KV-2", harm=Harm.LIVENESS)
 async def leader_without_a_majority_steps_down(env: CaseEnv) -> None:
-    """A leader that no majority answers steps down. In its term it refuses clients, and any other leader.
+    """A leader that loses its quorum steps down, then rejects clients and other leaders of that term.
 
-    given: n1 leads, and its first entry is committed
+    given: n1 is the leader, and its first entry is committed
     when: n2 and n3 stop answering. Later n2 sends AppendEntries as the leader of that term
     expect: PRE_VOTE_REQUEST in the same term; $kv answers put with not_leader and leader nil; n2 is refused
-    why: otherwise clients wait at a leader that can commit nothing, while the others have a new one. But that
-        one cannot lead the same term
+    why: otherwise clients wait on a leader that cannot commit while the others have elected a new one. The
+        new leader must have a later term
     """
     scripted, n2, _ = await lead(env)
     for peer in scripted.peers:
@@ -233,12 +233,12 @@ async def leader_without_a_majority_steps_down(env: CaseEnv) -> None:
 
 @case("E-48", "LEADER-4", "LEADER-5", harm=Harm.LIVENESS)
 async def refusals_are_answers(env: CaseEnv) -> None:
-    """A leader stays one while the others answer, even if they refuse everything.
+    """A leader stays in office while its followers respond, even if they reject every request.
 
     given: n1, with an election timeout of 400 ms, is elected
     when: n2 and n3 refuse 20 AppendEntries each, without hints
     expect: no PRE_VOTE_REQUEST between them
-    why: it takes many requests to find where a long log differs. A new leader would have to begin again
+    why: finding where two long logs diverge takes many requests, and a new leader would have to start over
     """
     scripted, peers = await follow_with(env)
     await scripted.elect()
@@ -256,16 +256,19 @@ async def refusals_are_answers(env: CaseEnv) -> None:
 
 @case("E-45", "LEADER-4", harm=Harm.LIVENESS, capabilities=("introspect",), tags=("timing",), takes=3)
 async def new_connections_are_no_answers(env: CaseEnv) -> None:
-    """A leader steps down if the others connect with it again and again, but never answer.
+    """A leader steps down if its followers keep reconnecting but never respond.
 
     given: n1, with an election timeout of a second, leads n2 and n3
     when: they answer nothing more, and cut each connection that n1 dials
     expect: n1 no longer leads within three seconds
-    why: the others may have a new leader, and the clients of n1 would wait for nothing
+    why: the others may have a new leader, and n1's clients would wait in vain
     """
     scripted, *peers = await lead(env, election_ms=1000)
     client = await scripted.client()
-    env.require(str((await scripted.status())["role"]).lower() == "leader", "n1 did not lead before the cuts")
+    env.require(
+        str((await scripted.status())["role"]).lower() == "leader",
+        "n1 did not become leader before the connections were dropped",
+    )
     for peer in peers:
         peer.acks_heartbeats = False
     end = env.trace.now() + env.scaled(3)
@@ -279,12 +282,12 @@ async def new_connections_are_no_answers(env: CaseEnv) -> None:
 
 @case("E-24", "VOTE-6", "KV-2", "COMMIT-1", harm=Harm.LIVENESS)
 async def single_node_leads(env: CaseEnv) -> None:
-    """A cluster of one elects itself and commits alone.
+    """A single-node cluster elects itself and commits alone.
 
     given: n1 has an expected size of 1
     when: a client puts a value and gets it
     expect: both answers are ok, and get returns the value
-    why: the majority of one is one
+    why: a single node is its own majority
     """
     scripted = await env.scripted(1, eager=True)
     client = await scripted.client()

@@ -71,10 +71,10 @@ def expect_certificate(connection: Connection, way: str) -> None:
 
 @case("T-04", "LAUNCH-7", harm=Harm.SECURITY, capabilities=("tls",))
 async def plain_text_is_refused(env: CaseEnv) -> None:
-    """A node with TLS closes connections without TLS, even if their frames are correct.
+    """A node configured for TLS closes plaintext connections, even if their frames are valid.
 
     given: n1 has a certificate and follows n2 in term 1. All connections use TLS
-    when: n3 connects without TLS, says hello, and sends AppendEntries of term 9
+    when: n3 connects without TLS, sends a hello, and sends AppendEntries for term 9
     expect: n1 closes the connection without a frame. It has shown its certificate to n2, and still follows n2
     why: a port that also accepts plain text has no protection
     """
@@ -87,12 +87,12 @@ async def plain_text_is_refused(env: CaseEnv) -> None:
 
 @case("T-05", "LAUNCH-7", harm=Harm.SECURITY, capabilities=("mtls",))
 async def missing_or_invalid_certificates_are_refused(env: CaseEnv) -> None:
-    """A node refuses peers that show no certificate or an invalid one.
+    """A node rejects peers whose certificate is missing or invalid.
 
     given: n1 has a certificate and follows n2 in term 1
-    when: n3 connects without a certificate, with one of another authority of the same name, with an expired
-        one, and with one that is not valid yet. Each time it says hello and sends AppendEntries of term 9. At
-        last it connects with a valid certificate
+    when: n3 connects with no certificate, one from a different CA with the same name, an expired one, and
+        one that is not yet valid. Each time it sends a hello and AppendEntries for term 9. Finally it
+        connects with a valid certificate
     expect: the handshake fails or n1 closes the connection, without a frame; n1 still follows n2. With the
         valid certificate, n1 answers with a hello. n1 also shows its certificate to peers that it dials
     why: otherwise any process that reaches the port can use every actor and depose every leader
@@ -114,13 +114,13 @@ async def missing_or_invalid_certificates_are_refused(env: CaseEnv) -> None:
 
 @case("T-06", "HELLO-9", level=Level.STRICT, harm=Harm.SECURITY, capabilities=("mtls",))
 async def certificate_must_match_the_node_id(env: CaseEnv) -> None:
-    """If told to check node ids, a node refuses a hello whose node id is not in the certificate.
+    """With node id verification enabled, a node rejects a hello whose node id is not in the certificate.
 
     given: n1 checks node ids and follows n2 in term 1
-    when: n3 connects with n2's certificate. Then n1 hears of n4 and dials it; n4 shows n3's certificate
+    when: n3 connects with n2's certificate. Then n1 hears of n4 and dials it; n4 presents n3's certificate
     expect: n1 closes both connections with nothing but an ERROR, and still follows n2. n3 is accepted with its
         own certificate
-    why: otherwise every member can act as every other member
+    why: otherwise any member can impersonate any other
     """
     scripted = await secured(env, check_node_id=True)
     n2, n3 = scripted.peers
@@ -133,7 +133,7 @@ async def certificate_must_match_the_node_id(env: CaseEnv) -> None:
     await n4.connections[0].expect_closed("the connection to n4 to be closed")
     for received in n4.requests.all:
         if received.kind != "ERROR":
-            raise received.failure("nothing, or an ERROR, after the hello of n4", summary(received.message))
+            raise received.failure("nothing, or an ERROR, after n4's hello", summary(received.message))
     await expect_follower(scripted)
     n3.credentials = Credentials("n3")
     await n3.dial(scripted.node.address, "n1")
@@ -145,7 +145,8 @@ async def nothing_is_sent_to_an_invalid_server(env: CaseEnv) -> None:
     """A node sends nothing to a server with an invalid certificate.
 
     given: n1 has a certificate and follows n2 in term 1
-    when: n2 tells n1 of three nodes whose certificates are of another authority, expired, or not valid yet
+    when: n2 tells n1 about three nodes whose certificates are from a different CA, expired, or not yet
+        valid
     expect: n1 dials them and stops during the handshake; it still follows n2
     why: an attacker who redirects an address would read everything that is meant for that node
     """
@@ -183,11 +184,11 @@ async def _offer(env: CaseEnv, name: str, listening: socket.socket) -> None:
 
 @case("T-13", "HELLO-14", "HELLO-15", harm=Harm.SECURITY, capabilities=("mtls", "roles"))
 async def a_client_cannot_act_as_a_member(env: CaseEnv) -> None:
-    """A certificate with the role client allows no hello of a member, no Raft frame and no change of members.
+    """A client certificate does not authorize member hellos, Raft frames or membership changes.
 
     given: n1 has a certificate and follows n2 in term 1
-    when: n4 shows a client's certificate and says hello as a member. Then it says hello as no member, sends
-        AppendEntries of term 9, and asks $cluster for a change
+    when: n4 presents a client certificate and sends a hello as a member. Then it connects as a non-member,
+        sends AppendEntries for term 9, and asks $cluster for a membership change
     expect: n1 refuses the first hello. It answers the frame with FRAME_NOT_PERMITTED and the ask with
         NOT_PERMITTED, and still follows n2
     why: otherwise every web worker can take over the cluster
@@ -224,13 +225,13 @@ OWNERS: Final = ("mtls", "roles", "replicas")
 
 @case("T-14", "SESSION-1", "SESSION-4", harm=Harm.SECURITY, capabilities=OWNERS)
 async def session_belongs_to_its_owner(env: CaseEnv) -> None:
-    """Only the name and the role that have opened a session can use it or end it.
+    """Only the identity (name and role) that opened a session can use or close it.
 
-    given: n1 leads a cluster of one. The member n3 has a session, and has added 5
-    when: the client n3 and the member n2 send a copy in that session, and close it. The client opens 1,024
-        sessions. Then the member n3 sends the copy on another connection
-    expect: expired for both, and the first session of the client ends. The member gets 5
-    why: a client could read the replies of another one, or make its outcomes unknown
+    given: n1 leads a single-node cluster. The member n3 has a session, and has added 5
+    when: the client n3 and the member n2 send a duplicate in that session, and close it. The client opens
+        1,024 sessions. Then the member n3 sends the duplicate on another connection
+    expect: expired for both, and the client's first session is evicted. The member receives 5
+    why: a client could read another client's replies, or make the outcome of its requests unknown
     """
     owner, again, client, member = await _clients_of_one(env, "n3", "n3", "client", "n2")
     session = await open_session(owner)
@@ -248,14 +249,14 @@ async def session_belongs_to_its_owner(env: CaseEnv) -> None:
 
 @case("T-15", "LEASE-1", "HELLO-15", harm=Harm.SECURITY, capabilities=OWNERS)
 async def lease_belongs_to_its_owner(env: CaseEnv) -> None:
-    """A client cannot renew, release or inherit the lease of another owner, and takes none of the members.
+    """A client cannot renew, release or inherit another owner's lease, or acquire one reserved for members.
 
-    given: n1 leads a cluster of one, and the member n3 holds a lease
-    when: the client n3 knows its token and its store. It renews it, releases it, and takes it as the next boot.
-        Both take a lease whose name begins with $. The client sends a request of the kind forward, and
-        asks n1 to take that lease in its own session
+    given: n1 leads a single-node cluster, and the member n3 holds a lease
+    when: the client n3, knowing the holder's token and storage id, tries to renew the lease, release it,
+        and acquire it as the next boot. Both try to acquire a lease whose name starts with $. The client
+        sends a forward request, and asks n1 to acquire that lease in n1's own session
     expect: false, false and 0. Only the member gets the other lease. Then invalid, and NOT_PERMITTED
-    why: a client could stop a singleton for good, or let it run twice
+    why: a client could stop a singleton permanently, or let it run twice
     """
     member, client = await _clients_of_one(env, "n3", "client")
     own, other = await open_session(member), await open_session(client)
@@ -272,13 +273,13 @@ async def lease_belongs_to_its_owner(env: CaseEnv) -> None:
 
 @case("T-16", "JOB-1", "HELLO-15", harm=Harm.SECURITY, capabilities=OWNERS)
 async def client_does_not_work_on_jobs(env: CaseEnv) -> None:
-    """The role client neither takes a job nor reports a result.
+    """A peer with the client role can neither claim jobs nor report their results.
 
-    given: n1 leads a cluster of one
-    when: the member n3 and the client n3 each take and report in a session. The client also asks n1 to take in
-        its own session
+    given: n1 leads a single-node cluster
+    when: the member n3 and the client n3 each send take and report in a session. The client also asks n1 to
+        send take in n1's own session
     expect: no job and nil for the member; $NotPermittedError twice, and NOT_PERMITTED for the client
-    why: a client could read the waiting payments, or say that they are paid
+    why: a client could read pending payments, or mark them as paid
     """
     member, client = await _clients_of_one(env, "n3", "client")
     own, other = await open_session(member), await open_session(client)

@@ -1,4 +1,4 @@
-"""Cases for new leaders that find a change of the members in their log, and must complete or undo it."""
+"""Cases for a new leader that must complete or roll back a membership change found in its log."""
 
 from __future__ import annotations
 
@@ -83,9 +83,10 @@ async def expect_configuration(
 
 @case("J-31", "MEMBERS-8", "MEMBERS-7", "MEMBERS-3")
 async def new_leader_completes_a_change(env: CaseEnv) -> None:
-    """A leader that finds outgoing servers removes them as soon as that configuration is committed.
+    """A leader that inherits a joint configuration drops the outgoing servers once it is committed.
 
-    given: n1 leads. Entry 2 begins to replace the voters n1, n2 and n3 by n1, n2 and n4, and n5 is a learner
+    given: n1 is the leader. Entry 2 begins to replace the voters n1, n2 and n3 with n1, n2 and n4, and n5
+        is a learner
     when: n1 gets no answer at first. Then n2 and n4 acknowledge the entry, and only n4 the later ones
     expect: no entry 4 at first; then entry 4 with the voters n1, n2 and n4, no outgoing server, and the
         learner. It is committed by n1 and n4
@@ -103,9 +104,9 @@ async def new_leader_completes_a_change(env: CaseEnv) -> None:
 
 @case("J-32", "MEMBERS-9", harm=Harm.LIVENESS)
 async def new_leader_removes_newcomers(env: CaseEnv) -> None:
-    """A leader that finds newcomers removes them from the configuration. The learners stay.
+    """A new leader removes inherited newcomers from the configuration, but keeps the learners.
 
-    given: n1 leads. Entry 2 has the voters n1, n2 and n3, the learner n4 and the newcomer n5
+    given: n1 is the leader. Entry 2 has the voters n1, n2 and n3, the learner n4 and the newcomer n5
     when: n2 and n3 acknowledge it
     expect: entry 4 with the same voters and learner, and without a newcomer
     why: the leader that wanted to add n5 is gone, and with it the client that asked for that
@@ -118,9 +119,9 @@ async def new_leader_removes_newcomers(env: CaseEnv) -> None:
 
 @case("J-33", "MEMBERS-6", "MEMBERS-3")
 async def learners_get_the_log_and_commit_nothing(env: CaseEnv) -> None:
-    """A leader sends the log to learners and newcomers, but does not count their acknowledgements.
+    """A leader sends the log to learners and newcomers, but does not count their acknowledgments.
 
-    given: n1 leads. Entry 2 has the voters n1, n2 and n3, the learner n4 and the newcomer n5
+    given: n1 is the leader. Entry 2 has the voters n1, n2 and n3, the learner n4 and the newcomer n5
     when: n4 and n5 acknowledge all entries; later n2 does, too
     expect: n4 and n5 get entry 3. leader_commit stays below 2 until n2 has it; then it reaches 3
     why: n2 and n3 could elect a leader without these entries
@@ -137,9 +138,10 @@ async def learners_get_the_log_and_commit_nothing(env: CaseEnv) -> None:
 
 @case("J-34", "MEMBERS-3", "MEMBERS-10", "TRANSFER-1")
 async def removed_leader_counts_others_and_leaves(env: CaseEnv) -> None:
-    """A leader without a vote does not count itself. When it is committed that it has none, it hands over.
+    """A demoted leader does not count itself, and transfers leadership once its demotion is committed.
 
-    given: n1 leads. Entry 2, which is not committed, has the voters n2, n3 and n4, and the learner n1
+    given: n1 is the leader. Entry 2, which is not committed, has the voters n2, n3 and n4, and the learner
+        n1
     when: n2 acknowledges all entries; later n3 does, too
     expect: leader_commit stays below 2 until n3 has them. Then n1 sends TIMEOUT_NOW to n2 or n3, and not to
         n4, which lacks entries
@@ -150,7 +152,7 @@ async def removed_leader_counts_others_and_leaves(env: CaseEnv) -> None:
     await take_over(scripted, scripted.configuration("n2 n3 n4", learners="n1"), n2, n3, n4)
     n2.stored = ALL
     await append_with(scripted, n2, 3)
-    await expect_uncommitted(scripted, n4, 2, "because of n2, n3 and n4 only n2 has it (MEMBERS-3)")
+    await expect_uncommitted(scripted, n4, 2, "because only n2 has it, out of n2, n3 and n4 (MEMBERS-3)")
     n3.stored = ALL
     peer, received = await successor(n2, n3, n4)
     received.expect(term=scripted.term)
@@ -160,7 +162,7 @@ async def removed_leader_counts_others_and_leaves(env: CaseEnv) -> None:
 
 @case("J-35", "MEMBERS-10", tags=("timing",))
 async def removed_leader_steps_down(env: CaseEnv) -> None:
-    """A leader without a vote becomes a follower if no other server takes over.
+    """A leader that is no longer a voter steps down even if no other server takes over.
 
     given: n1, with an election timeout of 400 ms, leads. Entry 2 has the voters n2, n3 and n4
     when: all of them acknowledge it, and none campaigns
@@ -180,18 +182,18 @@ async def removed_leader_steps_down(env: CaseEnv) -> None:
         try:
             peer.requests.expect_none("APPEND_ENTRIES_REQ")
         except ExpectationFailed as failure:
-            failure.expected = "no AppendEntries of a leader that was removed (MEMBERS-10)"
+            failure.expected = "no AppendEntries from a leader that was removed (MEMBERS-10)"
             raise
 
 
 @case("J-74", "MEMBERS-6", harm=Harm.LIVENESS, takes=3)
 async def removed_server_gets_lost_entries_again(env: CaseEnv) -> None:
-    """A removed server that has not acknowledged all that it was sent gets the rest on the next connection.
+    """A leader resends unacknowledged entries to a removed server after reconnecting.
 
     given: n1 leads n2. Entry 2 has removed n3, which has it
     when: n1 sends n3 its first entry. n3 acknowledges only entry 2 and closes the connection
     expect: on the next connection, n1 repeats what it has sent, and its leader_commit includes that
-    why: n3 may have the entry. Its log would extend beyond its commit index, and n3 would campaign for ever
+    why: n3 may have the entry. Its log would extend beyond its commit index, and n3 would campaign forever
     """
     # A leader may forget a removed server at a heartbeat. The next connection should come before one.
     launch = env.launch(election_ms=round(env.scaled(1200)), heartbeat_ms=round(env.scaled(400)))
@@ -220,9 +222,9 @@ async def removed_server_gets_lost_entries_again(env: CaseEnv) -> None:
 
 @case("J-38", "LEADER-4", "MEMBERS-3")
 async def leader_needs_answers_of_both_majorities(env: CaseEnv) -> None:
-    """During a change, a leader steps down if no majority of the old voters answers.
+    """During a membership change, a leader steps down if it loses the majority of the old voters.
 
-    given: n1 leads. Entry 2 begins to replace the voters n1, n2 and n3 by n1, n4 and n5
+    given: n1 is the leader. Entry 2 begins to replace the voters n1, n2 and n3 with n1, n4 and n5
     when: n4 and n5 answer, and n2 and n3 do not
     expect: PRE_VOTE_REQUEST in the same term
     why: n2 and n3 may have another leader, and n1 can commit nothing. Its clients must not wait for it

@@ -1,4 +1,4 @@
-"""Cases for live clusters under faults: delayed, lost, repeated and slow frames, slow and full disks."""
+"""Cases for live clusters with delayed, lost, duplicated and throttled frames, and slow or full disks."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ outcome."""
 async def delays_below_the_timeout_do_no_harm(env: CaseEnv) -> None:
     """Delays of up to 0.3 s cause no election if the election timeout is longer.
 
-    given: three nodes have an election timeout of 1.5 s, and four clients work
+    given: three nodes have an election timeout of 1.5 s, and four clients send requests
     when: every Raft frame is delayed by 0 to 0.3 s
     expect: the clients make progress, no node asks for votes, and no data is lost
-    why: networks between two cities are like this
+    why: such delays are normal on wide-area networks
     """
     cluster = await env.cluster(election_ms=1500, heartbeat_ms=150)
     async with cluster.run_clients() as clients:
@@ -55,13 +55,13 @@ async def delays_below_the_timeout_do_no_harm(env: CaseEnv) -> None:
 
 @case("C-15", "LEADER-7", "PEER-2", "TERM-3", layer=Layer.LIVE, seconds=180)
 async def lost_frames_and_cut_connections(env: CaseEnv) -> None:
-    """If frames are lost and connections are cut, no data is lost.
+    """No data is lost when frames are dropped and connections are reset.
 
-    given: three nodes run, and four clients work
-    when: 10 % of the Raft frames are lost. Eight times, the leader's connections to a follower are cut while
-        frames are on their way, and then those between two random nodes
+    given: three nodes are under load from four clients
+    when: 10 % of the Raft frames are lost. Eight times, the leader's connections to a follower are cut
+        while frames are in flight, and then those between two random nodes
     expect: the clients make progress afterwards, and no data is lost
-    why: a cut loses the frames on their way; a leader that counts them as delivered leaves a gap
+    why: a dropped connection loses the frames in flight; a leader that assumes they arrived leaves a gap
     """
     async with under_load(env) as (cluster, clients):
         cluster.network.add(Fault(Drop(), kinds=RAFT, probability=0.1))
@@ -82,9 +82,9 @@ async def lost_frames_and_cut_connections(env: CaseEnv) -> None:
 
 @case("C-16", "TERM-3", "APPEND-3", "LEADER-6", "PEER-7", layer=Layer.LIVE, seconds=180)
 async def doubled_and_late_frames(env: CaseEnv) -> None:
-    """Frames that arrive twice, or after their connection was cut, do no harm.
+    """Duplicate frames, and frames delivered after their connection was dropped, are harmless.
 
-    given: three nodes run, and four clients work. 30 % of the Raft frames arrive twice
+    given: three nodes are under load from four clients. 30 % of the Raft frames arrive twice
     when: six times, frames to or from the leader are held, the connections are cut, and then the frames arrive
     expect: the clients make progress, and no data is lost
     why: a late frame belongs to an older term or an older round
@@ -110,7 +110,7 @@ async def doubled_and_late_frames(env: CaseEnv) -> None:
 async def slow_link_delays_only_its_follower(env: CaseEnv) -> None:
     """A slow link delays only the follower behind it.
 
-    given: three nodes run, and four clients work
+    given: three nodes are under load from four clients
     when: the link from the leader to one follower carries 20 bytes per second
     expect: the clients make progress; when the link is fast again, the follower catches up
     why: a leader that waits for all followers is as slow as the slowest
@@ -130,7 +130,7 @@ async def slow_link_delays_only_its_follower(env: CaseEnv) -> None:
 async def slow_disk_of_a_leader(env: CaseEnv) -> None:
     """A cluster whose leader has a slow disk still commits.
 
-    given: three nodes run, and four clients work
+    given: three nodes are under load from four clients
     when: each sync of the leader takes 0.2 s longer
     expect: the clients make progress, and no data is lost
     why: disks are sometimes slow, and the service must continue
@@ -144,11 +144,11 @@ async def slow_disk_of_a_leader(env: CaseEnv) -> None:
 
 @case("C-26", "PERSIST-4", "COMMIT-1", layer=Layer.LIVE, harm=Harm.DURABILITY, tools=("tmpfs",), seconds=180)
 async def full_disk_ends_only_its_node(env: CaseEnv) -> None:
-    """A node whose disk is full ends or waits, and the others continue.
+    """A node whose disk is full exits or waits for space, and the rest of the cluster continues.
 
     given: one of three nodes has a disk of 4 MiB
-    when: clients put values of 300,000 bytes until that node ends with status 74, or 9 MB in all. Then the
-        disk is enlarged. If that node has not ended (PERSIST-8), another one is killed
+    when: clients put values of 300,000 bytes until that node exits with status 74, or 9 MB in all. Then the
+        disk is enlarged. If that node has not exited (PERSIST-8), another one is killed
     expect: the clients make progress, and no data is lost
     why: a node that continues without its disk acknowledges entries that it does not have
     """
@@ -181,12 +181,12 @@ async def full_disk_ends_only_its_node(env: CaseEnv) -> None:
 
 @case("C-19", "VOTE-3", "COMMIT-1", "PERSIST-1", layer=Layer.LIVE, tags=NIGHTLY, seconds=1800)
 async def figure_eight_churn(env: CaseEnv) -> None:
-    """No data is lost if leaders die all the time, often before they commit their entries (Raft Figure 8).
+    """No data is lost when leaders keep crashing, often before they commit (Raft Figure 8).
 
-    given: five nodes compact their logs every 50 entries, and four clients work
-    when: 200 times, the leader is killed after a random time, and a node that is down starts again
+    given: five nodes compact their logs every 50 entries, and four clients send requests
+    when: 200 times, the leader is killed after a random time, and a node that is down restarts
     expect: the clients make progress in the end, and no data is lost
-    why: commit rules fail when many terms are on different subsets of the nodes
+    why: bugs in the commit rule surface when entries from many terms are spread over different nodes
     """
     cluster = await env.cluster(5, snapshot_every=50)
     down: list[str] = []
@@ -206,9 +206,9 @@ async def figure_eight_churn(env: CaseEnv) -> None:
 
 @case("C-20", "COMMIT-1", "PERSIST-1", "PEER-2", layer=Layer.LIVE, tags=NIGHTLY, seconds=900)
 async def all_faults_at_once(env: CaseEnv) -> None:
-    """After many different faults at once, the cluster works again.
+    """The cluster recovers from many simultaneous faults.
 
-    given: five nodes compact their logs every 40 entries, and five clients work
+    given: five nodes compact their logs every 40 entries, and five clients send requests
     when: for a minute, random nodes are killed, stopped and cut off, and frames are lost, delayed and repeated
     expect: after the faults, the clients make progress, and no data is lost
     why: one fault can hide another

@@ -1,7 +1,7 @@
-"""Cases for live clusters whose nodes are killed, stopped and started again while clients work.
+"""Cases for live clusters whose nodes are killed, suspended and restarted under client load.
 
-Every case ends with the checks of `Cluster.expect_consistent`: commands succeed, the states of all nodes agree,
-acknowledged data is there, and the history is linearizable.
+Every case finishes with `Cluster.expect_consistent`, which checks that commands succeed, all nodes have the
+same state, no acknowledged data is lost, and the history is linearizable.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ QUIET_MS: Final = 1500
 
 @case("C-01", "ELECT-1", "LEADER-1", layer=Layer.LIVE, harm=Harm.LIVENESS, tags=("timing",))
 async def one_leader_stays(env: CaseEnv) -> None:
-    """Without faults, an elected leader keeps leading in its term.
+    """In the absence of faults, the leader and term do not change.
 
     given: three nodes have an election timeout of 1.5 s and a leader
     when: heartbeats continue for six seconds
     expect: no node asks for votes; the leader and the term stay the same
-    why: during an election the cluster serves no client
+    why: the cluster is unavailable during an election
     """
     cluster = await env.cluster(election_ms=QUIET_MS, heartbeat_ms=100)
     first = await cluster.observer.leader(followers=2)
@@ -51,8 +51,8 @@ async def one_leader_stays(env: CaseEnv) -> None:
 async def killed_leader_loses_nothing(env: CaseEnv) -> None:
     """When a leader is killed under load, another takes over, and no acknowledged command is lost.
 
-    given: three nodes run, and four clients work
-    when: the leader is killed. It starts again after the others have continued
+    given: three nodes are under load from four clients
+    when: the leader is killed. It restarts after the others have continued
     expect: a new leader; the clients make progress; no acknowledged data is lost
     why: this is the purpose of a replicated log
     """
@@ -69,10 +69,10 @@ async def killed_leader_loses_nothing(env: CaseEnv) -> None:
 async def killed_follower_catches_up(env: CaseEnv) -> None:
     """A killed follower catches up after its restart and gets the same state as the others.
 
-    given: three nodes run, and four clients work
-    when: a follower is killed, misses commands, and starts again
+    given: three nodes are under load from four clients
+    when: a follower is killed, misses commands, and restarts
     expect: all states are equal when the same entries are applied
-    why: a follower with another state loses data when it becomes the leader
+    why: a follower with a different state loses data when it becomes the leader
     """
     async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
@@ -85,10 +85,10 @@ async def killed_follower_catches_up(env: CaseEnv) -> None:
 
 @case("C-04", "PERSIST-1", "COMMIT-3", layer=Layer.LIVE, harm=Harm.DURABILITY, seconds=120)
 async def all_killed_at_once_lose_nothing(env: CaseEnv) -> None:
-    """When all nodes are killed at once and start again, no acknowledged data is lost.
+    """When all nodes are killed at once and restart, no acknowledged data is lost.
 
-    given: three nodes run, and four clients work
-    when: all three are killed with `kill -9` and start again
+    given: three nodes are under load from four clients
+    when: all three are killed with `kill -9` and restart
     expect: the clients make progress; no acknowledged data is lost
     why: a power cut stops all nodes at once
     """
@@ -102,13 +102,13 @@ async def all_killed_at_once_lose_nothing(env: CaseEnv) -> None:
 
 @case("C-05", "PERSIST-1", "ELECT-3", layer=Layer.LIVE, seconds=180)
 async def rolling_kills(env: CaseEnv) -> None:
-    """Five nodes restart one after the other, and the cluster works all the time.
+    """A five-node cluster stays available during a rolling restart.
 
-    given: five nodes run, and four clients work
-    when: the nodes are killed one after the other, in random order. Each starts again after the next one was
-        killed and the other three have continued
-    expect: the clients make progress all the time; no data is lost
-    why: an upgrade restarts all nodes like this
+    given: five nodes are under load from four clients
+    when: the nodes are killed one at a time, in random order. Each restarts after the next one was killed
+        and the other three have continued
+    expect: the clients make progress throughout; no data is lost
+    why: a rolling upgrade restarts the nodes in this way
     """
     cluster = await env.cluster(5)
     order = env.rng.sample(cluster.names, 5)
@@ -126,7 +126,7 @@ async def rolling_kills(env: CaseEnv) -> None:
 
 @case("C-25", "VOTE-3", "APPEND-3", "PERSIST-1", layer=Layer.LIVE, seconds=120)
 async def cut_off_leader_comes_back_with_one_other(env: CaseEnv) -> None:
-    """Entries that a cut-off leader did not commit are gone after it restarts together with a newer node.
+    """A partitioned leader's uncommitted entries are discarded when it restarts with a more recent node.
 
     given: the leader of three nodes is cut off and gets commands that it cannot commit. The others continue
     when: all are killed. The old leader and one of the others start
@@ -155,13 +155,13 @@ async def cut_off_leader_comes_back_with_one_other(env: CaseEnv) -> None:
 
 @case("C-12", "LEADER-4", "COMMIT-4", "TERM-1", layer=Layer.LIVE, seconds=120)
 async def stopped_leader_answers_nothing_stale(env: CaseEnv) -> None:
-    """A leader that was stopped gives no outdated answer after another leader was elected.
+    """A suspended leader returns no stale results after another leader has been elected.
 
     given: x is 1. The leader is stopped with SIGSTOP, and a get and a put of x wait at its port
     when: another leader is elected, and x is set to 2. Then the old leader continues (SIGCONT)
     expect: the get does not return 1; the put does not succeed in the old term
     why: a process does not notice that it was stopped (etcd issue 20418)
-    hint: answer a get only after a majority has responded since the request came
+    hint: serve a get only after a majority has responded since the request arrived
     """
     cluster = await env.cluster()
     async with cluster.run_clients() as clients:
@@ -176,7 +176,7 @@ async def stopped_leader_answers_nothing_stale(env: CaseEnv) -> None:
         cluster.resume(leader)
         found, written = await client.kv_answers(read, write)
         if found["ok"] and found["value"] == 1:
-            raise ExpectationFailed("no answer, or another value than 1", repr(found))
+            raise ExpectationFailed("no answer, or a value other than 1", repr(found))
         if written["ok"] and written["term"] == term:
             raise ExpectationFailed(f"no success in the old term {term}", repr(written))
         await clients.progress()
@@ -185,12 +185,12 @@ async def stopped_leader_answers_nothing_stale(env: CaseEnv) -> None:
 
 @case("C-13", "LEADER-4", "ELECT-1", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
 async def stopped_majority_recovers(env: CaseEnv) -> None:
-    """When a stopped majority continues, the cluster works again.
+    """The cluster recovers when a suspended majority resumes.
 
-    given: three nodes run, and four clients work
+    given: three nodes are under load from four clients
     when: the leader and a follower are stopped for three election timeouts, and then continue
     expect: the clients make progress; no data is lost
-    why: machines are suspended and moved
+    why: virtual machines get suspended and migrated
     """
     async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
@@ -204,12 +204,12 @@ async def stopped_majority_recovers(env: CaseEnv) -> None:
 
 @case("C-23", "COMMIT-3", "COMMIT-4", "KV-2", layer=Layer.LIVE, seconds=120)
 async def counts_stay_within_their_bounds(env: CaseEnv) -> None:
-    """A counter is between the acknowledged increments and those plus the increments of unknown outcome.
+    """A counter includes every acknowledged increment, plus at most those whose outcome is unknown.
 
     given: three nodes run, and four clients increment a counter
-    when: twice, the leader is killed and starts again
+    when: twice, the leader is killed and restarts
     expect: acknowledged ≤ count ≤ acknowledged + unknown
-    why: each increment has one effect or none, and only an unknown outcome may be either
+    why: an increment is applied at most once, and only one with an unknown outcome may go either way
     """
     cluster = await env.cluster()
     counted: list[Operation] = []
@@ -251,11 +251,11 @@ async def counts_stay_within_their_bounds(env: CaseEnv) -> None:
     "C-22", "SESSION-2", "SESSION-5", "READ-2", "KV-9", layer=Layer.LIVE, capabilities=EXACT_CAPS, seconds=240
 )
 async def acknowledged_commands_take_effect_once(env: CaseEnv) -> None:
-    """Clients that repeat messages see each of them take effect exactly once, whatever happens to the nodes.
+    """Retried messages take effect exactly once, despite crashes, pauses and partitions.
 
-    given: three nodes compact their logs every 25 entries. Four clients use `$kv` and `$counter`, and
-        repeat each message of their sessions until it has a response
-    when: in turn, the leader is killed and starts again, is stopped for a while (SIGSTOP), and is cut off
+    given: three nodes compact their logs every 25 entries. Four clients use `$kv` and `$counter`, and retry
+        each message of their sessions until it has a response
+    when: in turn, the leader is killed and restarts, is stopped for a while (SIGSTOP), and is cut off
     expect: each outcome is known. The history is linearizable, so a counter is the number of its increments
     why: a client that cannot tell whether a payment was made either loses it or pays twice
     """
@@ -283,8 +283,8 @@ async def acknowledged_commands_take_effect_once(env: CaseEnv) -> None:
 async def two_nodes_and_one_reference(env: CaseEnv) -> None:
     """Two nodes under test form a cluster with one node of the reference implementation.
 
-    given: n1 and n2 are under test, n3 is the reference. Four clients work
-    when: twice, the leader is killed and starts again
+    given: n1 and n2 are under test, n3 is the reference. Four clients send requests
+    when: twice, the leader is killed and restarts
     expect: the clients make progress; no data is lost; the states agree. If all nodes have replicas, each
         message of a session takes effect exactly once
     why: this shows that both implementations follow the same protocol
@@ -296,8 +296,8 @@ async def two_nodes_and_one_reference(env: CaseEnv) -> None:
 async def one_node_and_two_references(env: CaseEnv) -> None:
     """One node under test forms a cluster with two nodes of the reference implementation.
 
-    given: n1 is under test, n2 and n3 are the reference. Four clients work
-    when: twice, the leader is killed and starts again
+    given: n1 is under test, n2 and n3 are the reference. Four clients send requests
+    when: twice, the leader is killed and restarts
     expect: the clients make progress; no data is lost; the states agree. If all nodes have replicas, each
         message of a session takes effect exactly once
     why: the node must also work when the other implementation has the majority
@@ -329,9 +329,10 @@ async def snapshot_arrives_while_leaders_change(env: CaseEnv) -> None:
     """A node that is far behind gets a snapshot, even if the leader dies during the transfer.
 
     given: one of three nodes is down while the others work and compact their logs
-    when: it starts. The leader is killed when it has sent a chunk, which is lost, and starts again
+    when: it starts. The leader is killed when it has sent a chunk, which is lost, and restarts
     expect: the snapshot is installed; the clients make progress; the states agree
-    why: a transfer must end even if each new leader starts it again, and a broken one must leave nothing behind
+    why: a transfer must complete even if a new leader restarts it, and an interrupted one must leave
+        nothing behind
     """
     async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
@@ -365,12 +366,12 @@ async def snapshot_arrives_while_leaders_change(env: CaseEnv) -> None:
 
 @case("P-21", "LAUNCH-4", "PERSIST-1", "COMMIT-3", layer=Layer.LIVE, harm=Harm.DURABILITY, seconds=120)
 async def sigterm_under_load(env: CaseEnv) -> None:
-    """A node that gets SIGTERM under load ends with status 0, and is the same server after a restart.
+    """On SIGTERM under load, a node exits with status 0 and keeps its identity after a restart.
 
-    given: three nodes run, and four clients work
-    when: the nodes get SIGTERM one after the other, the leader first, and start again
+    given: three nodes are under load from four clients
+    when: the nodes get SIGTERM one at a time, the leader first, and restart
     expect: exit status 0 each time; the clients make progress; no data is lost
-    why: every service is stopped like this
+    why: this is how supervisors stop a service
     """
     async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
@@ -385,12 +386,12 @@ async def sigterm_under_load(env: CaseEnv) -> None:
 
 @case("P-23", "PERSIST-1", "PERSIST-2", layer=Layer.LIVE, harm=Harm.DURABILITY, seconds=180)
 async def killed_again_and_again(env: CaseEnv) -> None:
-    """Nodes that are killed again and again keep their promises.
+    """Nodes keep their votes and acknowledged entries across repeated crashes.
 
-    given: three nodes compact their logs every 25 entries, and four clients work
-    when: six times, a random node is killed and starts again at once
+    given: three nodes compact their logs every 25 entries, and four clients send requests
+    when: six times, a random node is killed and restarts immediately
     expect: the clients make progress; no data is lost; the trace breaks no invariant
-    why: each kill interrupts another moment of writing
+    why: each kill interrupts a write at a different point
     """
     cluster = await env.cluster(snapshot_every=25)
     async with cluster.run_clients() as clients:

@@ -62,7 +62,7 @@ async def first_leader_announces_before_entry_1(env: CaseEnv) -> None:
     when: both elect it
     expect: on each connection, a PEER_LIST with the cluster id of entry 1 comes before the first AppendEntries
     why: a server of another cluster could not tell that it must drop the request
-    hint: announce the id when you draw it, on all connections, before you send anything else
+    hint: announce the id on all connections as soon as you generate it, before sending anything else
     """
     scripted, _, _ = await meet_n1(env, eager=True)
     first = (await scripted.elect())["n2"]
@@ -76,11 +76,11 @@ async def first_leader_announces_before_entry_1(env: CaseEnv) -> None:
 async def follower_announces_before_it_campaigns(env: CaseEnv) -> None:
     """A follower announces the cluster id of entry 1 on each connection before its first request there.
 
-    given: n1 is fresh. n2 and n3 have said hello. n1 can dial n2, but not n3
-    when: n2 forms the cluster and falls silent. n1 asks for pre-votes
+    given: n1 is fresh. n2 and n3 have sent a hello. n1 can dial n2, but not n3
+    when: n2 forms the cluster and goes silent. n1 asks for pre-votes
     expect: on each connection with such a request, a PEER_LIST with the cluster id comes first
     why: an announcement on another connection may arrive after the request
-    hint: requests may also go on a connection that the other node dialled (PEER-13)
+    hint: requests may also go on a connection that the other node dialed (PEER-13)
     """
     scripted, n2, n3 = await start_n1(env, eager=True)
     await scripted.meet(n2, back=True)
@@ -95,8 +95,8 @@ async def follower_announces_before_it_campaigns(env: CaseEnv) -> None:
 async def cluster_id_of_a_snapshot_is_announced(env: CaseEnv) -> None:
     """A server that learns its cluster id from a snapshot announces it before its first request.
 
-    given: n1 granted n2 its formation vote, and has not got entry 1
-    when: n2 sends a snapshot and falls silent. n1 asks for pre-votes
+    given: n1 granted n2 its formation vote, and has not received entry 1
+    when: n2 sends a snapshot and goes silent. n1 asks for pre-votes
     expect: on each connection with such a request, a PEER_LIST with the cluster id comes first
     why: such a server never stores entry 1, but it is a member like any other
     """
@@ -111,12 +111,12 @@ async def cluster_id_of_a_snapshot_is_announced(env: CaseEnv) -> None:
 
 @case("D-87", "PEER-20")
 async def cluster_id_is_announced_after_a_late_hello(env: CaseEnv) -> None:
-    """A node also announces its cluster id on a connection that was not open yet when it learned the id.
+    """A node also announces its cluster id on connections that were mid-handshake when it learned the id.
 
-    given: n1 is fresh. It has dialled n3 and said hello, and n3 has not answered
-    when: n2 forms the cluster and falls silent. Then n3 answers the hello. n1 asks for pre-votes
+    given: n1 is fresh. It has dialed n3 and sent a hello, and n3 has not answered
+    when: n2 forms the cluster and goes silent. Then n3 answers the hello. n1 asks for pre-votes
     expect: on each connection with such a request, a PEER_LIST with the cluster id comes first
-    why: the hello was too early for the id, and the connection opened too late for the announcement
+    why: the hello was sent before the id was known, and the handshake finished after it was announced
     hint: put the cluster id into the first PEER_LIST of each connection
     """
     scripted, n2, n3 = await start_n1(env, eager=True)
@@ -170,12 +170,12 @@ async def expect_unread(scripted: ScriptedCluster, *strangers: Peer) -> None:
 
 @case("J-75", "MEMBERS-15")
 async def listed_server_joins_another_cluster(env: CaseEnv) -> None:
-    """A member drops the requests of a listed server from the moment that it announces another cluster id.
+    """A member drops requests from a listed server once that server announces a different cluster id.
 
     given: n1 follows n2 in term 1. Entry 2 names the newcomer n4, whose hello had no cluster id
-    when: n4 announces another cluster id. At once it asks for votes, and sends an entry and a snapshot, in
-        term 5
-    expect: no vote and no success. n1 stays in term 1 with its log. It may close the connection of n4
+    when: n4 announces a different cluster id. It immediately asks for votes, and sends an entry and a
+        snapshot, in term 5
+    expect: no vote and no success. n1 stays in term 1 with its log. It may close n4's connection
     why: equal indexes and terms say nothing about the logs of two clusters, so the logs would mix
     """
     scripted, n2, _ = await follow_n2(env)
@@ -189,7 +189,7 @@ async def listed_server_joins_another_cluster(env: CaseEnv) -> None:
 
 @case("J-76", "MEMBERS-15")
 async def listed_server_was_in_another_cluster_first(env: CaseEnv) -> None:
-    """A member drops the requests of a listed server that announced another cluster id before it had its own.
+    """A member remembers foreign cluster ids announced before it joined, and drops those servers' requests.
 
     given: n1 is fresh. n3 has announced a cluster id in its hello, and n4 in a PEER_LIST
     when: n2 sends the log of another cluster in term 1, with the newcomers n1, n3 and n4. Then n3 and n4 ask
@@ -224,14 +224,15 @@ async def connect(scripted: ScriptedCluster, peer: Peer, cluster_id: bytes | Non
 
 @case("D-88", "HELLO-12", harm=Harm.LIVENESS)
 async def cluster_id_decides_between_unlisted_servers(env: CaseEnv) -> None:
-    """If its list names neither of two processes with one node id, a node prefers the one with a cluster id.
+    """Of two unlisted processes with the same node id, a node prefers the one that has a cluster id.
 
     given: n1 is LOCKED, and later follows n2. Each time, a live process without a cluster id uses a node id
         that n1 does not list
-    when: another store says hello with that node id and the cluster id. At last the listed n3 says hello
-        without a cluster id, while another store with the cluster id uses its node id
+    when: a process with a different storage id sends a hello with that node id and the cluster id. Finally
+        the listed n3 sends a hello without a cluster id, while a process with different storage and the
+        cluster id uses its node id
     expect: each time, n1 accepts the new process and closes the connection of the earlier one
-    why: the configuration of n1 may be old, and the server with the cluster id may be the leader
+    why: n1's configuration may be old, and the server with the cluster id may be the leader
     """
     scripted, n2, n3 = await start_n1(env)
 
@@ -256,14 +257,14 @@ async def cluster_id_decides_between_unlisted_servers(env: CaseEnv) -> None:
 
 @case("D-89", "HELLO-12", "HELLO-7", harm=Harm.LIVENESS)
 async def cluster_id_decides_nothing_else(env: CaseEnv) -> None:
-    """A cluster id does not displace a listed server, one that has announced it too, or the same store.
+    """A hello with the cluster id cannot evict a peer that is listed, announced it, or has the same storage.
 
     given: n1 follows n2. n2 and n3 have announced no cluster id. n4 is not listed, and has announced it in a
         PEER_LIST after its hello. All answer pings
-    when: three more processes say hello with the cluster id: one with the store of n2, and other stores as n3
-        and n4
+    when: three more processes send a hello with the cluster id: one with n2's storage id, and two as n3 and
+        n4 with different storage ids
     expect: n1 refuses all three, and still answers n2, n3 and n4
-    why: a second process must not end the connections of a server that the cluster needs as much or more
+    why: a second process must not disconnect a server that matters at least as much to the cluster
     """
     scripted, n2, n3 = await follow_n2(env)
     n4 = env.peer("n4")

@@ -1,4 +1,4 @@
-"""Cases for commits: which acknowledgements a leader counts, and when an entry is committed (Raft §5.4.2)."""
+"""Cases for commits: which acknowledgments a leader counts, and when an entry is committed (Raft §5.4.2)."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ async def expect_uncommitted(scripted: ScriptedCluster, peer: Peer, index: int) 
 
 @case("R-18", "FORM-7", "COMMIT-1")
 async def acknowledgements_of_other_nodes_do_not_count(env: CaseEnv) -> None:
-    """Acknowledgements of nodes that are not on the member list do not count.
+    """Acknowledgments from nodes that are not on the member list do not count.
 
-    given: n1 leads n2 and n3. It has sent its no-op, but no acknowledgement came
+    given: n1 leads n2 and n3. It has sent its no-op, but no acknowledgment came
     when: n8 and n9, which are not on the list, acknowledge the no-op with its seq and term
     expect: leader_commit stays below the no-op
-    why: an entry that only other nodes have is lost with the leader
+    why: an entry replicated only to non-members is lost if the leader fails
     """
     scripted, n2, _ = await follow_n2(env, entries(1))
     await scripted.make_leader()
@@ -49,9 +49,9 @@ async def acknowledgements_of_other_nodes_do_not_count(env: CaseEnv) -> None:
 
 @case("R-21", "LEADER-6", "ERROR-3")
 async def impossible_match_index_is_ignored(env: CaseEnv) -> None:
-    """An acknowledgement beyond the last entry that was sent is ignored.
+    """An acknowledgment beyond the last entry that was sent is ignored.
 
-    given: n1 leads, and its log ends at index 3
+    given: n1 is the leader, and its log ends at index 3
     when: n2 answers with match_index 900, and with the largest possible one
     expect: leader_commit stays below 3, and n1 keeps leading
     why: the leader would commit entries that do not exist, or crash
@@ -71,7 +71,8 @@ async def older_terms_are_not_committed_by_counting(env: CaseEnv) -> None:
     given: n1 has the log (2, 2) (3, 2). It leads term 3 or later, and its no-op is at index 4
     when: n2 and n3 acknowledge index 3; then n2 acknowledges index 4
     expect: leader_commit stays below 2, and becomes 4 at the end
-    why: a leader of a term in between can still overwrite an older entry that a majority has
+    why: a leader from an intermediate term can still overwrite an older entry, even one stored on a
+        majority
     """
     scripted, n2, n3 = await follow_n2(env, entries(2, 2))
     await scripted.make_leader()
@@ -102,7 +103,7 @@ async def _noop_after(scripted: ScriptedCluster, peer: Peer, last: tuple[int, in
 
 @case("R-24", "LEADER-2", "COMMIT-1", "LEADER-3", harm=Harm.LIVENESS)
 async def old_entries_are_committed_without_clients(env: CaseEnv) -> None:
-    """A new leader commits the entries of earlier leaders by a no-op of its own.
+    """A new leader commits entries from earlier terms by appending a no-op.
 
     given: n1 is elected with the log (2, 2) (3, 2), of which nothing is committed
     when: n2 and n3 acknowledge what it sends; no client sends a request
@@ -117,7 +118,7 @@ async def old_entries_are_committed_without_clients(env: CaseEnv) -> None:
 
 @case("R-61", "LEADER-2", "LEADER-3", "LEADER-4", capabilities=("checkquorum",))
 async def every_term_begins_with_a_noop(env: CaseEnv) -> None:
-    """A new leader appends a no-op also if its whole log is committed, or ends with an older no-op.
+    """A new leader appends a no-op even if its whole log is committed, or ends with an older no-op.
 
     given: n1 follows n2, and knows that its log is committed up to its end (2, 1)
     when: n1 is elected. n2 and n3 fall silent before they acknowledge an entry, and later elect n1 again
@@ -143,9 +144,9 @@ async def every_term_begins_with_a_noop(env: CaseEnv) -> None:
 
 @case("R-25", "COMMIT-4", "KV-2")
 async def no_success_without_acknowledgements(env: CaseEnv) -> None:
-    """A client gets no success before another member has acknowledged its command.
+    """A leader does not report success until another member has acknowledged the command.
 
-    given: n1 leads, and a client puts a value. n2 and n3 get it but do not acknowledge it
+    given: n1 is the leader, and a client puts a value. n2 and n3 get it but do not acknowledge it
     when: the leader sends more heartbeats; then n2 acknowledges the entry
     expect: no answer at first, then ok
     why: success must mean that a majority has the command

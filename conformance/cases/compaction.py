@@ -42,10 +42,11 @@ async def compacted_leader(
 
 @case("S-15", "SNAP-9", "SNAP-4", harm=Harm.DURABILITY, capabilities=INSPECTION)
 async def own_snapshot_does_not_replace_a_newer_one(env: CaseEnv) -> None:
-    """A server that installs a snapshot while it saves an older one of its own keeps the newer one.
+    """A server keeps the newer snapshot if it installs one while still saving an older one of its own.
 
     given: n1, a follower, has applied entry 2, which has a value of 4 MiB
-    when: it is told to compact its log, and n2 at once sends a small snapshot up to (20, 1). Then n1 restarts
+    when: it is told to compact its log, and n2 immediately sends a small snapshot up to (20, 1). Then n1
+        restarts
     expect: snapshot_index 20, before and after the restart
     why: the entries between an older snapshot and the log no longer exist (hashicorp/raft issue 248)
     """
@@ -66,10 +67,10 @@ async def own_snapshot_does_not_replace_a_newer_one(env: CaseEnv) -> None:
 async def indexes_continue_after_compaction(env: CaseEnv) -> None:
     """After a compaction, the next command gets the next index.
 
-    given: n1 leads, and has applied and compacted the entries up to 5
+    given: n1 is the leader, and has applied and compacted the entries up to 5
     when: a client puts another value
     expect: it is committed at index 6, and prev_log_term is the term of entry 5
-    why: if an index is used twice, two commands have the same place
+    why: reusing an index puts two commands at the same log position
     """
     scripted, client = await compacted_leader(env)
     await put(scripted, client, scripted.peers[1], 6)
@@ -106,8 +107,8 @@ async def leader_stays_a_leader_during_a_transfer(env: CaseEnv) -> None:
     given: n1 leads and has compacted the entries up to 5. n2 has only entry 1
     when: n2 gets the first INSTALL_SNAPSHOT_REQ. After three heartbeats, it answers with term 50
     expect: the heartbeats; then PRE_VOTE_REQUEST in term 50
-    why: without heartbeats, n2 deposes the leader that sends it what it lacks. With a term that is ignored, two
-        leaders go on
+    why: without heartbeats, n2 deposes the leader that is helping it catch up. Ignoring the higher term
+        leaves two leaders
     """
     scripted, _ = await compacted_leader(env)
     n2, _ = scripted.peers
@@ -122,10 +123,10 @@ async def leader_stays_a_leader_during_a_transfer(env: CaseEnv) -> None:
 
 @case("S-53", "SNAP-12", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=INSPECTION)
 async def leader_asks_for_the_missing_part(env: CaseEnv) -> None:
-    """Before a large snapshot, and after a lost connection, the leader asks which part is needed.
+    """A leader asks for the resume offset before sending a large snapshot, and again after reconnecting.
 
     given: n1 leads and has compacted three values of 600,000 bytes. n2 has only entry 1
-    when: n2 asks for an offset in the middle, cuts the connection at the first chunk, and refuses the next
+    when: n2 asks for an offset in the middle, drops the connection at the first chunk, and refuses the next
         AppendEntries
     expect: each time an empty chunk at offset 0. Before the cut, a chunk at the offset that n2 asked for; after
         it, the same snapshot
@@ -161,7 +162,7 @@ async def next_chunk(peer: Peer) -> Received:
 
 @case("S-64", "SNAP-8", "SNAP-2", "SNAP-3", harm=Harm.LIVENESS, capabilities=INSPECTION)
 async def lost_chunks_are_sent_again(env: CaseEnv) -> None:
-    """A leader sends a chunk again if there is no answer, or if the follower wants to begin again.
+    """A leader resends a chunk if it gets no response, or if the follower asks to start over.
 
     given: n1 leads and has compacted three values of 600,000 bytes. n2 has only entry 1
     when: n2 does not answer the first INSTALL_SNAPSHOT_REQ. It answers the second one with the offset
@@ -183,12 +184,13 @@ async def lost_chunks_are_sent_again(env: CaseEnv) -> None:
 
 @case("S-54", "SNAP-13", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=INSPECTION)
 async def kept_entries_are_sent_instead_of_a_snapshot(env: CaseEnv) -> None:
-    """A follower that misses only entries which the leader still keeps gets these entries, not the snapshot.
+    """A leader sends entries rather than a snapshot if it still has all those the follower is missing.
 
-    given: n1 leads, keeps 100 entries, and has a snapshot of the entries up to 5. n2 has only entry 1
+    given: n1 is the leader, keeps 100 entries, and has a snapshot of the entries up to 5. n2 has only entry
+        1
     when: n2 refuses AppendEntries with conflict_index 2
     expect: AppendEntries with entries from 2 on, and no snapshot
-    why: after a short absence the whole state would be sent
+    why: otherwise even a short outage would require transferring the entire state
     """
     election = round(LEADER_MS * env.settings.scale)
     launch = replace(env.launch(election_ms=election), kept_entries=100)

@@ -1,4 +1,4 @@
-"""Cases for configurations: which one is in force at a server, and what that means for elections."""
+"""Cases for which cluster configuration a server uses, and how that affects elections."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ async def uncommitted_configuration_is_in_force(env: CaseEnv) -> None:
 
 @case("J-02", "MEMBERS-2", "APPEND-3")
 async def removed_configuration_has_no_effect(env: CaseEnv) -> None:
-    """If the entry of a configuration is removed, the configuration before it is in force again.
+    """When a configuration entry is truncated, the server reverts to the previous configuration.
 
-    given: n1 follows n2. Entry 2 has the voters n1 to n4. Entry 3 begins to replace them by n1, n4 and n5
-    when: n3, the leader of term 2, replaces entry 3 by a command. Then n1 campaigns
+    given: n1 follows n2. Entry 2 has the voters n1 to n4. Entry 3 begins to replace them with n1, n4 and n5
+    when: n3, the leader of term 2, replaces entry 3 with a command. Then n1 campaigns
     expect: n1 leads with the votes of n2 and n3, and not with one of them
-    why: with the votes of a configuration that never was, it could lead beside another leader
+    why: with votes from a discarded configuration, it could become a second leader
     hint: keep the configurations by index, and remove them with their entries
     """
     scripted, (n2, n3, _, n5) = await follow_with(env, "n4", "n5")
@@ -53,9 +53,9 @@ async def removed_configuration_has_no_effect(env: CaseEnv) -> None:
 
 @case("J-06", "MEMBERS-3", "VOTE-6")
 async def new_voters_alone_elect_no_leader(env: CaseEnv) -> None:
-    """During a change, a majority of the new voters is not enough to lead.
+    """During a membership change, a majority of the new voters alone cannot elect a leader.
 
-    given: n1 follows n2. Entry 2 begins to replace the voters n1, n2 and n3 by n1, n4 and n5
+    given: n1 follows n2. Entry 2 begins to replace the voters n1, n2 and n3 with n1, n4 and n5
     when: n1 campaigns. n4 and n5 grant their votes, and later n2 does
     expect: n1 leads with the vote of n2, not before
     why: n2 and n3 may not know of the change, and could elect another leader
@@ -67,14 +67,14 @@ async def new_voters_alone_elect_no_leader(env: CaseEnv) -> None:
 
 @case("J-10", "MEMBERS-3", "FORM-1")
 async def vote_of_another_store_does_not_count(env: CaseEnv) -> None:
-    """While a lost disk is replaced, the vote of the new store does not count as one of the old store.
+    """While a lost disk is being replaced, a vote from the new storage does not count for the old one.
 
-    given: n1 follows n2. n3 has lost its disk, and came back with another store. Entry 2 begins to replace
-        the old store of n3 by the new one
+    given: n1 follows n2. n3 has lost its disk, and came back with a different storage id. Entry 2 begins to
+        replace the old storage of n3 with the new one
     when: n1 campaigns. n3 grants its vote, and later n2 does
     expect: n1 leads with the vote of n2, not before
     why: n2 may have the vote that n3 gave before it lost its disk
-    hint: count pairs of node id and store id, not node ids
+    hint: count pairs of node id and storage id, not node ids
     """
     scripted, (n2, n3) = await follow_with(env)
     before = scripted.members
@@ -88,14 +88,14 @@ async def vote_of_another_store_does_not_count(env: CaseEnv) -> None:
 
 @case("J-12", "MEMBERS-5", harm=Harm.LIVENESS, tags=("timing",))
 async def learner_does_not_campaign(env: CaseEnv) -> None:
-    """A server without a vote does not campaign while its whole log is committed.
+    """A non-voter does not campaign while its entire log is committed.
 
     given: n1, with an election timeout of 400 ms, follows n2. It is a learner, and knows that its log is
         committed
     when: for more than two election timeouts it hears nothing. Then n2 sends an entry that is not committed
     expect: no PRE_VOTE_REQUEST before that entry, and one after it
-    why: a learner that campaigns raises terms for nothing. But with the newest log, only it may be able to
-        win
+    why: a campaigning learner raises terms needlessly. If it has the newest log, however, it may be the
+        only server that can win
     """
     scripted, (n2, n3, _) = await follow_with(env, "n4")
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n2 n3 n4", learners="n1")], commit=2)
@@ -111,7 +111,7 @@ async def learner_does_not_campaign(env: CaseEnv) -> None:
 
 @case("J-15", "MEMBERS-4", "FORM-5")
 async def current_list_names_no_cluster(env: CaseEnv) -> None:
-    """A server grants no vote if the request names another list than the members of entry 1.
+    """A server denies a vote request whose member list differs from the one in entry 1.
 
     given: n1 follows n2. Entry 2, which is committed, has the voters n1, n2 and n4
     when: n2 asks for a vote with the list n1, n2, n4; then with the members of entry 1
@@ -127,13 +127,13 @@ async def current_list_names_no_cluster(env: CaseEnv) -> None:
 
 @case("J-16", "FORM-7", harm=Harm.LIVENESS)
 async def unknown_leader_is_followed(env: CaseEnv) -> None:
-    """A member follows a leader that its configuration does not name, if that has announced the cluster id.
+    """A member follows a leader outside its configuration if that leader has announced the cluster id.
 
-    given: n1 follows n2. n4 announced the cluster id in its hello, n5 in a later PEER_LIST, n6 not at all, and
-        n7 only on the connection that n1 dialled
+    given: n1 follows n2. n4 announced the cluster id in its hello, n5 in a later PEER_LIST, n6 not at all,
+        and n7 only on the connection that n1 dialed
     when: n6 sends an entry in term 9, n4 one in term 2, n5 one in term 3, and n7 one in term 4
     expect: n1 accepts the entries of n4, n5 and n7, and ignores n6 and its term
-    why: a member that was down during a change must hear the leader that the change has brought
+    why: a member that was down during a membership change must accept a leader added by that change
     """
     scripted, _, _ = await follow_n2(env)
     n4, n5, n6, n7 = map(env.peer, ("n4", "n5", "n6", "n7"))
@@ -156,10 +156,10 @@ async def unknown_leader_is_followed(env: CaseEnv) -> None:
 async def locked_server_follows_a_later_leader(env: CaseEnv) -> None:
     """A server that voted in the formation accepts the log from a leader that is not on its list.
 
-    given: n1 granted n2 its formation vote for n1, n2 and n3, and has not got entry 1. Meanwhile the members
-        have changed, and n4 leads
+    given: n1 granted n2 its formation vote for n1, n2 and n3, and has not received entry 1. Meanwhile the
+        members have changed, and n4 leads
     when: n4, which has announced the cluster id, sends the whole log in term 5
-    expect: success, and the hello of n1 has the cluster id
+    expect: success, and n1's hello has the cluster id
     why: otherwise a server that misses the formation can never follow
     """
     scripted, n2, _ = await meet_n1(env)
@@ -176,11 +176,11 @@ async def locked_server_follows_a_later_leader(env: CaseEnv) -> None:
 
 @case("J-18", "MEMBERS-1", "MEMBERS-13", "FORM-8", harm=Harm.PROTOCOL)
 async def wrong_configurations_are_refused(env: CaseEnv) -> None:
-    """A member accepts no configuration of another cluster or version, and none with an invalid list.
+    """A member rejects a configuration with the wrong cluster id or version, or with an invalid list.
 
     given: n1 follows n2, and has entry 1
-    when: n2 sends configurations as entry 2: with another cluster id, with n4 before n3 among the learners,
-        with n4 twice among the outgoing servers, and of the versions 1 and 3 of the protocol
+    when: n2 sends configurations as entry 2: with a different cluster id, with n4 before n3 among the
+        learners, with n4 twice among the outgoing servers, and of the versions 1 and 3 of the protocol
     expect: no success for them; success for one with all four lists and the version 2
     why: servers that read a configuration differently count different majorities
     """
@@ -206,12 +206,13 @@ async def wrong_configurations_are_refused(env: CaseEnv) -> None:
 
 @case("J-19", "MEMBERS-11", "ERROR-3", harm=Harm.LIVENESS)
 async def not_a_member_stops_no_member(env: CaseEnv) -> None:
-    """An ERROR NOT_A_MEMBER does not stop a server that its own configuration names.
+    """A server that is in its own configuration keeps running after ERROR NOT_A_MEMBER.
 
     given: n1, with an election timeout of 400 ms, follows n2
     when: n3, which was down during a change, sends ERROR NOT_A_MEMBER on all its connections
     expect: n1 accepts the next entry of n2. Later it campaigns, and asks n3, too
-    why: the server that says so may be wrong. Two such errors would leave three members without a majority
+    why: the sender's configuration may be out of date. Two such errors would leave a three-member cluster
+        without a majority
     """
     scripted, (n2, n3) = await follow_with(env)
     for connection in n3.connections:
@@ -238,7 +239,7 @@ async def fresh_server_forgets_a_silent_leader(env: CaseEnv) -> None:
 
     given: n1 is fresh, with an election timeout of 400 ms. n2 and n3 lead two clusters, both in term 1. n2 has
         sent one heartbeat
-    when: n3 sends its entry 1 again and again, for two election timeouts, and then once more
+    when: n3 sends its entry 1 repeatedly, for two election timeouts, and then once more
     expect: success for the last request
     why: otherwise n3 cannot add n1 for as long as it leads
     """
@@ -256,7 +257,7 @@ async def fresh_server_follows_one_leader_at_a_time(env: CaseEnv) -> None:
     given: n1 is fresh, with a long election timeout. n2 and n3 lead two clusters, both in term 1. n2 has just
         sent a heartbeat
     when: n3 sends its entry 1
-    expect: success false, perhaps with ERROR TWO_LEADERS
+    expect: success false, possibly with ERROR TWO_LEADERS
     why: the snapshots of two leaders would interrupt each other, and neither would arrive
     """
     n3, log = await _between_two_clusters(env, eager=False)

@@ -1,4 +1,4 @@
-"""Cases for restored backups: an older copy of a data directory is detected (HELLO-10, HELLO-11, LEADER-10)."""
+"""Cases for detecting a stale data directory, such as a restored backup (HELLO-10, HELLO-11, LEADER-10)."""
 
 from __future__ import annotations
 
@@ -61,13 +61,13 @@ async def after_boot(
 
 @case("D-51", "HELLO-11", harm=Harm.DURABILITY)
 async def older_copy_is_refused(env: CaseEnv) -> None:
-    """A member is refused if its list of boots shows an older copy, however high its revision is.
+    """A member whose boot list reveals a stale data directory is rejected, however high its revision.
 
-    given: n2 said hello with boot x and revision 100, and has ended
-    when: n2 says hello with revision 900 and boot y, which began with revision 52 after x; then with a boot
-        that does not know x; then with a boot that began with revision 101 after x
+    given: n2 sent a hello with boot x and revision 100, and has exited
+    when: n2 sends a hello with revision 900 and boot y, which began with revision 52 after x; then with a
+        boot that does not know x; then with a boot that began with revision 101 after x
     expect: n1 closes the connection without a hello, twice; then it answers with a hello
-    why: the older copies lack the votes and entries that n2 acknowledged after they were made
+    why: a stale directory lacks the votes and entries that n2 acknowledged after the copy was made
     """
     x, y, w, z = boots(env, 4)
     scripted, n2 = await after_boot(env, x, 100, (w, 7))
@@ -83,11 +83,11 @@ async def older_copy_is_refused(env: CaseEnv) -> None:
 
 @case("D-52", "HELLO-11", harm=Harm.DURABILITY)
 async def lower_or_equal_revision_is_refused(env: CaseEnv) -> None:
-    """Without a list of boots, a new boot must have a higher revision than the node announced before.
+    """Without a boot list, a new boot must have a higher revision than the node announced before.
 
-    given: n2 said hello with revision 100, later announced revision 120 in its peer list, and has ended
-    when: n2 says hello with a new boot and revision 120; with another boot and 121; with a third boot and no
-        revision
+    given: n2 sent a hello with revision 100, later announced revision 120 in its peer list, and has exited
+    when: n2 sends a hello with a new boot and revision 120; with another boot and 121; with a third boot
+        and no revision
     expect: n1 closes the connection without a hello; then it answers with a hello, twice
     why: two processes on copies of one directory begin with the same revision
     """
@@ -109,11 +109,11 @@ async def lower_or_equal_revision_is_refused(env: CaseEnv) -> None:
 
 @case("D-56", "HELLO-11", harm=Harm.LIVENESS)
 async def many_boots_are_no_older_copy(env: CaseEnv) -> None:
-    """A member that has restarted so often that its list is full is accepted if its revision is higher.
+    """A member whose boot list has overflowed is accepted if its revision is higher.
 
-    given: n2 said hello with boot x and revision 100, and has ended
-    when: n2 says hello with boots_max later boots, so that x is no longer listed: with revision 100, and then
-        with revision 900
+    given: n2 sent a hello with boot x and revision 100, and has exited
+    when: n2 sends a hello with boots_max later boots, so that x is no longer listed: with revision 100, and
+        then with revision 900
     expect: n1 closes the connection without a hello; then it answers with a hello
     why: otherwise a member that restarts often while others are away can never come back
     """
@@ -128,12 +128,12 @@ async def many_boots_are_no_older_copy(env: CaseEnv) -> None:
 
 @case("D-57", "HELLO-11", "HELLO-7", harm=Harm.DURABILITY)
 async def older_copy_is_refused_after_an_id_conflict(env: CaseEnv) -> None:
-    """A member on an older copy is refused, too, if the connection of its earlier boot is still open.
+    """A member with a stale data directory is rejected even while its previous connection is still open.
 
     given: n1 has a connection of n2, which said revision 100, and has stopped answering
-    when: n2 says hello with another boot and revision 52
+    when: n2 sends a hello with another boot and revision 52
     expect: n1 closes the new connection without a hello
-    why: a machine is often reset to an older snapshot while it runs. Its connections then look alive
+    why: running machines are often rolled back to a VM snapshot, and their old connections still look alive
     """
     scripted = await env.scripted()
     n2, _ = scripted.peers
@@ -147,11 +147,11 @@ async def older_copy_is_refused_after_an_id_conflict(env: CaseEnv) -> None:
 
 @case("D-53", "HELLO-11", harm=Harm.DURABILITY)
 async def boots_after_a_refused_one_are_refused(env: CaseEnv) -> None:
-    """A node that restarts often on an older copy is still refused when its revision is high enough.
+    """A node with a stale data directory is still rejected after restarts have raised its revision.
 
-    given: n2 announced revision 100 with boot x. With boot y, on an older copy, it was refused
-    when: n2 says hello with revision 900 and boot z, whose list of boots has y but not x; then with a boot on
-        the right directory; then with revision 900 and boot z again
+    given: n2 announced revision 100 with boot x. With boot y, on a stale data directory, it was refused
+    when: n2 sends a hello with revision 900 and boot z, whose boot list has y but not x; then with a boot
+        on the right directory; then with revision 900 and boot z again
     expect: n1 closes the connection without a hello, accepts the right one, and refuses the copy again
     why: a supervisor restarts n2 every few seconds, and each start raises the revision
     """
@@ -174,10 +174,10 @@ async def boots_after_a_refused_one_are_refused(env: CaseEnv) -> None:
 async def late_hello_does_not_block_later_boots(env: CaseEnv) -> None:
     """A late hello of an earlier boot is refused, but later boots are accepted.
 
-    given: n2 said hello with boot x and revision 100, then with boot y and 110, and has ended
-    when: the hello of boot x arrives again; then n2 says hello with boot z and 120, after y and x
+    given: n2 sent a hello with boot x and revision 100, then with boot y and 110, and has exited
+    when: the hello of boot x arrives again; then n2 sends a hello with boot z and 120, after y and x
     expect: n1 closes the connection without a hello; then it answers with a hello
-    why: a hello can arrive late, even after its process has ended
+    why: a hello can arrive late, even after its process has exited
     """
     w, x, y, z = boots(env, 4)
     scripted, n2 = await after_boot(env, x, 100, (w, 7))
@@ -195,8 +195,8 @@ async def announced_revisions_survive(env: CaseEnv) -> None:
     """A node remembers the revisions of its peers after `kill -9`.
 
     given: n1 follows n2, which announced revision 100. n1 acknowledged entries after that, was killed and
-        started again
-    when: n2 says hello with a new boot and revision 100; then with another boot and 101
+        restarted
+    when: n2 sends a hello with a new boot and revision 100; then with another boot and 101
     expect: n1 closes the connection without a hello; then it answers with a hello
     why: backups are often restored while the whole cluster is stopped
     """
@@ -220,11 +220,12 @@ async def announced_revisions_survive(env: CaseEnv) -> None:
 async def compaction_keeps_the_known_boots(env: CaseEnv) -> None:
     """A node still knows its own boots, and the revisions of its peers, after it has compacted a long log.
 
-    given: n2 announced revision 100 to n1, and has ended. n1 follows n3. In its second boot, it stored 21 MiB
-        and compacted its log
-    when: it is killed and starts again twice. n2 says hello with a new boot and revision 100
-    expect: n1 lists its four boots, if it lists any, and closes the connection of n2 without a hello
-    why: the log is usually in several files, and the oldest one, with the first reports, is removed
+    given: n2 announced revision 100 to n1, and has exited. n1 follows n3. In its second boot, it stored 21
+        MiB and compacted its log
+    when: it is killed and restarts twice. n2 sends a hello with a new boot and revision 100
+    expect: n1 lists its four boots, if it lists any, and closes n2's connection without a hello
+    why: a log usually spans several files, and compaction deletes the oldest, which holds the earliest boot
+        and revision records
     """
     scripted = await env.scripted()
     n2, n3 = scripted.peers
@@ -249,12 +250,13 @@ async def compaction_keeps_the_known_boots(env: CaseEnv) -> None:
 
 @case("P-71", "HELLO-10", harm=Harm.LIVENESS, tags=("nightly",), seconds=300)
 async def full_list_of_boots_is_full(env: CaseEnv) -> None:
-    """After more than boots_max starts, a node lists as many boots as a list may have.
+    """After more than boots_max starts, a node lists exactly boots_max boots.
 
     given: n1, a follower, has been started boots_max times
     when: it starts once more
     expect: a hello with boots_max boots, if it lists any
-    why: a shorter list counts as complete. A peer that remembers an older boot would refuse the node for ever
+    why: a shorter list counts as complete. A peer that remembers an older boot would refuse the node
+        forever
     """
     scripted, *peers = await follow_n2(env)
     for _ in range(BOOTS_MAX - 1):
@@ -319,13 +321,13 @@ async def announced(connections: list[Connection], more_than: int, seconds: floa
 
 @case("P-29", "HELLO-10", harm=Harm.DURABILITY, takes=3)
 async def revisions_rise(env: CaseEnv) -> None:
-    """At each start, a node's revision is higher than all it announced before, and its list of boots agrees.
+    """A node starts with a higher revision than it ever announced, and a boot list consistent with that.
 
     given: n1, a follower, announces revisions
-    when: three times, it stores an entry, is killed and starts again; then it is killed without a new entry
-    expect: each hello has a higher revision and the same store id. Its list begins with the present boot, and
-        shows that the one before ended at least at the announced revision
-    why: a node that announces a lower revision is taken for an older copy, and refused
+    when: three times, it stores an entry, is killed and restarts; then it is killed without a new entry
+    expect: each hello has a higher revision and the same storage id. Its boot list starts with the current
+        boot, and shows that the previous boot reached at least the announced revision
+    why: peers reject a node that announces a lower revision, because its data directory appears stale
     """
     scripted, n2, _ = await follow_n2(env)
     before = latest_hello(scripted)
@@ -338,7 +340,7 @@ async def revisions_rise(env: CaseEnv) -> None:
             raise now.failure(f"a revision above {before['revision']}", f"{now['revision']}", "revision")
         if now.get("boots") is not None:
             if now["boots"][0].boot_id != now["boot_id"]:
-                raise now.failure("a list that begins with the present boot", "another boot first", "boots")
+                raise now.failure("a list that begins with the current boot", "another boot first", "boots")
             ended = last_revision(now, before["boot_id"])
             if ended is None or ended < before["revision"]:
                 wanted = f"the earlier boot, ended at revision {before['revision']} or later"
@@ -364,7 +366,7 @@ async def new_revision_is_announced(env: CaseEnv) -> None:
 
 @case("P-30", "HELLO-10", "HELLO-11", "ERROR-3", layer=Layer.DISK, harm=Harm.DURABILITY, seconds=120)
 async def restored_copy_is_visible(env: CaseEnv) -> None:
-    """The hello of a node on an older copy of its directory shows that, and the node keeps running.
+    """A node's hello reveals that its data directory is stale, and the node keeps running when rejected.
 
     given: the directory of n1, a follower, is copied while n1 runs. n1 stores entries, announces its revision,
         and is killed. The copy replaces its directory
@@ -384,7 +386,7 @@ async def restored_copy_is_visible(env: CaseEnv) -> None:
     try:
         had = await announced(connections, before, env.scaled(SECONDS))
     except ExpectationFailed:
-        raise Skip("no new revision was announced after the copy, as it only should be (PEER-11)") from None
+        raise Skip("the node announced no new revision after the copy, which PEER-11 only recommends") from None
     await scripted.node.kill()
     shutil.rmtree(data)
     shutil.copytree(copy, data)
@@ -433,12 +435,12 @@ async def return_without_log(scripted: ScriptedCluster, peer: Peer) -> None:
 async def follower_with_lost_entries_is_excluded(env: CaseEnv) -> None:
     """A member that lost entries which it had acknowledged to this leader is refused and not counted.
 
-    given: n1 leads. n2 acknowledged everything and came back with a new boot
-    when: n2 refuses the first AppendEntries, with a hint that its log is shorter. Then it says hello again with
-        the same boot, and a client sends a command. n3 is alive but acknowledges nothing new
+    given: n1 is the leader. n2 acknowledged everything and came back with a new boot
+    when: n2 refuses the first AppendEntries, with a hint that its log is shorter. Then it sends a hello
+        again with the same boot, and a client sends a command. n3 is alive but acknowledges nothing new
     expect: n1 closes the connection, with nothing but ERROR STALE_DATA, and does not answer the hello. The
         command is committed only when n3 has it
-    why: the directory of n2 is an older copy. With its vote, a leader without the lost entries could be elected
+    why: n2's data directory is stale. Its vote could elect a leader that lacks the lost entries
     """
     scripted, n2, n3 = await lead(env)
     for peer in (n2, n3):
@@ -463,7 +465,8 @@ async def follower_with_lost_entries_is_excluded(env: CaseEnv) -> None:
 async def follower_is_excluded_again(env: CaseEnv) -> None:
     """A member that lost its log is excluded again after its next restart.
 
-    given: n1 leads. n2 acknowledged everything, came back with a new boot and without its log, and was excluded
+    given: n1 is the leader. n2 acknowledged everything, came back with a new boot and without its log, and
+        was excluded
     when: n2 comes back with another boot, and refuses the first AppendEntries again
     expect: that request continues what n2 acknowledged with its first boot, and n1 closes the connection again
     why: n2 may have granted a vote that it has forgotten. Another restart does not change that
@@ -475,12 +478,12 @@ async def follower_is_excluded_again(env: CaseEnv) -> None:
 
 @case("R-60", "LEADER-7", "COMMIT-1", harm=Harm.DURABILITY)
 async def acknowledgements_of_earlier_boots_do_not_count(env: CaseEnv) -> None:
-    """What a follower acknowledged before its restart does not count until it has acknowledged it again.
+    """A restarted follower's earlier acknowledgments do not count until it confirms them.
 
     given: n1 leads four others. n2 acknowledges entry 2, and comes back with another boot
     when: n2 is silent, and n3 acknowledges entry 2; later n4 does, too
     expect: leader_commit stays below 2 until n4 has it; then it reaches 2
-    why: n2 may have come back on an older copy of its directory, without the entry
+    why: n2 may have come back on a stale data directory, without the entry
     """
     scripted = await env.scripted(5, eager=True)
     n2, n3, n4, _ = scripted.peers
@@ -491,18 +494,18 @@ async def acknowledgements_of_earlier_boots_do_not_count(env: CaseEnv) -> None:
     await (await append_with(scripted, n2, 2)).connection.ping()
     await dialled_after_restart(scripted, n2)
     n3.stored = 2
-    await expect_uncommitted(scripted, n3, 2, "because of five voters only n1 and n3 surely have it")
+    await expect_uncommitted(scripted, n3, 2, "because only n1 and n3, of five voters, are known to have it")
     n4.stored = 2
     await told_commit(n3, 2)
 
 
 @case("R-52", "LEADER-10", "LEADER-6", harm=Harm.LIVENESS)
 async def late_refusal_is_ignored(env: CaseEnv) -> None:
-    """A refusal is ignored if its request left before an acknowledgement came.
+    """A leader ignores the rejection of a request that it sent before an acknowledgment arrived.
 
-    given: n1 leads. Two requests are on their way to n2; the second continues the first
+    given: n1 is the leader. Two requests are in flight to n2; the second continues the first
     when: n2 acknowledges the first and then refuses the second, with a hint that its log is shorter
-    expect: the connections of n2 stay open, and n1 sends the entries after the acknowledged ones
+    expect: n2's connections stay open, and n1 sends the entries after the acknowledged ones
     why: on two connections the second request may arrive first; a healthy member must not be excluded
     """
     scripted, n2, n3 = await lead(env)
@@ -516,7 +519,7 @@ async def late_refusal_is_ignored(env: CaseEnv) -> None:
     await heartbeats(scripted, n3)
     later = (each for each in n2.requests.all if each.get("prev_log_index") == 2 and each["entries"])
     if (second := next(later, None)) is None:
-        raise Unsupported("the node sends no second request before the first is answered, which is its right")
+        raise Unsupported("the node does not pipeline requests, which is allowed")
     n2.requests.skip()
     n2.acknowledge(first)
     n2.answer(second, success=False, match_index=0, conflict_index=2)
@@ -527,4 +530,4 @@ async def late_refusal_is_ignored(env: CaseEnv) -> None:
     n2.acknowledge(received)
     n2.acknowledge(await append_with(scripted, n2, 3))
     if n2.raft.closed.is_set():
-        raise ExpectationFailed("the connections of n2 to stay open", f"closed: {n2.raft.closed_how}")
+        raise ExpectationFailed("n2's connections to stay open", f"closed: {n2.raft.closed_how}")

@@ -1,5 +1,7 @@
-"""Cases for damaged, full and wrong data directories: a node must refuse to start rather than forget
-(PERSIST-5)."""
+"""Cases for corrupt, full and mismatched data directories (PERSIST-5).
+
+A node must refuse to start rather than lose data silently.
+"""
 
 from __future__ import annotations
 
@@ -67,15 +69,15 @@ async def promise(scripted: ScriptedCluster) -> bytes:
 @case("P-10", "PERSIST-7", "PERSIST-1", "VOTE-4", "APPEND-7", "SNAP-4", "SNAP-9", layer=Layer.DISK,
       harm=Harm.DURABILITY, capabilities=INSPECTION, tools=("strace",), seconds=240)  # fmt: skip
 async def promises_survive_a_power_cut(env: CaseEnv) -> None:
-    """A server that loses power at any moment starts again and keeps every promise that it sent.
+    """After a power failure at any point, a server restarts with everything it had acknowledged.
 
-    given: a trace of all calls by which n1 changes its directory, from its first start on. Neither it nor the
-        directory above it existed before. n1 votes, stores
-        entries, replaces some, stores 18 MB of them, compacts its log and installs a snapshot
-    when: its directory has what a power cut may leave: what was synced, perhaps with later names or removals.
-        Then n1 starts. This is repeated for each different remainder
+    given: a trace of every system call by which n1 modifies its data directory, from its first start.
+        Neither the directory nor its parent existed before. n1 votes, stores entries, replaces some, stores
+        18 MB more, compacts its log and installs a snapshot
+    when: n1 starts on each distinct state that a power failure could leave: the synced data, with or
+        without later changes to directory entries
     expect: it starts, and still has the vote, entries and snapshots that it had confirmed at that moment
-    why: power can fail at the worst moment, and then on many machines at once
+    why: power can fail at the worst possible moment, and on many machines simultaneously
     hint: sync a file before you rename it, and the directory after that; remove old files last
     """
     log = env.folder / "calls.txt"
@@ -158,13 +160,13 @@ async def _expect_entry(leader: Peer, index: int, term: int) -> None:
 
 @case("P-12", "PERSIST-4", "PERSIST-5", layer=Layer.DISK, harm=Harm.DURABILITY, tools=("tmpfs",))
 async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
-    """A node on a full disk acknowledges nothing that it cannot store, and has all acknowledged entries later.
+    """A node with a full disk acknowledges only what it can store, and loses nothing it acknowledged.
 
     given: n1 has a disk of 4 MiB
     when: n2 sends entries of 300,000 bytes until n1 accepts no more. If n1 waits for space (PERSIST-8), it
-        is killed. Then the disk is enlarged and n1 starts again
-    expect: exit status 74 if n1 ends by itself; every acknowledged entry is there after the restart
-    why: an acknowledged entry that is not on the disk can be a lost committed entry
+        is killed. Then the disk is enlarged and n1 restarts
+    expect: exit status 74 if n1 exits on its own; every acknowledged entry is there after the restart
+    why: acknowledging an entry that is not on disk can lose committed data
     """
     launch = env.launch()
     disk = await SmallDisk.make(Path(launch.data_dir), "4m")
@@ -186,7 +188,7 @@ async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
             expect_exit(status, 74, "on a full disk")
     else:
         raise ExpectationFailed(
-            "no more acknowledgements when 4 MiB are full", f"{last} entries of 300,000 bytes"
+            "no more acknowledgments when 4 MiB are full", f"{last} entries of 300,000 bytes"
         )
     env.require(last > 1, "n1 has acknowledged no large entry before it stopped")
     await disk.resize("64m")
@@ -198,11 +200,11 @@ async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
 async def torn_write_is_recovered_or_refused(env: CaseEnv) -> None:
     """After a torn last write, a server has a prefix of its log, or refuses to start.
 
-    given: n1 was killed with entries up to 5, the last of 1,500 bytes. In the file that changed with it, the
-        last 1, 7 or 60 changed bytes, those in the last sector, or all, have their old values again
-    when: n1 starts again
+    given: n1 was killed with entries up to 5, the last one 1,500 bytes long. Part of that write is undone:
+        the last 1, 7 or 60 changed bytes, the last sector, or all of it
+    when: n1 restarts
     expect: entries 1 to 4, with or without 5, and nothing else; or status 78 and the name of the file
-    why: a torn write must not stop a server for good, and must not leave a gap (etcd issues 5230, 11488)
+    why: a torn write must not stop a server permanently, and must not leave a gap (etcd issues 5230, 11488)
     """
     value = env.rng.randbytes(1_500)
     large = Entry(1, "command", pack({"op": "put", "key": "k", "value": value}))
@@ -237,13 +239,13 @@ async def torn_write_is_recovered_or_refused(env: CaseEnv) -> None:
 
 @case("P-15", "PERSIST-5", layer=Layer.DISK, harm=Harm.DURABILITY)
 async def flipped_bit_is_found(env: CaseEnv) -> None:
-    """A server refuses to start if a bit in the middle of its log is wrong, and names the file.
+    """A server refuses to start if a bit is flipped in the middle of its log, and names the file.
 
     given: n1 was killed with entries up to 6. One bit of the command at index 3 is flipped
-    when: n1 starts again
+    when: n1 restarts
     expect: status 78 and a line that names the file
     why: it would apply a command that no client sent, or skip a committed one
-    hint: write a checksum for each record, and put it into the next record, too
+    hint: checksum each record, and include that checksum in the next record as well
     """
     mark = env.rng.randbytes(24).hex().encode()
     marked = Entry(1, "command", pack({"op": "put", "key": "k", "value": mark.decode()}))
@@ -256,12 +258,13 @@ async def flipped_bit_is_found(env: CaseEnv) -> None:
 
 @case("P-16", "PERSIST-5", "PERSIST-1", layer=Layer.DISK, harm=Harm.DURABILITY, seconds=180)
 async def damaged_file_is_refused_or_not_needed(env: CaseEnv) -> None:
-    """If one of its files is emptied, overwritten or removed, a server refuses to start or keeps its promises.
+    """If a file is emptied, overwritten or deleted, a server refuses to start or keeps its vote and log.
 
     given: n1 was killed. It had acknowledged entries up to 4 and voted for n2 in term 3
     when: each file of its directory in turn is emptied, overwritten or removed, and n1 starts
-    expect: status 78; or n1 still has the vote and the entries; or it is another server with a new store id
-    why: a server that forgets under its old store id votes twice and loses acknowledged entries
+    expect: status 78; or n1 still has the vote and the entries; or it is another server with a new storage
+        id
+    why: a server that loses data but keeps its storage id can vote twice and lose acknowledged entries
     """
     scripted = await env.scripted()
     promised = await promise(scripted)
@@ -285,7 +288,9 @@ async def damaged_file_is_refused_or_not_needed(env: CaseEnv) -> None:
                     await keeps_promises(scripted, promised)
                 except ExpectationFailed as failure:
                     raise ExpectationFailed(
-                        f"status 78, or the promises kept, with {name} {what}", failure.got, frame=failure.frame
+                        f"status 78, or the vote and entries intact, with {name} {what}",
+                        failure.got,
+                        frame=failure.frame,
                     ) from None
                 await scripted.node.kill()
 
@@ -295,8 +300,8 @@ async def directory_of_another_node_is_refused(env: CaseEnv) -> None:
     """A node refuses a data directory that is in use or belongs to another node id.
 
     given: n1 runs on its data directory
-    when: a second process starts on that directory. n1 is killed, and a node n7 starts on it. Then n1 starts
-        again
+    when: a second process starts on that directory. n1 is killed, and a node n7 starts on it. Then n1
+        restarts
     expect: status 78 and a line with the directory's name, twice; then n1 starts
     why: two processes would write one log, or one server would vote under two names
     """
@@ -310,10 +315,10 @@ async def directory_of_another_node_is_refused(env: CaseEnv) -> None:
         except ExpectationFailed as failure:
             if f"exit status {CONFIG_STATUS}" not in failure.got:
                 raise ExpectationFailed(
-                    f"status {CONFIG_STATUS} for {node_id} on the directory of n1", failure.got
+                    f"status {CONFIG_STATUS} for {node_id} on n1's directory", failure.got
                 ) from None
         else:
-            raise ExpectationFailed(f"status {CONFIG_STATUS} for {node_id} on the directory of n1", "READY")
+            raise ExpectationFailed(f"status {CONFIG_STATUS} for {node_id} on n1's directory", "READY")
         if not any(folder in line or Path(folder).name in line for line in other.last_words()):
             raise ExpectationFailed(f"a line on standard error that names {folder}", repr(other.last_words()))
         if scripted.node.runs:
@@ -323,10 +328,10 @@ async def directory_of_another_node_is_refused(env: CaseEnv) -> None:
 
 @case("P-25", "PERSIST-5", "SNAP-4", layer=Layer.DISK, harm=Harm.DURABILITY, capabilities=("snapshot",))
 async def damaged_snapshot_file_is_found(env: CaseEnv) -> None:
-    """A server refuses to start if a bit of its stored snapshot is wrong, and names the file.
+    """A server refuses to start if a bit is flipped in its snapshot, and names the file.
 
     given: n1 installed a snapshot up to (9, 1) and was killed. One bit of the snapshot on the disk is flipped
-    when: n1 starts again
+    when: n1 restarts
     expect: status 78 and a line that names the file
     why: its state would be wrong
     """

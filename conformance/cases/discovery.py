@@ -27,7 +27,7 @@ def bound_socket() -> socket.socket:
 async def advertised_address_is_announced(env: CaseEnv) -> None:
     """A node announces its advertised address, both on connections that it accepts and on those that it dials.
 
-    given: n1 advertises another address than the one it bound
+    given: n1 advertises an address other than the one it is bound to
     when: n2 dials it with the lane `all`, and n1 dials n2
     expect: on both connections a hello with the advertised address, and then a PEER_LIST. n1 repeats the lane,
         and never announces the bound address
@@ -60,10 +60,10 @@ async def advertised_address_is_announced(env: CaseEnv) -> None:
 
 @case("D-02", "PEER-1", "PEER-2", harm=Harm.LIVENESS)
 async def known_peers_are_announced_and_dialled(env: CaseEnv) -> None:
-    """A node tells a new peer about the others, and dials the new peer and the nodes that it names.
+    """A node tells a new peer about the others, and dials both the peer and the nodes it reports.
 
     given: n1 knows n2
-    when: n3 says hello and names n4
+    when: n3 sends a hello and names n4
     expect: n1 sends n3 a PEER_LIST with n2 and its address, and dials n3 and n4
     why: a seed is one address; a node finds all others through it
     """
@@ -86,8 +86,8 @@ async def wrong_addresses_do_not_delay_raft(env: CaseEnv) -> None:
     """A list of ten thousand unreachable or malformed addresses does not delay Raft.
 
     given: n1 follows n2
-    when: n3 names ten thousand nodes, and a thousand more. n2 sends heartbeats during the next second. n4 says
-        hello
+    when: n3 names ten thousand nodes, and a thousand more. n2 sends heartbeats during the next second. n4
+        sends a hello
     expect: n1 answers twenty heartbeats, each within a second, names none of these nodes to n4, and dials n4
     why: a wrong or hostile list must not cost the cluster its leader, and must not spread
     """
@@ -130,11 +130,11 @@ async def malformed_address_hides_no_other(env: CaseEnv) -> None:
 
 @case("D-06", "PEER-2", harm=Harm.LIVENESS)
 async def seed_that_is_down_is_dialled_again(env: CaseEnv) -> None:
-    """A node dials its seeds again until they are up.
+    """A node keeps dialing its seeds until they are up.
 
     given: the only seed of n1 refuses connections
     when: the seed begins to listen after a second
-    expect: n1 dials it and says hello
+    expect: n1 dials it and sends a hello
     why: nodes start in any order
     """
     sock = bound_socket()
@@ -151,8 +151,8 @@ async def seed_that_is_down_is_dialled_again(env: CaseEnv) -> None:
 async def moved_peer_is_dialled_at_its_new_address(env: CaseEnv) -> None:
     """A node dials a peer at the address of its latest hello.
 
-    given: n1 has dialled n2
-    when: n2 ends, and says hello again with a new address. n3 names the old address
+    given: n1 has dialed n2
+    when: n2 exits, and sends a hello again with a new address. n3 names the old address
     expect: n1 dials the new address, and names it to n4
     why: the address changes with every new container
     """
@@ -174,9 +174,9 @@ async def moved_peer_is_dialled_at_its_new_address(env: CaseEnv) -> None:
 
 @case("D-78", "PEER-4", "PEER-1", "PEER-2", harm=Harm.LIVENESS)
 async def absent_peer_is_dialled_at_its_own_address(env: CaseEnv) -> None:
-    """While a node is away, others may name it at another address, but it is dialled at its own one.
+    """A node redials an offline peer at the address from its hello, even if others report a different one.
 
-    given: n1 has dialled n2 at the address of its hello. n2 has ended, and n4 gets no PEER_LIST with n2 any
+    given: n1 has dialed n2 at the address of its hello. n2 has exited, and n4 gets no PEER_LIST with n2 any
         more
     when: n3 names n2 at an address that refuses connections; then n2 listens at its own address again
     expect: n1 dials n2 there
@@ -201,14 +201,14 @@ async def absent_peer_is_dialled_at_its_own_address(env: CaseEnv) -> None:
 
 @case("D-80", "PEER-18", level=Level.STRICT, harm=Harm.LIVENESS)
 async def absent_member_is_dialled_while_another_process_has_its_id(env: CaseEnv) -> None:
-    """A member that is away is dialled again, although another process is connected with its node id.
+    """A node redials an offline member even while another process is connected under the same node id.
 
-    given: n1 follows n2. The listed member n3 has ended, and another process, with a store of its own, is
+    given: n1 follows n2. The listed member n3 has exited, and another process, with its own storage, is
         connected as n3 in both directions
     when: the listed n3 accepts connections at its old address again. It does not connect to n1 itself
     expect: n1 dials it
-    why: n3 may be connected with another process that has the id of n1. If neither dialled, the two would never
-        elect a leader
+    why: n3 may be connected with another process that has the id of n1. If neither dialed, the two would
+        never elect a leader
     """
     first, again = _twin_sockets()
     env.closing.callback(again.close)
@@ -243,17 +243,17 @@ async def _not_named(env: CaseEnv, scripted: ScriptedCluster, node_id: str) -> N
                 if node_id not in listed(await connection.receive("PEER_LIST.peers")):
                     return
     except TimeoutError:
-        wanted = f"a PEER_LIST without {node_id}, which has ended and is no member (PEER-1)"
-        raise ExpectationFailed(wanted, f"it is named for {env.timeout:.1f} s") from None
+        wanted = f"a PEER_LIST without {node_id}, which has exited and is not a member (PEER-1)"
+        raise ExpectationFailed(wanted, f"it is still listed after {env.timeout:.1f} s") from None
 
 
 @case("D-44", "PEER-4", harm=Harm.LIVENESS)
 async def wildcard_host_means_the_senders_host(env: CaseEnv) -> None:
-    """If a hello has the host 0.0.0.0 or [::], the node uses the host from which the connection came.
+    """If a hello advertises 0.0.0.0 or [::], the node uses the connection's source address instead.
 
-    given: n1 runs
-    when: n2 and n3 say hello from 127.0.0.1 with their ports, n2 with the host 0.0.0.0 and n3 with [::], on
-        both connections
+    given: n1 is running
+    when: n2 and n3 send a hello from 127.0.0.1 with their ports, n2 with the host 0.0.0.0 and n3 with [::],
+        on both connections
     expect: n1 dials both at 127.0.0.1 and their ports, and names these addresses to n4
     why: a server that listens on all interfaces does not know its address
     """
@@ -271,14 +271,14 @@ async def wildcard_host_means_the_senders_host(env: CaseEnv) -> None:
 
 @case("D-46", "PEER-3", "HELLO-6", harm=Harm.LIVENESS)
 async def node_never_dials_itself(env: CaseEnv) -> None:
-    """A node never dials its own node id or its own address, even if peers name them.
+    """A node never dials its own node id or address, even if peers list them.
 
     given: n1 has its own advertised address as a seed
     when: n2 names n1 at another address, and names n3 and n4. At the address of n4, each hello is answered with
         ERROR SELF_CONNECTION. A second passes
     expect: n1 dials n3. It gives up on n4 or retries with backoff, and never dials the addresses that are said
         to be its own
-    why: a node that is its own peer counts itself twice. Behind a proxy, only the ERROR shows that it is
+    why: a node that is its own peer counts itself twice. Behind a proxy, only the ERROR reveals the loop
     """
     own, other = env.peer("decoy-1"), env.peer("decoy-2")
     await own.listen()
@@ -322,12 +322,12 @@ async def _listen_as_itself(env: CaseEnv, lanes: list[str]) -> str:
 
 @case("D-50", "PEER-2", "PEER-4", harm=Harm.LIVENESS)
 async def one_connection_per_lane(env: CaseEnv) -> None:
-    """While a connection that it dialled is open, a node dials that peer no second time for the same lane.
+    """A node keeps at most one outbound connection per peer and lane.
 
-    given: n1 has dialled n2
-    when: n2 says hello again, with another address that accepts connections. n1 finds n3 meanwhile
+    given: n1 has dialed n2
+    when: n2 sends a hello again, with another address that accepts connections. n1 finds n3 meanwhile
     expect: n1 dials n3, and has at most one connection of its own to n2 for each lane
-    why: messages on two connections can arrive in another order
+    why: messages sent over two connections can be reordered
     """
     scripted, n2, n3 = await start_n1(env)
     other_place = env.peer("other-place")
@@ -349,12 +349,13 @@ async def one_connection_per_lane(env: CaseEnv) -> None:
 
 @case("D-47", "PEER-2", harm=Harm.LIVENESS)
 async def dialling_slows_down(env: CaseEnv) -> None:
-    """A node dials an unreachable peer again, with growing pauses.
+    """A node redials an unreachable peer with backoff.
 
-    given: the seed of n1 accepts connections and closes them at once
+    given: the seed of n1 accepts connections and closes them immediately
     when: two seconds pass
-    expect: 2 to 24 attempts. About ten are normal: a pause of 0.1 s that doubles each time, for two lanes
-    why: nodes that dial all the time overload a cluster that restarts
+    expect: 2 to 24 attempts. About ten is typical: two lanes, each with a delay that starts at 0.1 s and
+        doubles
+    why: dialing in a tight loop overloads a restarting cluster
     """
     attempts = 0
 
@@ -397,12 +398,13 @@ async def other_nodes_may_use_actors(env: CaseEnv) -> None:
 
 @case("D-39", "PEER-6", harm=Harm.SAFETY)
 async def requests_use_dialled_connections(env: CaseEnv) -> None:
-    """A node sends requests on connections that it dialled, and each response on the connection of its request.
+    """A node sends requests on outbound connections, and responds on the connection a request came from.
 
-    given: n2 and n3 elected n1. n2 has dialled n1 twice, for the lanes raft and all
+    given: n2 and n3 elected n1. n2 has dialed n1 twice, for the lanes raft and all
     when: n1 sends AppendEntries. n2 sends a request on one of its connections, and then on the other
-    expect: on the connections that n2 dialled, n1 sends only responses, each on the connection of its request
-    why: an acknowledgement is valid only on the connection whose order it depends on
+    expect: on the connections that n2 dialed, n1 sends only responses, each on the connection of its
+        request
+    why: acknowledgments depend on ordering, which holds only within one connection
     """
     scripted, n2, _ = await lead(env)
     first = n2.raft
@@ -418,17 +420,18 @@ async def requests_use_dialled_connections(env: CaseEnv) -> None:
     for connection in (first, second):
         for received in connection.inbox.all:
             if received.kind.endswith(("_REQ", "_REQUEST")):
-                raise received.failure("no request on a connection that n2 dialled", received.kind)
+                raise received.failure("no request on a connection that n2 dialed", received.kind)
 
 
 @case("D-62", "PEER-14", "PEER-6", "FRAME-4", harm=Harm.LIVENESS)
 async def requests_are_answered_on_any_connection(env: CaseEnv) -> None:
-    """A node answers requests that arrive on a connection which the node itself dialled.
+    """A node answers requests that arrive on its outbound connections.
 
-    given: n1 follows n2, with connections in both directions. n2 has dialled the lanes raft and actor
-    when: n2 sends a message, a heartbeat, an ask of 10,000 bytes and a lookup on the connection that n1 dialled
+    given: n1 follows n2, with connections in both directions. n2 has dialed the lanes raft and actor
+    when: n2 sends a message, a heartbeat, an ask of 10,000 bytes and a lookup on the connection that n1
+        dialed
     expect: a response to each request on that connection
-    why: a node behind a firewall can be reached only there
+    why: that is the only way to reach a node behind a firewall
     """
     scripted, n2, _ = await follow_n2(env)
     await n2.dialled()
@@ -459,7 +462,7 @@ async def requests_are_answered_on_any_connection(env: CaseEnv) -> None:
 
 @case("D-63", "PEER-13", level=Level.STRICT, harm=Harm.LIVENESS)
 async def unreachable_peers_are_asked_on_their_connections(env: CaseEnv) -> None:
-    """A node that cannot dial its peers asks for votes and leads on the connections that they dialled.
+    """A node that cannot dial its peers campaigns and leads over inbound connections.
 
     given: n1 campaigns. The addresses that n2 and n3 announce refuse connections
     when: n2 dials n1 for the lane raft, and n3 for the lane all
@@ -511,12 +514,12 @@ async def every_lane_carries_every_frame(env: CaseEnv) -> None:
 
 @case("D-41", "PEER-8", harm=Harm.LIVENESS)
 async def pings_are_answered(env: CaseEnv) -> None:
-    """A node answers a ping with its id, and ignores a pong without a ping.
+    """A node echoes a ping's id in its pong, and ignores unsolicited pongs.
 
-    given: n1 runs
+    given: n1 is running
     when: a client sends pings with the ids 0, 0 again, 2^63 and 2^64-1, and pongs between them
     expect: one pong for each ping, with its id, and none for a pong
-    why: a node that does not answer pings is taken for dead
+    why: a node that does not answer pings is presumed dead
     """
     scripted = await env.scripted()
     connection = (await scripted.client()).connection
@@ -528,9 +531,9 @@ async def pings_are_answered(env: CaseEnv) -> None:
 
 @case("D-42", "PEER-9", level=Level.STRICT, harm=Harm.LIVENESS, takes=3)
 async def silent_connection_is_pinged(env: CaseEnv) -> None:
-    """A node pings a connection that is silent for a second, and keeps it if the peer answers.
+    """A node pings a connection that has been idle for a second, and keeps it open if the peer responds.
 
-    given: n2 has dialled n1
+    given: n2 has dialed n1
     when: n2 sends nothing but pongs
     expect: two pings; the connection stays open
     why: the operating system needs minutes to notice a dead peer
@@ -548,7 +551,7 @@ async def silent_connection_is_pinged(env: CaseEnv) -> None:
 async def dead_connection_is_closed(env: CaseEnv) -> None:
     """A node closes a connection whose peer does not answer pings for some seconds.
 
-    given: n2 has dialled n1
+    given: n2 has dialed n1
     when: n2 answers nothing
     expect: n1 closes the connection within ten seconds
     why: messages to a dead peer are lost without an error
@@ -561,7 +564,7 @@ async def dead_connection_is_closed(env: CaseEnv) -> None:
 
 @case("D-70", "PEER-15", level=Level.STRICT, harm=Harm.LIVENESS)
 async def new_leader_is_announced(env: CaseEnv) -> None:
-    """A member tells each connected node which node leads.
+    """A member reports the current leader to every connected node.
 
     given: n1 follows n2 in term 1. A client is connected
     when: n3 leads in term 2

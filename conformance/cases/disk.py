@@ -1,8 +1,7 @@
-"""Cases for slow and failing disks: a node sends a promise only when it is durable (PERSIST-2, VOTE-4,
-COMMIT-2).
+"""Cases for slow and failing disks: a node acknowledges only durable state (PERSIST-2, VOTE-4, COMMIT-2).
 
-strace delays the node's syncs. A reply that needs a sync then takes at least as long as the delay, on any
-machine. A reply that does not wait is much faster.
+The suite uses strace to delay the node's syncs. On any machine, a reply that waits for a sync then takes at
+least as long as the delay, while one that does not wait is much faster.
 """
 
 from __future__ import annotations
@@ -56,12 +55,12 @@ class Stopwatch:
 
 @case("P-06", "VOTE-4", "PERSIST-2", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
 async def vote_waits_for_the_disk(env: CaseEnv) -> None:
-    """A node sends a granted vote only when the vote is durable.
+    """A node makes its vote durable before granting it.
 
-    given: n1, a follower, needs a second more for each sync
-    when: n3 asks for its vote in term 2, and asks again at once
+    given: n1, a follower, takes an extra second per sync
+    when: n3 asks for its vote in term 2, and asks again immediately
     expect: the first VOTE_RESPONSE has vote_granted true, and comes after the sync
-    why: if n1 is killed in that second, it votes again
+    why: if n1 crashes before the sync completes, it can vote twice
     """
     scripted, _, n3 = await follow_n2(env)
     async with slow(scripted.node, DELAY), env.in_time(DELAY):
@@ -74,9 +73,9 @@ async def vote_waits_for_the_disk(env: CaseEnv) -> None:
 
 @case("P-61", "FORM-15", level=Level.STRICT, layer=Layer.DISK, harm=Harm.LIVENESS, tools=STRACE)
 async def granted_pre_vote_of_a_fresh_server_waits_for_the_disk(env: CaseEnv) -> None:
-    """A fresh server grants its first pre-vote only when the note that keeps its store id is durable.
+    """A fresh server makes its storage id durable before granting its first pre-vote.
 
-    given: n1 is fresh, knows n2 and n3, and needs a second more for each sync
+    given: n1 is fresh, knows n2 and n3, and takes an extra second per sync
     when: n2 asks for a pre-vote
     expect: PRE_VOTE_RESPONSE with vote_granted true, after the sync
     why: n2 may lock a list that names n1. If n1 is killed in that second, it comes back as another server
@@ -93,12 +92,13 @@ async def granted_pre_vote_of_a_fresh_server_waits_for_the_disk(env: CaseEnv) ->
 
 @case("P-35", "VOTE-3", layer=Layer.DISK, tools=STRACE)
 async def voter_compares_entries_that_are_not_durable(env: CaseEnv) -> None:
-    """A voter compares a candidate with its whole log, also with entries that are still being written.
+    """A voter compares a candidate's log with all of its own, including entries not yet synced.
 
-    given: n1, a follower with entry 1, needs a second more for each sync
+    given: n1, a follower with entry 1, takes an extra second per sync
     when: n2 sends two entries, and n3 asks for a vote in term 2 with the last entry (1, 1) during the sync
     expect: VOTE_RESPONSE, vote_granted false
-    why: n1 acknowledges the entries after it has voted, and n2 commits them. The leader n3 does not have them
+    why: n1 would acknowledge the entries after voting, and n2 would commit entries that the new leader n3
+        lacks
     """
     scripted, n2, n3 = await follow_n2(env)
     async with slow(scripted.node, DELAY), env.in_time(DELAY):
@@ -111,7 +111,7 @@ async def voter_compares_entries_that_are_not_durable(env: CaseEnv) -> None:
 async def acknowledgement_waits_for_the_disk(env: CaseEnv) -> None:
     """A follower acknowledges entries only when they are durable.
 
-    given: n1, a follower, needs a second more for each sync
+    given: n1, a follower, takes an extra second per sync
     when: n2 sends two entries
     expect: match_index 3, after the sync
     why: the leader counts these entries, and a power cut could lose them
@@ -129,10 +129,10 @@ async def acknowledgement_waits_for_the_disk(env: CaseEnv) -> None:
 async def snapshot_of_known_entries_waits_for_the_log(env: CaseEnv) -> None:
     """A follower that has the last entry of a snapshot confirms the snapshot only when that entry is durable.
 
-    given: n1, a follower with entry 1, needs a second more for each sync
-    when: n2 sends an entry, and at once a snapshot that ends with it
+    given: n1, a follower with entry 1, takes an extra second per sync
+    when: n2 sends an entry, and immediately a snapshot that ends with it
     expect: installed true, after the sync
-    why: the leader counts the answer as an acknowledgement of the entry
+    why: the leader counts the answer as an acknowledgment of the entry
     """
     scripted, n2, _ = await follow_n2(env)
     async with slow(scripted.node, DELAY), env.in_time(DELAY):
@@ -144,9 +144,9 @@ async def snapshot_of_known_entries_waits_for_the_log(env: CaseEnv) -> None:
 
 @case("P-36", "APPEND-7", "PERSIST-1", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
 async def replaced_entry_is_not_acknowledged(env: CaseEnv) -> None:
-    """A follower acknowledges an entry when that one is durable, and not when the one that it replaced is.
+    """A follower acknowledges a replacement entry only once the replacement itself is durable.
 
-    given: n1, a follower with entry 2 of term 1, needs a second more for each sync. It writes term 2
+    given: n1, a follower with entry 2 of term 1, takes an extra second per sync. It writes term 2
     when: half a second later, n3, the leader of term 2, replaces that entry, and sends heartbeats after (2, 2)
     expect: match_index 2 after a whole sync
     why: until then a power cut brings the old entry back, and n3 may have committed the new one
@@ -171,12 +171,12 @@ async def replaced_entry_is_not_acknowledged(env: CaseEnv) -> None:
 
 @case("P-38", "PERSIST-2", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
 async def denial_waits_for_earlier_writes(env: CaseEnv) -> None:
-    """A response that promises nothing also waits until everything that was written before it is durable.
+    """Even a response that acknowledges nothing waits until all earlier writes are durable.
 
-    given: n1, a follower, needs a second more for each sync
+    given: n1, a follower, takes an extra second per sync
     when: n2 sends an entry. During the sync, n3 asks for a vote in term 0, which n1 must deny
     expect: VOTE_RESPONSE, after the sync
-    why: a later response shows that the earlier writes are done
+    why: peers treat a later response as proof that earlier writes have completed
     """
     scripted, n2, n3 = await follow_n2(env)
     async with slow(scripted.node, DELAY), env.in_time(DELAY):
@@ -191,10 +191,10 @@ async def denial_waits_for_earlier_writes(env: CaseEnv) -> None:
 async def response_ends_with_its_connection(env: CaseEnv) -> None:
     """A response whose connection is lost is not sent on another one.
 
-    given: n1, a follower, needs a second more for each sync, and has also dialled n3
-    when: n3 asks for its vote, and cuts the connection during the sync
-    expect: no VOTE_RESPONSE on the connections that n1 has dialled
-    why: n3 may have restarted, and its order of requests and responses would be lost
+    given: n1, a follower, takes an extra second per sync, and has also dialed n3
+    when: n3 asks for its vote, and drops the connection during the sync
+    expect: no VOTE_RESPONSE on the connections that n1 has dialed
+    why: n3 may have restarted, and responses would no longer arrive in request order
     """
     scripted, n2, n3 = await follow_n2(env)
     await n3.dialled()
@@ -210,11 +210,11 @@ async def response_ends_with_its_connection(env: CaseEnv) -> None:
 
 @case("P-08", "TERM-4", "PERSIST-2", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
 async def refusal_waits_for_its_term(env: CaseEnv) -> None:
-    """A refusal with a new term leaves only when that term is durable.
+    """A node makes a new term durable before sending it in a rejection.
 
-    given: n1, a follower in term 1, needs a second more for each sync
-    when: n3 sends AppendEntries of term 7 that does not match the log; then it asks for a vote in term 8 that
-        it cannot get
+    given: n1, a follower in term 1, takes an extra second per sync
+    when: n3 sends AppendEntries for term 7 that does not match the log; then it asks for a vote in term 8
+        that it cannot get
     expect: both refusals, each after its sync
     why: a server that forgets a term may use it twice
     """
@@ -234,9 +234,9 @@ async def refusal_waits_for_its_term(env: CaseEnv) -> None:
 async def leader_counts_itself_after_its_sync(env: CaseEnv) -> None:
     """A leader counts an entry on its own disk only when it is durable there.
 
-    given: n1 leads three members and needs a second more for each sync
-    when: a client puts a value. n2 acknowledges it at once, n3 does not. Then the client puts two more, the
-        second one during the sync of the first
+    given: n1 leads three members and takes an extra second per sync
+    when: a client puts a value. n2 acknowledges it immediately, n3 does not. Then the client puts two more,
+        the second one during the sync of the first
     expect: leader_commit and the client's answer come after the leader's own sync, and the last commit after a
         whole sync of its own
     why: before that sync, the entry is on one disk of three
@@ -273,12 +273,12 @@ async def leader_counts_itself_after_its_sync(env: CaseEnv) -> None:
     tags=("timing",),
 )
 async def leader_with_a_hanging_disk_steps_down(env: CaseEnv) -> None:
-    """A leader whose disk does not answer steps down, so that another node can lead.
+    """A leader whose disk hangs steps down so that another node can take over.
 
-    given: n1 leads three members. Its syncs do not end, but n2 answers all its requests
+    given: n1 leads three members. Its syncs hang, but n2 answers all its requests
     when: a client puts a value
     expect: after stalled_disk_seconds, n1 stops leading and asks for pre-votes
-    why: its heartbeats keep the others from leading, and its clients wait for nothing
+    why: its heartbeats prevent a new election while its clients wait in vain
     """
     scripted, n2, _ = await lead(env, election_ms=1000, heartbeat_ms=100)
     client = await scripted.client()
@@ -306,7 +306,7 @@ async def leader_with_a_hanging_disk_steps_down(env: CaseEnv) -> None:
 async def leader_with_the_slowest_disk_steps_down(env: CaseEnv) -> None:
     """A leader steps down if a majority of the others stored an entry long before it did.
 
-    given: n1 leads three members. Its syncs do not end, and n2 and n3 acknowledge all its entries
+    given: n1 leads three members. Its syncs hang, and n2 and n3 acknowledge all its entries
     when: a client puts a value
     expect: after about two election timeouts, n1 stops leading and asks for pre-votes
     why: the others could commit without it, but every client waits for its disk
@@ -329,7 +329,7 @@ async def leader_with_the_slowest_disk_steps_down(env: CaseEnv) -> None:
     tags=("timing",),
 )
 async def election_timeout_starts_at_the_request(env: CaseEnv) -> None:
-    """A candidate waits an election timeout after its requests have left, however slow its disk is.
+    """A candidate waits a full election timeout after sending its requests, however slow its disk is.
 
     given: n1, a member, has asked for pre-votes. Each of its syncs takes longer than an election timeout
     when: n2 and n3 grant the pre-votes, and do not answer the VOTE_REQUEST
@@ -375,7 +375,7 @@ async def _acknowledge_until_it_campaigns(peer: Peer, seconds: float) -> None:
 async def own_vote_waits_for_the_disk(env: CaseEnv) -> None:
     """A candidate asks for votes only when its own vote and term are durable.
 
-    given: n1, a member, restarts and has asked for pre-votes. It needs a second more for each sync
+    given: n1, a member, restarts and has asked for pre-votes. It takes an extra second per sync
     when: n2 and n3 grant the pre-votes
     expect: VOTE_REQUEST, after the sync
     why: if n1 is killed in that second, it may vote for another candidate in the same term (nebula issue 3415)
@@ -393,13 +393,13 @@ async def own_vote_waits_for_the_disk(env: CaseEnv) -> None:
 
 @case("E-46", "ELECT-1", "PERSIST-1", layer=Layer.DISK, harm=Harm.LIVENESS, tools=STRACE)
 async def entries_after_a_vote_stop_no_election(env: CaseEnv) -> None:
-    """A server whose leader falls silent campaigns, even if entries came while it wrote its vote.
+    """A server campaigns when its leader goes silent, even if entries arrived while it was syncing its vote.
 
-    given: n1, with an election timeout of 400 ms, follows n2, and needs a second more for each sync
+    given: n1, with an election timeout of 400 ms, follows n2, and takes an extra second per sync
     when: n3 gets its vote in term 2, and sends an entry of term 2 before the vote is durable. Then the disk is
         fast again, and all are silent
     expect: PRE_VOTE_REQUEST in term 2
-    why: if one write hides what the one before it has saved, n1 waits for its disk for ever
+    why: if a later write masks the completion of an earlier one, n1 waits for its disk forever
     """
     scripted, (_, n3) = await follow_with(env)
     async with slow(scripted.node, DELAY), env.in_time(DELAY):
@@ -413,7 +413,7 @@ async def entries_after_a_vote_stop_no_election(env: CaseEnv) -> None:
 
 @case("P-11", "PERSIST-4", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
 async def failed_sync_is_final(env: CaseEnv) -> None:
-    """After a failed sync, a node acknowledges nothing more and ends with status 74.
+    """After a failed sync, a node acknowledges nothing more and exits with status 74.
 
     given: n1, a follower, has acknowledged entries up to 3. Its next sync fails; later ones would succeed
     when: n2 sends an entry twice
@@ -428,9 +428,7 @@ async def failed_sync_is_final(env: CaseEnv) -> None:
         status = await scripted.node.exited(env.timeout)
     for received in n2.raft.inbox.all:
         if received.kind == "APPEND_ENTRIES_RES" and received["match_index"] > 3:
-            raise received.failure(
-                "no acknowledgement beyond entry 3", f"match_index {received['match_index']}"
-            )
+            raise received.failure("no acknowledgment beyond entry 3", f"match_index {received['match_index']}")
     expect_exit(status, 74, "after a failed sync")
     await scripted.rejoin(n2, n3)
     (await n2.ask(n2.append(1, (3, 1)))).expect(success=True, match_index=3)
@@ -438,12 +436,12 @@ async def failed_sync_is_final(env: CaseEnv) -> None:
 
 @case("P-27", "PERSIST-6", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
 async def log_is_synced_again_at_start(env: CaseEnv) -> None:
-    """At its start, a node syncs its log and the directory before its first reply.
+    """On startup, a node syncs its log and data directory before its first reply.
 
     given: n1, a follower with entries up to 3, was killed
-    when: it starts again under a trace of its syncs, and n2 sends a heartbeat after (3, 1)
+    when: it restarts under a trace of its syncs, and n2 sends a heartbeat after (3, 1)
     expect: match_index 3, and before that a sync of a file in the data directory and of its directory
-    why: if it was killed during a sync, the entries may be only in memory, and it would promise them
+    why: if it was killed during a sync, it could acknowledge entries that are only in the page cache
     """
     scripted, n2, n3 = await follow_n2(env, entries(1, 1))
     has_ring = has_io_uring(scripted.node)
@@ -465,9 +463,9 @@ async def log_is_synced_again_at_start(env: CaseEnv) -> None:
 
 @case("R-50", "APPEND-8", level=Level.STRICT, layer=Layer.DISK, harm=Harm.LIVENESS, tools=STRACE)
 async def heartbeats_are_answered_during_a_sync(env: CaseEnv) -> None:
-    """During a sync, a node answers a heartbeat at once with its durable entries and its durable term.
+    """During a sync, a node answers a heartbeat immediately with its durable entries and its durable term.
 
-    given: n1, a follower with entry 1, needs a second more for each sync
+    given: n1, a follower with entry 1, takes an extra second per sync
     when: n2 sends two entries, and then a heartbeat. Later the disk hangs, and n3 does the same in term 2
     expect: first an answer to the heartbeat with match_index 1; later an answer with match_index 3. n3 gets
         term 1 and match_index 3 while the disk hangs, and then term 2 and match_index 5

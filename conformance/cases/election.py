@@ -15,7 +15,7 @@ async def first_candidate_is_granted(env: CaseEnv) -> None:
     given: n1 is a follower in term 1, and its log ends at (1, 1)
     when: n3 asks for its vote in term 2 with the last entry (1, 1)
     expect: VOTE_RESPONSE, term 2, vote_granted true
-    why: a voter that refuses a good candidate keeps the cluster without a leader
+    why: denying an eligible candidate leaves the cluster without a leader
     """
     scripted, _, n3 = await follow_n2(env)
     (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(term=2, vote_granted=True)
@@ -29,7 +29,7 @@ async def second_candidate_of_a_term_is_denied(env: CaseEnv) -> None:
     when: n3 asks for its vote in term 2
     expect: VOTE_RESPONSE, term 2, vote_granted false
     why: two votes in one term can elect two leaders
-    hint: keep voted_for until the term rises
+    hint: keep voted_for until the term increases
     """
     scripted, n2, n3 = await follow_n2(env)
     (await n2.ask(n2.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=True)
@@ -42,8 +42,8 @@ async def lower_term_is_denied(env: CaseEnv) -> None:
 
     given: n1 is in term 5 and restarts. It knows no leader and has not voted
     when: n3 asks for its vote in term 4. Then it gets the vote in term 6, and the old request comes again
-    expect: vote_granted false both times, with the present term
-    why: a leader of an old term would lead beside the present one
+    expect: vote_granted false both times, with the current term
+    why: a leader could be elected for an old term alongside the current leader
     """
     scripted, _, n3 = await follow_n2(env, term=5)
     await scripted.restart()
@@ -59,7 +59,7 @@ async def denied_candidate_leaves_the_vote_free(env: CaseEnv) -> None:
     given: n1, a follower, has a log that ends at (2, 2)
     when: n3 asks for a vote in term 9 with the last entry (1, 1); then n2 asks in term 9 with (2, 2)
     expect: n3 is denied and n2 is granted, both in term 9
-    why: otherwise the only candidate that can win loses this term, and perhaps the next ones
+    why: otherwise the only candidate that can win loses this term, and possibly the next ones
     """
     scripted, n2, n3 = await follow_n2(env, entries(2))
     (await n3.ask(n3.request_vote(9, (1, 1), scripted.members))).expect(term=9, vote_granted=False)
@@ -82,9 +82,9 @@ async def older_last_term_is_denied(env: CaseEnv) -> None:
 
 @case("E-36", "VOTE-5")
 async def follower_votes_for_no_other_in_the_term(env: CaseEnv) -> None:
-    """A voter that follows a leader votes for no other candidate in that term, even if it has not voted yet.
+    """A follower denies all other candidates in its leader's term, even if it has not voted in that term.
 
-    given: n1 learned of term 5 from AppendEntries of n2, and has not voted in it
+    given: n1 learned of term 5 from AppendEntries from n2, and has not voted in it
     when: n3 asks for its vote in term 5 with a longer log; and again when n2 was silent for an election timeout
     expect: VOTE_RESPONSE, term 5, vote_granted false, twice
     why: its vote could elect a second leader of term 5
@@ -99,13 +99,13 @@ async def follower_votes_for_no_other_in_the_term(env: CaseEnv) -> None:
 
 @case("E-43", "FORM-1", "VOTE-2")
 async def vote_is_for_one_store(env: CaseEnv) -> None:
-    """A voter that voted for a node denies its vote in that term to the same node with another store.
+    """A voter denies a second vote in the same term to a candidate whose storage id has changed.
 
-    given: n1 voted for n3 in term 2. Then n3 lost its disk, and came back with another store
+    given: n1 voted for n3 in term 2. Then n3 lost its disk, and came back with a different storage id
     when: n3 asks for its vote in term 2
     expect: VOTE_RESPONSE, term 2, vote_granted false
     why: n3 does not know that it has led term 2 already. It would lead it again, with another log
-    hint: compare pairs of node id and store id, not node ids
+    hint: compare pairs of node id and storage id, not node ids
     """
     scripted, _, n3 = await follow_n2(env)
     request = n3.request_vote(2, (1, 1), scripted.members)
@@ -118,13 +118,13 @@ async def vote_is_for_one_store(env: CaseEnv) -> None:
 
 @case("E-38", "FORM-7")
 async def other_nodes_do_not_raise_the_term(env: CaseEnv) -> None:
-    """A vote request of a node that is not on the member list is dropped, and its term is ignored.
+    """A vote request from a node that is not on the member list is dropped, and its term is ignored.
 
     given: n1 is a member with n2 and n3, in term 1
     when: n9, which is not on the list, asks for its vote in term 50; then n3 asks in term 2
     expect: no vote for n9; n3 gets the vote in term 2
     why: otherwise any node could depose every leader
-    hint: first check the sender's node id and store id from its hello
+    hint: first check the sender's node id and storage id from its hello
     """
     scripted, _, n3 = await follow_n2(env)
     n9 = env.peer("n9")
@@ -169,7 +169,7 @@ async def pre_vote_is_denied_while_there_is_a_leader(env: CaseEnv) -> None:
 
 @case("E-53", "PREVOTE-2", harm=Harm.LIVENESS)
 async def pre_vote_is_denied_after_a_connection_reset(env: CaseEnv) -> None:
-    """A voter grants no early pre-vote if its leader closes all connections but accepts a new one.
+    """A voter still denies pre-votes if its leader drops all connections but accepts a new one.
 
     given: n1 has an election timeout of 30 s and has just heard from its leader n2
     when: n2 closes its connections and answers n1's redial. Then n3 asks for a pre-vote
@@ -185,13 +185,12 @@ async def pre_vote_is_denied_after_a_connection_reset(env: CaseEnv) -> None:
 
 @case("E-44", "PREVOTE-2", harm=Harm.LIVENESS, tags=("timing",))
 async def pre_vote_is_granted_after_an_election_timeout(env: CaseEnv) -> None:
-    """A voter grants a pre-vote as soon as it has not heard from the leader for the shortest election timeout.
+    """A voter grants pre-votes once the leader has been silent for the minimum election timeout.
 
     given: n1, with an election timeout of 400 ms, has just answered its leader n2
     when: 440 ms later, n3 asks for a pre-vote, and its log is up to date
     expect: PRE_VOTE_RESPONSE, vote_granted true
-    why: n3 may have waited no longer. If the others wait longer, the cluster is without a leader for twice as
-        long
+    why: n3 may campaign this early. If voters wait longer, failover takes twice as long
     """
     scripted, (n2, n3) = await follow_with(env)
     client = await scripted.client()

@@ -1,4 +1,7 @@
-"""Cases for the index of changes and its readers (CHANGES-*). The suite writes the switch, as a leader does."""
+"""Cases for the change feed and its readers (CHANGES-*).
+
+The suite acts as the previous leader and writes the feed's state.
+"""
 
 from __future__ import annotations
 
@@ -57,14 +60,15 @@ async def _expect_changes(client: Client, cursor: bytes | None, wanted: Seen) ->
 
 @case("Q-85", "CHANGES-1", "CHANGES-2", capabilities=CAPS)
 async def reader_gets_the_actors_in_the_order_of_their_changes(env: CaseEnv) -> None:
-    """A leader completes and keeps the index of its predecessor. A reader continues from each cursor.
+    """A new leader completes and maintains the change index, and readers can resume from any cursor.
 
-    given: n2 has written the counters a, b and c, and a switch. Only a is in the index yet. Then n1 is elected
-    when: a client reads all changes, and waits for more. It adds 10 to b. Then it reads again from its first
-        item, and from the start. It also reads the changes of another name
+    given: n2 has written the counters a, b and c, and the feed's state. Only a is indexed so far. Then n1
+        is elected
+    when: a client reads all changes and waits for more. It adds 10 to b, then rereads from its first item
+        and from the start. It also reads the changes of a different actor type
     expect: a, c and b, in the order of their versions; then b with the new value. Then c and b; a, c and b; and
         $ActorNotFoundError
-    why: a copy in another database must miss no actor, whichever member leads
+    why: a mirror in another database must not miss any actor, whichever member is the leader
     """
     keys = {f"a{NAME}/{key}".encode(): counter(stamp(1, at), at) for key, at in (("a", 1), ("b", 3), ("c", 2))}
     keys |= {SWITCH: pack([stamp(1, 4), b"a$counter/b", b""]), INDEX + stamp(1, 1): b"+a"}
@@ -83,13 +87,14 @@ async def reader_gets_the_actors_in_the_order_of_their_changes(env: CaseEnv) -> 
 
 @case("Q-86", "CHANGES-2", "CHANGES-1", capabilities=CAPS)
 async def cursor_before_a_forgotten_deletion_expires(env: CaseEnv) -> None:
-    """A reader gets each deletion after its start, or learns that its cursor has expired.
+    """A feed reader sees every deletion since it started, or is told that its cursor has expired.
 
-    given: n2 has written an index. The deletion of x has expired, and that of y has not. Then n1 is elected
-    when: a client reads all changes. It continues with cursors that have begun and stopped before x, and
-        between x and y, and with one of another feed
-    expect: no item; soon $CursorExpiredError; the deletion of y; and $CursorExpiredError
-    why: the copy of the first reader would keep x for ever
+    given: n2 has written a change index in which the tombstone for x has expired and the one for y has not.
+        Then n1 is elected
+    when: a client reads all changes. It then resumes from a cursor that started and stopped before x, from
+        one that did so between x and y, and from one that belongs to a different feed
+    expect: no items; $CursorExpiredError after a short while; the tombstone for y; and $CursorExpiredError
+    why: the first reader's mirror would keep x forever
     """
     keys = {SWITCH: pack([stamp(1, 1), None, b""]), b"l$counter": stamp(1, 5)}
     for key, number, expires in ((b"x", 3, 1000), (b"y", 5, now_ms() + 60 * MINUTE_MS)):
@@ -100,7 +105,7 @@ async def cursor_before_a_forgotten_deletion_expires(env: CaseEnv) -> None:
     expired, end = failed("$CursorExpiredError"), time.monotonic() + env.timeout
     while (got := await _request(client, feed + stamp(1, 2) * 2)).status == "ok" and time.monotonic() < end:
         await client.value("$sleep", 0.05)
-    expect_response(got, expired, "a cursor before a deletion that has expired")
+    expect_response(got, expired, "a cursor before an expired tombstone")
     await _expect_changes(client, feed + stamp(1, 4) * 2, [("y", "deleted")])
     other = bytes(byte ^ 1 for byte in feed)
     expect_response(await _request(client, other + stamp(1, 4) * 2), expired, "a cursor of another feed")

@@ -41,13 +41,13 @@ async def vote_in_formation(scripted: ScriptedCluster) -> None:
 
 @case("D-10", "FORM-3", "FORM-6", "FORM-4", "LEADER-2", harm=Harm.LIVENESS)
 async def three_fresh_servers_form_a_cluster(env: CaseEnv) -> None:
-    """A fresh server that knows all others campaigns for the list of all, and writes it into entry 1.
+    """A fresh server that has found all its peers campaigns with the full list and writes it to entry 1.
 
-    given: n1 is fresh. n2 and n3 are connected and have said hello
+    given: n1 is fresh. n2 and n3 are connected and have sent a hello
     when: both grant its pre-vote and its vote, with formation true
     expect: both requests have the sorted list n1, n2, n3. Both peers get the same entry 1, of kind members,
-        with that list and a cluster id. When it is committed, the hello of n1 has that cluster id
-    why: without formation no cluster can begin
+        with that list and a cluster id. When it is committed, n1's hello has that cluster id
+    why: every cluster starts with formation
     """
     scripted, n2, n3 = await meet_n1(env, eager=True)
     first, second = await asyncio.gather(grant_all(scripted, n2), grant_all(scripted, n3))
@@ -71,7 +71,7 @@ async def expect_cluster_id(scripted: ScriptedCluster, peer: Peer, cluster_id: b
 
 @case("D-64", "FORM-6", "HELLO-4")
 async def cluster_id_comes_from_entry_1(env: CaseEnv) -> None:
-    """A member takes the cluster id of entry 1, announces it in its hello, and keeps it after `kill -9`.
+    """A member adopts the cluster id in entry 1, announces it in its hello, and keeps it after `kill -9`.
 
     given: n1 is fresh. Then it accepts entry 1 of its leader n2
     when: n4 dials n1 before that, after it, and after a restart of n1. From entry 1 on, n4 announces the same
@@ -113,7 +113,7 @@ async def formation_needs_every_pre_vote(env: CaseEnv) -> None:
     for _ in range(5):
         asked = await n2.requests.receive("PRE_VOTE_REQUEST", "VOTE_REQUEST", "APPEND_ENTRIES_REQ")
         if asked.kind != "PRE_VOTE_REQUEST":
-            raise asked.failure("no election without the pre-vote of n3", asked.kind)
+            raise asked.failure("no election without n3's pre-vote", asked.kind)
         n2.grant(asked)
     await n2.raft.ping()
     n2.requests.expect_none("VOTE_REQUEST")
@@ -127,7 +127,7 @@ async def formation_needs_every_vote(env: CaseEnv) -> None:
     given: n1 is a candidate in the formation of n1, n2 and n3
     when: n2 grants its vote, n3 denies it. They do the same in the next election, which n1 begins LOCKED
     expect: no AppendEntries; n1 asks again with formation true
-    why: n3 may be bound to another list, whose majority does not know this one
+    why: n3 may be bound to a different list, whose majority does not know this one
     """
     scripted, n2, n3 = await meet_n1(env, eager=True)
     for _ in range(2):
@@ -136,17 +136,17 @@ async def formation_needs_every_vote(env: CaseEnv) -> None:
         n3.answer(asked["n3"], vote_granted=False)
         again = await n2.requests.receive("PRE_VOTE_REQUEST", "APPEND_ENTRIES_REQ")
         if again.kind != "PRE_VOTE_REQUEST":
-            raise again.failure("no leader without the vote of n3", "APPEND_ENTRIES_REQ")
+            raise again.failure("no leader without n3's vote", "APPEND_ENTRIES_REQ")
         n2.grant(again.expect(formation=True, members=scripted.members))
 
 
 @case("D-13", "FORM-4")
 async def fresh_server_accepts_only_its_own_list(env: CaseEnv) -> None:
-    """A fresh server grants votes only for the list of servers that it found itself.
+    """A fresh server votes only for the member list that it discovered itself.
 
     given: n1 is fresh and knows n2 and n3
-    when: n2 asks for pre-votes and votes for n1, n2, n4; for n1, n2; for the right ids with another store id;
-        and with formation false
+    when: n2 asks for pre-votes and votes for n1, n2, n4; for n1, n2; for the right ids with a different
+        storage id; and with formation false
     expect: none is granted; then the pre-vote for the right list is
     why: it would be bound to a list that some of its members do not know
     """
@@ -171,11 +171,11 @@ async def fresh_server_accepts_only_its_own_list(env: CaseEnv) -> None:
 
 @case("D-72", "FORM-15", level=Level.STRICT, harm=Harm.LIVENESS)
 async def granted_pre_vote_keeps_the_store_id(env: CaseEnv) -> None:
-    """A fresh server that has granted a pre-vote has the same store id after `kill -9`.
+    """A fresh server that has granted a pre-vote has the same storage id after `kill -9`.
 
     given: n1 is fresh and knows n2 and n3
-    when: it grants the pre-vote of n2 for the list of all three. Then it is killed and started again
-    expect: its hello has the same store id as before
+    when: it grants n2's pre-vote for the list of all three. Then it is killed and restarted
+    expect: its hello has the same storage id as before
     why: n2 may have locked that list; it could never be unanimous if n1 came back as another server
     """
     scripted, _, _ = await meet_n1(env)
@@ -199,7 +199,7 @@ def expect_denials(peer: Peer, denied: dict[int, tuple[Server, ...]]) -> None:
 async def fourth_server_blocks_formation(env: CaseEnv) -> None:
     """If there are more servers than expected, a fresh server grants no vote.
 
-    given: n1 is fresh and expects three members. n2, n3 and n4 have said hello as members
+    given: n1 is fresh and expects three members. n2, n3 and n4 have sent a hello as members
     when: n2 asks for a pre-vote for n1, n2, n3, and for all four. Then n4 leaves for more than three seconds
     expect: no vote while n4 is connected, and a vote when n4 is forgotten
     why: the four servers could form two clusters with one common member
@@ -229,10 +229,11 @@ async def fourth_server_blocks_formation(env: CaseEnv) -> None:
 
 @case("D-15", "FORM-2", "FORM-5", "PERSIST-1")
 async def locked_list_survives(env: CaseEnv) -> None:
-    """After `kill -9`, a server still has the list for which it voted, and votes for no other.
+    """After `kill -9`, a server remembers the member list it voted for, and votes for no other.
 
-    given: n1 granted n2 its formation vote for n1, n2, n3, was killed and started again
-    when: n3 asks for a vote for n1, n3, n4, then for a list with another store of n2, then for the first list
+    given: n1 granted n2 its formation vote for n1, n2, n3, was killed and restarted
+    when: n3 asks for a vote for n1, n3, n4, then for a list with a different storage id for n2, then for
+        the first list
     expect: no vote for the other lists, and a vote for the first one
     why: a server that forgets its list can become a member of two clusters
     """
@@ -244,20 +245,21 @@ async def locked_list_survives(env: CaseEnv) -> None:
     await scripted.meet(fourth)
     another = (scripted.server, n3.server, fourth.server)
     if await ask(scripted, n3, pre=False, members=another, term=2):  # n3 gets an answer (TERM-2)
-        raise ExpectationFailed("no vote for another list than the first one", "a vote")
+        raise ExpectationFailed("no vote for any list but the first", "a vote")
     replaced = (scripted.server, Server("n2", env.rng.randbytes(16)), n3.server)
     if await ask(scripted, n3, pre=False, members=replaced, term=3):
-        raise ExpectationFailed("no vote for a list with another store of n2", "a vote")
+        raise ExpectationFailed("no vote for a list with a different storage id for n2", "a vote")
     if not await ask(scripted, n3, pre=False, members=locked, term=4):
         raise ExpectationFailed("a vote for the first list", "a denial")
 
 
 @case("D-73", "FORM-2", "FORM-3", harm=Harm.LIVENESS)
 async def locked_server_campaigns_for_its_list(env: CaseEnv) -> None:
-    """A server that voted for a list campaigns for no other one, even if it finds one that is complete.
+    """A server that voted for a member list never campaigns for a different one, even a complete one.
 
-    given: n1 granted n2 its formation vote for n1, n2, n3. n3 lost its disk, and came back with another store
-    when: n1 is killed, starts again and campaigns
+    given: n1 granted n2 its formation vote for n1, n2, n3. n3 lost its disk, and came back with a different
+        storage id
+    when: n1 is killed, restarts and campaigns
     expect: PRE_VOTE_REQUEST with the list for which n1 voted
     why: n2 may have formed the cluster of that list already
     """
@@ -273,7 +275,7 @@ async def locked_server_campaigns_for_its_list(env: CaseEnv) -> None:
 async def locked_server_votes_after_the_formation(env: CaseEnv) -> None:
     """A server that voted in the formation also votes in later elections of the same list.
 
-    given: n1 granted n2 its formation vote, and has not got entry 1
+    given: n1 granted n2 its formation vote, and has not received entry 1
     when: n3, which has entry 1, asks for a pre-vote and a vote with formation false
     expect: both are granted
     why: n2 may have died after it sent entry 1 to n3 only. Without n1, n3 has no majority
@@ -286,12 +288,12 @@ async def locked_server_votes_after_the_formation(env: CaseEnv) -> None:
 
 @case("D-16", "FORM-8", harm=Harm.SAFETY)
 async def entry_with_another_list_is_refused(env: CaseEnv) -> None:
-    """A server that voted for one list refuses an entry 1 with another list.
+    """A server that voted for one list refuses an entry 1 with a different list.
 
     given: n1 granted n2 its formation vote for n1, n2, n3
     when: n2 sends an entry 1 with the list n1, n2, n4; then the right one
     expect: no success for the first, success for the second
-    why: a leader for another list cannot have been elected, because it needs the vote of n1
+    why: a leader for a different list cannot have been elected, because it needs n1's vote
     """
     scripted, n2, n3 = await meet_n1(env)
     await vote_in_formation(scripted)
@@ -305,12 +307,12 @@ async def entry_with_another_list_is_refused(env: CaseEnv) -> None:
 
 @case("D-17", "MEMBERS-3", "COMMIT-1", "FORM-1", "MEMBERS-6")
 async def another_store_is_another_server(env: CaseEnv) -> None:
-    """A member that comes back with another store id gets the log, but its acknowledgements do not count.
+    """A member that comes back with a different storage id gets the log, but its acknowledgments do not count.
 
-    given: n1 leads n2 and n3. n3 comes back with an empty disk, and so with another store id
+    given: n1 leads n2 and n3. n3 comes back with an empty disk, and so with a different storage id
     when: n3 acknowledges a client's command, n2 does not
     expect: n1 sends n3 the log from the start. No leader_commit 2, and no answer to the client
-    why: a server that forgot its promises must not count as the one that gave them
+    why: a server that lost its votes and entries must not count as the server that acknowledged them
     """
     scripted, n2, n3 = await lead(env)
     n3.store_id = env.rng.randbytes(16)
@@ -335,14 +337,13 @@ async def another_store_is_another_server(env: CaseEnv) -> None:
 
 @case("D-66", "FORM-13")
 async def fresh_server_refuses_impossible_logs(env: CaseEnv) -> None:
-    """A fresh server refuses a log whose origin has its own pair, or whose cluster the sender did not announce.
+    """A fresh server rejects a log that lists it as a founder, or whose cluster id was not announced.
 
     given: n1 is fresh. n2 has announced a cluster id, and n3 has announced none
-    when: n2 sends the log of a cluster that n1 is to have formed with n2 and n3, then one with another
-        cluster id. n3 sends the log of n2's cluster. Then n2 does
+    when: n2 sends a log claiming that n1 formed the cluster with n2 and n3, then one with a different
+        cluster id. n3 sends the log of n2's cluster. Then n2 sends it
     expect: no success for the first three, success for the last
-    why: a server on the origin has voted. If n1 has not, its directory is an old copy, and its promises are
-        lost
+    why: every founding member has voted. If n1 has no record of that vote, its data directory is stale
     """
     scripted, n2, n3 = await start_n1(env)
     n2.cluster_id = scripted.cluster_id
@@ -363,13 +364,13 @@ async def fresh_server_refuses_impossible_logs(env: CaseEnv) -> None:
 
 @case("D-69", "FORM-13", "MEMBERS-5", harm=Harm.LIVENESS)
 async def fresh_server_takes_the_log_of_a_formed_cluster(env: CaseEnv) -> None:
-    """A fresh server accepts the log of a formed cluster whose configuration does not name it yet.
+    """A fresh server accepts an existing cluster's log before the configuration includes it.
 
     given: n1 is fresh, with an election timeout of 400 ms. n2, n3 and n4 have formed a cluster, and n2 has
         announced its id
     when: n2 sends entry 1 and a command, before they are committed; then again, with leader_commit 1. Then it
         is silent
-    expect: no success for the first; success for the second. The hello of n1 then has the cluster id, and n1
+    expect: no success for the first; success for the second. n1's hello then has the cluster id, and n1
         campaigns, because its last entry may not be committed
     why: a server that is to be added needs the log first. But an entry 1 that is not committed may belong to
         a cluster that will never exist
@@ -391,7 +392,7 @@ async def other_cluster_is_refused(env: CaseEnv) -> None:
     """A member refuses the hello of a member of another cluster.
 
     given: n1 is a member of a cluster with n2
-    when: n9 says hello with another cluster id, and n8 with another cluster name
+    when: n9 sends a hello with a different cluster id, and n8 with a different cluster name
     expect: n1 closes both connections without a hello
     why: two clusters with the same node ids would mix their logs
     """
@@ -413,7 +414,7 @@ async def other_cluster_is_refused(env: CaseEnv) -> None:
 async def blocked_formation_is_logged(env: CaseEnv) -> None:
     """A node that cannot form a cluster logs the reason and names the servers.
 
-    given: n1 expects three members and campaigns after 400 ms at most. n2, n3 and n4 have said hello
+    given: n1 expects three members and campaigns after 400 ms at most. n2, n3 and n4 have sent a hello
     when: three election timeouts pass without a formation
     expect: a line on standard error that names n2 and n4
     why: otherwise an operator only sees a cluster that does not start
@@ -433,9 +434,9 @@ async def blocked_formation_is_logged(env: CaseEnv) -> None:
 
 @case("D-22", "FORM-12", "TERM-1")
 async def fresh_server_ignores_clients(env: CaseEnv) -> None:
-    """A fresh server accepts no Raft message, and no term, from a node that did not say hello as a member.
+    """A fresh server ignores Raft messages and terms from non-member nodes.
 
-    given: n1 is fresh. n2 and n3 said hello as members, x1 with `member: false`
+    given: n1 is fresh. n2 and n3 sent a hello as members, x1 with `member: false`
     when: x1 sends entry 1 of a cluster with itself as the leader, in term 90. Then n2 forms a cluster in term 1
     expect: no success for x1; the formation in term 1 succeeds
     why: any client could found its own cluster, or raise a server's term beyond that of all others
@@ -454,9 +455,9 @@ async def fresh_server_ignores_clients(env: CaseEnv) -> None:
 
 @case("D-74", "FORM-12", "FORM-4")
 async def fresh_server_ignores_other_elections(env: CaseEnv) -> None:
-    """A fresh server ignores elections of formed clusters, and candidates that are not on the list.
+    """A fresh server ignores elections in existing clusters, and candidates outside its member list.
 
-    given: n1 is fresh. n2 and n3 said hello as members, x1 with `member: false`
+    given: n1 is fresh. n2 and n3 sent a hello as members, x1 with `member: false`
     when: in term 90, n2 asks for a vote with formation false, and x1 for one for the list n1, n2, n3. Then n2
         forms a cluster in term 1
     expect: no vote in term 90; the formation in term 1 succeeds
@@ -474,13 +475,14 @@ async def fresh_server_ignores_other_elections(env: CaseEnv) -> None:
 
 @case("D-60", "ERROR-4", "FORM-7")
 async def non_member_is_told_once(env: CaseEnv) -> None:
-    """A node that is not on the member list gets at most one ERROR about it on each connection.
+    """A node outside the member list receives at most one ERROR NOT_A_MEMBER per connection.
 
-    given: n1 is fresh, and n9, which is no member, sends it AppendEntries. Then n1 is a member with n2 and n3
+    given: n1 is fresh, and n9, which is not a member, sends it AppendEntries. Then n1 is a member with n2
+        and n3
     when: n9 asks for a vote in ten terms on the same connection, each time after a peer list; then n3 asks in
         term 2
-    expect: at most one ERROR NOT_A_MEMBER on the connection of n9
-    why: such a node asks for ever, and would fill its own log and those of all members
+    expect: at most one ERROR NOT_A_MEMBER on n9's connection
+    why: such a node asks forever, and would fill its own log and those of all members
     hint: remember on the connection that the ERROR was sent
     """
     scripted, n2, n3 = await start_n1(env)
@@ -503,10 +505,10 @@ async def non_member_is_told_once(env: CaseEnv) -> None:
 
 @case("D-68", "HELLO-4", harm=Harm.SAFETY)
 async def another_size_is_refused_before_formation(env: CaseEnv) -> None:
-    """A member refuses a member that expects another size, as long as neither has a cluster id.
+    """Members that expect different cluster sizes reject each other while neither has a cluster id.
 
     given: n1 is fresh and expects three members
-    when: n2 says hello with a size of 5; then as a node that is no member, with the same size
+    when: n2 sends a hello with a size of 5; then as a node that is not a member, with the same size
     expect: n1 closes the first connection without a hello, and accepts the second
     why: nodes that disagree about the size can form two clusters
     """
@@ -521,12 +523,13 @@ async def another_size_is_refused_before_formation(env: CaseEnv) -> None:
 
 @case("D-75", "HELLO-4", harm=Harm.LIVENESS)
 async def another_size_is_accepted_after_formation(env: CaseEnv) -> None:
-    """A member of a formed cluster accepts a new server that expects another size.
+    """A member of an existing cluster accepts a new server that expects a different cluster size.
 
     given: n1 is a member of a cluster of three
-    when: n4, which is fresh, says hello with a size of 9
+    when: n4, which is fresh, sends a hello with a size of 9
     expect: n1 answers with a hello
-    why: a server that is to be added should expect more servers than will ever be new at the same time
+    why: a joining server should be configured with a size too large for the new servers to form a cluster
+        of their own
     """
     scripted, _, _ = await follow_n2(env)
     await scripted.meet(env.peer("n4", size=9))

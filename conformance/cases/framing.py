@@ -1,4 +1,4 @@
-"""Cases for frames on a stream: lengths, limits, cuts, unknown types and errors (FRAME-1 … ERROR-3)."""
+"""Cases for framing: lengths, limits, fragmentation, unknown types and errors (FRAME-1 … ERROR-3)."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def slow_frame_is_read(env: CaseEnv) -> None:
 async def frames_in_one_segment_are_read(env: CaseEnv) -> None:
     """A node reads all frames that arrive together.
 
-    given: n1 runs
+    given: n1 is running
     when: fifty LOOKUP_REQs and half of another arrive in one write; the rest follows later
     expect: fifty LOOKUP_RES, one for each id; then one for the last id
     why: a reader that takes one frame from each read delays the others
@@ -65,13 +65,13 @@ async def frames_in_one_segment_are_read(env: CaseEnv) -> None:
 
 @case("F-04", "FRAME-2", harm=Harm.PROTOCOL)
 async def frame_may_be_cut_anywhere(env: CaseEnv) -> None:
-    """A node reads a frame correctly wherever TCP cuts it.
+    """A node reads a frame correctly wherever TCP splits it.
 
     given: n1 runs with two clients
-    when: one client sends a LOOKUP_REQ in two pieces, cut at each possible place. The other sends pings in
-        between, so that the pieces arrive separately
+    when: one client sends a LOOKUP_REQ in two pieces, split at every possible offset. The other sends pings
+        in between, so that the pieces arrive separately
     expect: LOOKUP_RES each time
-    why: many readers fail at only one of these places
+    why: many parsers fail at just one split point
     """
     scripted = await env.scripted()
     cut, other = await scripted.client(), await scripted.client()
@@ -125,12 +125,12 @@ async def _expect_no_put(client: Client) -> None:
 
 @case("F-27", "FRAME-5", harm=Harm.PROTOCOL)
 async def message_with_more_bytes_is_not_handled(env: CaseEnv) -> None:
-    """A message or an ask has no effect if bytes follow the value in its payload.
+    """A message or ask with trailing bytes in its payload has no effect.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client sends $kv a put as a message and as an ask, each with one more byte in the payload
     expect: the key has no value; the connection stays open
-    why: many nodes read a user's value with another decoder than the other payloads
+    why: many nodes use a separate decoder for application values
     """
     _, client = await alone(env)
     client.connection.send(*_padded_puts(), detail="malformed")
@@ -144,7 +144,7 @@ async def largest_frame_is_accepted(env: CaseEnv) -> None:
     given: n1 runs with two clients
     when: one client sends an ask in a frame of 16,777,216 bytes; the other sends a frame with one byte more
     expect: the first gets ACTOR_NOT_FOUND, and its connection stays open; n1 closes the second connection
-    why: with another limit, messages that one node may send are lost at another
+    why: with a different limit, messages that one node may send are lost at another
     """
     rest = encode(message("ASK_REQ", "nobody", id=1, message=bytes(1 << 20))).size - (1 << 20)
     largest = encode(message("ASK_REQ", "nobody", id=1, message=bytes(FRAME_BYTES_MAX - rest)))
@@ -164,10 +164,9 @@ async def largest_frame_is_accepted(env: CaseEnv) -> None:
 async def announced_bytes_cost_no_memory(env: CaseEnv) -> None:
     """A node uses memory only for bytes that have arrived, not for the announced length of a frame.
 
-    given: n1 runs
+    given: n1 is running
     when: forty clients announce a frame of the largest size and send its first hundred bytes
-    expect: the memory of n1 grows by less than 160 MiB. It answers another client, and all connections stay
-        open
+    expect: n1's memory grows by less than 160 MiB. It answers another client, and all connections stay open
     why: otherwise a few hundred bytes cost half a gigabyte of memory
     """
     scripted = await env.scripted()
@@ -175,7 +174,7 @@ async def announced_bytes_cost_no_memory(env: CaseEnv) -> None:
     before = memory(scripted.node.process.pid)
     clients = [await scripted.client() for _ in range(40)]
     for client in clients:
-        client.connection.send_bytes(header + bytes(100), "the beginning of a frame of the limit")
+        client.connection.send_bytes(header + bytes(100), "the start of a maximum-size frame")
     await (await scripted.client()).connection.ping()
     grown = memory(scripted.node.process.pid) - before
     if grown > 160 << 20:
@@ -191,11 +190,11 @@ async def announced_bytes_cost_no_memory(env: CaseEnv) -> None:
 async def names_of_any_length_are_read(env: CaseEnv) -> None:
     """A node reads names of up to 65,535 bytes with any characters, even if no actor can have that name.
 
-    given: n1 runs
-    when: a client looks up names with long characters, and impossible names: empty, of 256 and of 65,535 bytes,
-        and $echo with control characters after it
+    given: n1 is running
+    when: a client looks up names with multibyte characters, and invalid names: empty, 256 and 65,535 bytes
+        long, and $echo followed by control characters
     expect: found false or an ERROR each time; the connection stays open; $echo is found
-    why: the length has two bytes, and a zero byte does not end a name
+    why: the length prefix is two bytes, and names are not null-terminated
     """
     _, client = await with_client(env)
     for name in ("größe-☃-𝄞", "", "e" * 256, "☃" * 21845, "$echo\0", "$echo\n", "@", "@$echo"):
@@ -213,7 +212,7 @@ async def names_of_any_length_are_read(env: CaseEnv) -> None:
 async def unknown_types_are_skipped(env: CaseEnv) -> None:
     """A node skips frames of unknown types by their length, whatever they contain.
 
-    given: n1 runs
+    given: n1 is running
     when: a client sends frames of the types 0, 10, 11, 100, 200 and 255 that are not msgpack, and LOOKUP_REQs
         between them
     expect: LOOKUP_RES each time
@@ -230,12 +229,12 @@ async def unknown_types_are_skipped(env: CaseEnv) -> None:
 async def errors_are_reported_to_the_sender(env: CaseEnv) -> None:
     """A node reports an unknown type once per type, and reports a broken frame before it closes the connection.
 
-    given: n1 runs
+    given: n1 is running
     when: a client sends type 200 twice and type 201 once; another client sends type 200, and then a name that
         is not UTF-8
     expect: two ERRORs UNKNOWN_FRAME_TYPE, and one for the other client; ERROR BAD_NAME, and then the connection
         is closed
-    why: the author of the other node sees what is wrong, but not a million times
+    why: the peer's author needs to see the problem without being flooded with errors
     """
     scripted = await env.scripted()
     client, other = await scripted.client(), await scripted.client()
@@ -254,13 +253,13 @@ async def errors_are_reported_to_the_sender(env: CaseEnv) -> None:
 
 @case("F-11", "FRAME-8", "ERROR-3", harm=Harm.PROTOCOL, tools=("proc",))
 async def connections_cut_within_a_frame_are_freed(env: CaseEnv) -> None:
-    """A connection that ends within a frame, by FIN or RST, gives back its file descriptor.
+    """A node releases the file descriptor of a connection closed mid-frame by FIN or RST.
 
     given: n1 follows n2
-    when: sixty clients send half of an ACTOR_MSG and end the connection, every second one with a RST
+    when: sixty clients send half of an ACTOR_MSG and disconnect, every other one with a RST
     expect: at most 15 more open descriptors than before, which n1 may need for its own connections; n1 still
         answers n2
-    why: a node that loses one descriptor a day accepts no connections after a year
+    why: a node that leaks descriptors eventually stops accepting connections
     """
     scripted, n2, _ = await follow_n2(env)
     most = descriptors(scripted.node.process.pid) + 15
@@ -285,11 +284,11 @@ async def connections_cut_within_a_frame_are_freed(env: CaseEnv) -> None:
 
 @case("F-30", "FRAME-8", harm=Harm.PROTOCOL)
 async def part_of_a_frame_has_no_effect(env: CaseEnv) -> None:
-    """A frame whose end never comes has no effect, also not on the next connection of its sender.
+    """A truncated frame has no effect, even on the sender's next connection.
 
-    given: n1 leads a cluster of one
-    when: a client sends $kv a whole put in a frame that announces one more byte, ends the stream and connects
-        again; once with a message and once with an ask
+    given: n1 leads a single-node cluster
+    when: a client sends $kv a whole put in a frame that announces one more byte, ends the stream and
+        reconnects; once with a message and once with an ask
     expect: n1 closes the first connection and answers on the next one; the key has no value
     why: only the length says that a frame is complete
     """
@@ -325,11 +324,11 @@ async def errors_are_not_answered(env: CaseEnv) -> None:
 
 @case("F-16", "PAYLOAD-5", "PAYLOAD-2", "PAYLOAD-3", "PAYLOAD-4", "FRAME-1", "FRAME-7", harm=Harm.PROTOCOL)
 async def sent_frames_keep_their_schema(env: CaseEnv) -> None:
-    """All frames of a node have the fields of their schema, each once, and no type that is only received.
+    """A node's frames match their schemas, repeat no fields, and never use a receive-only type.
 
     given: n2 and n3 elected n1
-    when: a client sends puts, asks, lookups and a wrong frame; n2 acknowledges and refuses entries
-    expect: every frame keeps its schema, and no map has a key twice
+    when: a client sends puts, asks, lookups and an invalid frame; n2 acknowledges and refuses entries
+    expect: every frame matches its schema, and no map has a duplicate key
     why: the specification does not say how to read a repeated key
     """
     for frame in await _sent_frames(env):
@@ -346,10 +345,10 @@ async def sent_frames_keep_their_schema(env: CaseEnv) -> None:
 
 @case("F-25", "PAYLOAD-7", level=Level.STRICT, harm=Harm.PROTOCOL)
 async def sent_frames_are_canonical(env: CaseEnv) -> None:
-    """All frames of a node use the shortest msgpack formats and the field order of the tables.
+    """A node encodes frames canonically, with the shortest msgpack formats and the specified field order.
 
     given: n2 and n3 elected n1
-    when: a client sends puts, asks, lookups and a wrong frame; n2 acknowledges and refuses entries
+    when: a client sends puts, asks, lookups and an invalid frame; n2 acknowledges and refuses entries
     expect: each frame has the bytes of the canonical form of its message
     why: then equal messages have equal bytes, and recordings can be compared
     """
@@ -362,9 +361,9 @@ async def sent_frames_are_canonical(env: CaseEnv) -> None:
 
 @case("F-26", "PEER-10", level=Level.STRICT, harm=Harm.LIVENESS, tools=("quickack",), tags=("timing",))
 async def short_answers_are_not_delayed(env: CaseEnv) -> None:
-    """A node sends a short answer at once, even if the one before has not been acknowledged by TCP.
+    """A node sends a small response immediately, without waiting for the TCP ACK of the previous one.
 
-    given: a client of n1 delays its TCP acknowledgements as long as possible
+    given: a client of n1 delays its TCP acknowledgments as long as possible
     when: the client asks $echo, and $sleep for 5 ms, in one segment; up to ten times
     expect: at least once, the second answer comes within 30 ms after the first
     why: with Nagle's algorithm it comes after 40 ms, and every commit is delayed as much

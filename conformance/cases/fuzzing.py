@@ -1,4 +1,4 @@
-"""Cases with random damage: frames with changed bytes have no effect and do not end the node (X-11, X-13)."""
+"""Fuzzing cases: randomly corrupted frames have no effect and do not crash the node (X-11, X-13)."""
 
 from __future__ import annotations
 
@@ -112,13 +112,13 @@ def repeats_a_key(payload: bytes) -> bool:
 
 @case("X-11", "PAYLOAD-2", "PAYLOAD-6", "FRAME-5", "VALUE-4", "ERROR-3", harm=Harm.CRASH, seconds=120)
 async def damaged_payloads_have_no_effect(env: CaseEnv) -> None:
-    """Frames with a damaged payload have no effect, however small the damage is.
+    """A frame with a malformed payload has no effect, however slight the corruption.
 
     given: n3 is a member in term 1, and its log ends at (2, 1)
-    when: n1 sends three thousand golden vectors with random damage, twenty at a time. Frames that are still
-        valid are left out
+    when: n1 sends three thousand randomly corrupted golden vectors, twenty at a time, skipping any that are
+        still valid
     expect: no answer but ERRORs and codes; the connection stays open; term, vote and log do not change
-    why: random damage finds errors that no author of tests thinks of
+    why: fuzzing finds bugs that handwritten tests miss
     hint: the same seed makes the same frames again; the trace contains them
     """
     scripted, n1 = await vector_cluster(env)
@@ -134,12 +134,13 @@ async def damaged_payloads_have_no_effect(env: CaseEnv) -> None:
 
 @case("X-13", "FRAME-4", "FRAME-8", "ERROR-3", harm=Harm.CRASH, seconds=120)
 async def damaged_streams_end_alone(env: CaseEnv) -> None:
-    """A stream with damaged bytes anywhere, also in lengths, harms only its own connection.
+    """Corruption anywhere in a stream, including length fields, affects only that connection.
 
     given: n3 is a member in term 1
-    when: eighty clients say hello, send ten valid frames with one to four changed bytes, and end the connection
+    when: eighty clients send a hello, send ten valid frames with one to four changed bytes, and close the
+        connection
     expect: their connections end; n3 still answers n1 and n2; term, vote and log do not change
-    why: after a wrong length, all bytes have another meaning
+    why: after a corrupt length, every later byte is misinterpreted
     """
     scripted, _ = await vector_cluster(env)
     harmless = [frame for frame in seeds() if frame.kind in ("PING", "LOOKUP_REQ", "ACTOR_MSG", "ERROR")]

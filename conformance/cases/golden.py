@@ -85,10 +85,10 @@ async def _expect_answer(connection: Connection, said: Message) -> None:
 
 @case("F-01", "FRAME-1", "FRAME-2", "FRAME-7", "PEER-8", "ERROR-1", "MSG-3", "MSG-7", harm=Harm.PROTOCOL)
 async def valid_vectors_are_accepted(env: CaseEnv) -> None:
-    """A node accepts the frames of the golden vectors, however they are cut, and answers the requests.
+    """A node accepts the golden frames however they are fragmented, and answers the requests.
 
     given: n3 is a member
-    when: n1 sends the vectors of the files frames, control, asking and lookups
+    when: n1 sends the vectors in the files frames, control, asking and lookups
     expect: pings, lookups and asks are answered with their ids; no ERROR; the connection stays open
     why: byte order, lengths and formats are all that two implementations share
     hint: see spec/vectors/README.md; `conformance explain` shows the rules of a vector
@@ -106,7 +106,7 @@ async def msgpack_widths_are_equal(env: CaseEnv) -> None:
     given: n3 is a member in term 6
     when: n1 sends vectors and values in longer formats than necessary
     expect: the same answers as for the shortest formats
-    why: some libraries write an integer in the width of its variable
+    why: some libraries encode an integer at the width of its variable's type
     hint: decode by kind, not by the first byte
     """
     _, n1 = await vector_cluster(env, term=6)
@@ -191,7 +191,7 @@ async def every_valid_raft_request_is_answered(env: CaseEnv) -> None:
     given: n3 is a member in term 6. The vectors are of term 5, except one of term 2^63-1
     when: n1, which does not lead, sends the Raft vectors, including responses and TIMEOUT_NOW
     expect: a refusal of each request with its seq and request_term; everything else is ignored
-    why: a node that does not understand a request never answers it, and the sender repeats it for ever
+    why: a node that does not understand a request never answers it, and the sender repeats it forever
     """
     _, n1 = await vector_cluster(env, term=6)
     chosen = valid("raft-append", "raft-snapshots", "raft-transfer", "raft-votes")
@@ -207,7 +207,7 @@ async def echo_keeps_value_and_type(env: CaseEnv) -> None:
     when: a client asks $echo with each value of the golden vectors, with 255 nested arrays, and with refs
         to actors of n3, of its peer and of an unknown node
     expect: the same value; UNKNOWN_TYPE for dataclasses and enums, because the node admits none
-    why: values must not change on their way between two languages: 1 is not 1.0, and a tuple is not a list
+    why: values must survive a round trip between languages: 1 is not 1.0, and a tuple is not a list
     """
     scripted, _ = await vector_cluster(env)
     client = await scripted.client()

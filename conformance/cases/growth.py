@@ -1,4 +1,4 @@
-"""Cases for live clusters with long logs and large snapshots: limits of requests, disk space and compaction."""
+"""Cases for live clusters with long logs and large snapshots: request limits, disk usage and compaction."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def entries_are_sent_about_once(env: CaseEnv) -> None:
     """A leader sends each command to each follower about once.
 
     given: three nodes run
-    when: ten commands of 50,000 bytes are put, one after the other
+    when: ten commands of 50,000 bytes are put, one at a time
     expect: each follower gets less than twice these bytes
     why: a leader that sends everything twice halves the capacity of the network
     """
@@ -101,7 +101,7 @@ async def entries_are_sent_about_once(env: CaseEnv) -> None:
 
 @case("R-31", "LEADER-8", "APPEND-4", layer=Layer.LIVE, seconds=180)
 async def long_logs_are_sent_in_batches(env: CaseEnv) -> None:
-    """A follower that is far behind gets the entries in requests that keep their limits.
+    """A follower that is far behind catches up through requests that respect the size limit.
 
     given: one of three nodes is down while clients put 1,000 commands of 4,000 bytes
     when: it starts
@@ -113,7 +113,7 @@ async def long_logs_are_sent_in_batches(env: CaseEnv) -> None:
 
 @case("R-39", "LEADER-8", "APPEND-4", layer=Layer.LIVE, tags=NIGHTLY, seconds=900)
 async def very_long_logs_are_sent_in_batches(env: CaseEnv) -> None:
-    """A follower that is 50,000 entries behind gets them in requests that keep their limits.
+    """A follower that is 50,000 entries behind catches up through requests that respect the size limit.
 
     given: one of three nodes is down while clients put 50,000 commands of 400 bytes
     when: it starts
@@ -150,12 +150,12 @@ async def _catch_up(env: CaseEnv, count: int, size: int) -> None:
 
 @case("S-12", "SNAP-9", layer=Layer.LIVE, harm=Harm.LIVENESS, capabilities=INSPECTION, seconds=180)
 async def logs_are_compacted_again_and_again(env: CaseEnv) -> None:
-    """A node that is told to compacts its log regularly.
+    """A node compacts its log at the configured interval.
 
     given: three nodes compact their logs every 200 applied entries
     when: clients put 3,000 commands
     expect: the snapshot of each node is less than 600 entries old
-    why: a log that only grows fills the disk some day
+    why: a log that is never compacted eventually fills the disk
     """
     cluster = await env.cluster(snapshot_every=200, election_ms=1000)
     await put_many(cluster, 3_000, bytes(100), keys=4)
@@ -172,7 +172,7 @@ async def logs_are_compacted_again_and_again(env: CaseEnv) -> None:
 async def compacted_entries_leave_the_disk(env: CaseEnv) -> None:
     """Compaction also removes the old entries from the disk.
 
-    given: a cluster of one compacts its log every 20 applied entries
+    given: a single-node cluster compacts its log every 20 applied entries
     when: a client puts 400 values of 250,000 bytes under one key, and then 400 more
     expect: after the second 100 MB, the disk holds less than 50 MB more than after the first
     why: old files fill the disk even if no node reads them
@@ -189,7 +189,7 @@ async def compacted_entries_leave_the_disk(env: CaseEnv) -> None:
     await hand.close()
     if sizes[1] - sizes[0] > 50_000_000:
         raise ExpectationFailed(
-            "no 50,000,000 bytes more on the disk", f"{sizes[0]:,} bytes, then {sizes[1]:,}"
+            "disk usage to grow by less than 50,000,000 bytes", f"{sizes[0]:,} bytes, then {sizes[1]:,}"
         )
 
 
@@ -200,7 +200,7 @@ async def large_snapshots_are_sent_in_chunks(env: CaseEnv) -> None:
     given: three nodes have an election timeout of 3 s and a state of 64 MiB. One of them was down meanwhile
     when: the others compact their logs, and the third starts behind a link of 16 MiB per second
     expect: chunks of at most 1 MiB, and heartbeats to that node between them; no election
-    why: without heartbeats the leader is deposed, and the transfer starts again
+    why: without heartbeats the leader is deposed, and the transfer restarts
     """
     cluster = await env.cluster(election_ms=3000, heartbeat_ms=200)
     await cluster.put("before", 1)

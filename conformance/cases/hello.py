@@ -20,9 +20,10 @@ async def own_ids_are_refused(env: CaseEnv) -> None:
     """A node refuses a hello with its own node id or its own boot id.
 
     given: n1 follows n2
-    when: another process says hello as n1, as a member and as a client; then as n9 with the boot id of n1
+    when: another process sends a hello as n1, as a member and as a client; then as n9 with the boot id of
+        n1
     expect: n1 closes each connection without a hello, and still follows n2
-    why: a node that takes itself for a peer counts its own vote twice
+    why: a node that mistakes itself for a peer counts its own vote twice
     """
     scripted, n2, _ = await follow_n2(env)
     twin, mirror = env.peer("n1-twin"), env.peer("n9")
@@ -36,12 +37,12 @@ async def own_ids_are_refused(env: CaseEnv) -> None:
 
 @case("D-04", "PEER-7", harm=Harm.LIVENESS)
 async def newer_connection_replaces_the_older(env: CaseEnv) -> None:
-    """A second connection of the same node, boot and lane replaces the first one, which is closed.
+    """A new connection with the same node, boot and lane replaces the old one, which is closed.
 
-    given: n1 follows n2, which has dialled it for each of the lanes raft, actor and all
+    given: n1 follows n2, which has dialed it for each of the lanes raft, actor and all
     when: n2 dials again for the lane raft
     expect: n1 closes the older raft connection, and uses the other three
-    why: a connection that its dialler has given up may look alive for minutes
+    why: a connection abandoned by the side that dialed it can look alive for minutes
     """
     scripted, n2, _ = await follow_n2(env)
     older = n2.raft
@@ -57,9 +58,9 @@ async def newer_connection_replaces_the_older(env: CaseEnv) -> None:
 async def live_node_keeps_its_id(env: CaseEnv) -> None:
     """While a node answers pings, a second process with its node id is refused.
 
-    given: n1 follows n2, which answers pings on the connection that it dialled, and not on those that n1
-        dialled
-    when: another process says hello as n2, with its own boot id and store id
+    given: n1 follows n2, which answers pings on the connection that it dialed, and not on those that n1
+        dialed
+    when: another process sends a hello as n2, with its own boot id and storage id
     expect: n1 closes the new connection without a hello, and still follows the first n2
     why: two processes with one node id would share a vote
     """
@@ -78,12 +79,12 @@ async def live_node_keeps_its_id(env: CaseEnv) -> None:
 
 @case("D-76", "PEER-7", "HELLO-7", harm=Harm.SAFETY)
 async def newer_connection_keeps_the_id(env: CaseEnv) -> None:
-    """A node whose second connection has replaced the first one keeps its node id.
+    """A peer's node id stays reserved after its second connection replaces the first.
 
-    given: n4, which cannot be dialled, has dialled n1 twice, and n1 has closed the older connection
-    when: another process says hello as n4, with its own boot id
+    given: n4, which cannot be dialed, has dialed n1 twice, and n1 has closed the older connection
+    when: another process sends a hello as n4, with its own boot id
     expect: n1 closes the new connection without a hello, and still answers on the second one of n4
-    why: the end of the older connection must not look like the end of n4
+    why: closing the older connection must not be mistaken for n4 leaving
     """
     scripted = await env.scripted()
     n4, twin = env.peer("n4"), env.peer("n4")
@@ -96,10 +97,10 @@ async def newer_connection_keeps_the_id(env: CaseEnv) -> None:
 
 @case("D-31", "HELLO-7", harm=Harm.LIVENESS)
 async def restarted_node_is_accepted(env: CaseEnv) -> None:
-    """A node with a new boot id is accepted when its earlier boot answers no pings.
+    """A restarted node is accepted once its previous process stops answering pings.
 
     given: n1 has a connection of n2, which has stopped answering
-    when: n2 says hello with another boot id
+    when: n2 sends a hello with a different boot id
     expect: n1 answers with a hello, closes the earlier connection and uses the new one
     why: after a crash the old connections may look alive for minutes
     """
@@ -116,10 +117,11 @@ async def restarted_node_is_accepted(env: CaseEnv) -> None:
 
 @case("D-61", "HELLO-12", "HELLO-7", harm=Harm.LIVENESS)
 async def listed_member_gets_its_id_back(env: CaseEnv) -> None:
-    """A member on the list is accepted even if a live process uses its node id with another store id.
+    """A member on the list is accepted even if a live process uses its node id with a different storage id.
 
-    given: n1 follows n2. The listed member n3 has ended, and another process has said hello as n3
-    when: the listed n3 says hello; then the other process again, and a third process with the store id of n3
+    given: n1 follows n2. The listed member n3 has exited, and another process has sent a hello as n3
+    when: the listed n3 sends a hello; then the other process again, and a third process with the storage id
+        of n3
     expect: n1 accepts the listed n3, closes the connection of the other process, and refuses the last two
     why: without n3, the cluster has no majority after one more failure
     """
@@ -131,7 +133,7 @@ async def listed_member_gets_its_id_back(env: CaseEnv) -> None:
     await learner.ping()
     n3.answers_hello = True
     await n3.dial(scripted.node.address, "n1")
-    await learner.expect_closed("the connection of the process with another store id to be closed")
+    await learner.expect_closed("the connection of the process with a different storage id to be closed")
     await n3.raft.ping()
     copy = env.peer("n3")
     copy.store_id = n3.store_id
@@ -143,13 +145,13 @@ async def listed_member_gets_its_id_back(env: CaseEnv) -> None:
 
 @case("D-77", "HELLO-12", "HELLO-7")
 async def two_voters_do_not_displace_each_other(env: CaseEnv) -> None:
-    """While a change replaces a server by another store, neither of the two takes the node id from the other.
+    """While a server's storage is being replaced, the old and new processes cannot evict each other.
 
-    given: n1 follows n2. Entry 2 has another store of n3 among the voters, and the old one is outgoing. The old
-        one is connected and answers pings
-    when: the other store says hello
+    given: n1 follows n2. Entry 2 has a different storage id for n3 among the voters, and the old one is
+        outgoing. The old one is connected and answers pings
+    when: the process with the new storage sends a hello
     expect: n1 closes the new connection without a hello, and still answers the old n3
-    why: both decide now. If each hello ended the connections of the other one, neither could
+    why: both are voters during the change. If each hello disconnected the other process, neither could vote
     """
     scripted, n2, n3 = await follow_n2(env)
     other = env.peer("n3")
@@ -164,8 +166,8 @@ async def two_voters_do_not_displace_each_other(env: CaseEnv) -> None:
 async def fresh_node_prefers_a_server_of_a_cluster(env: CaseEnv) -> None:
     """A fresh node accepts a server with a cluster id, even if a live process without one uses its node id.
 
-    given: n1 is fresh. A process without a cluster id has said hello as n2, and answers pings
-    when: another process says hello as n2, with a cluster id; then the first process again
+    given: n1 is fresh. A process without a cluster id has sent a hello as n2, and answers pings
+    when: another process sends a hello as n2, with a cluster id; then the first process again
     expect: n1 accepts the second process, closes the connection of the first one, and refuses it afterwards
     why: if the second one leads its cluster, n1 could never be added to it
     """
@@ -182,11 +184,12 @@ async def fresh_node_prefers_a_server_of_a_cluster(env: CaseEnv) -> None:
 
 @case("D-32", "HELLO-2", "HELLO-1", harm=Harm.PROTOCOL)
 async def dialler_waits_for_the_answer(env: CaseEnv) -> None:
-    """A node that dials says hello, and sends nothing else before the answer.
+    """After dialing, a node sends its hello and nothing else until the peer responds.
 
-    given: n1 campaigns after 400 ms at most. n2 and n3 have said hello to it
+    given: n1 campaigns after 400 ms at most. n2 and n3 have sent a hello to it
     when: n1 dials them, and they do not answer its hello for a second. Then they send a ping before their hello
-    expect: a hello, and nothing after it, on each connection that n1 dialled; then n1 closes it without a pong
+    expect: a hello, and nothing after it, on each connection that n1 dialed; then n1 closes it without a
+        pong
     why: before the answer, the node does not know who is at the other end
     """
     scripted = await env.scripted(eager=True)
@@ -215,12 +218,12 @@ async def dialler_waits_for_the_answer(env: CaseEnv) -> None:
 
 @case("D-33", "HELLO-2", "HELLO-1", harm=Harm.PROTOCOL)
 async def acceptor_waits_for_a_hello(env: CaseEnv) -> None:
-    """A node sends nothing to a peer that has not said hello, and closes the connection if another frame comes.
+    """A node sends nothing before a peer's hello, and disconnects if any other frame arrives first.
 
-    given: n1 runs
-    when: two connections open without a hello. On a third, n2 says hello and gets an answer. Then the first
-        sends a PING and the second a peer list
-    expect: n1 sends nothing on the first two, except perhaps an ERROR, and closes them
+    given: n1 is running
+    when: two connections open without a hello. On a third, n2 sends a hello and gets an answer. Then the
+        first sends a PING and the second a peer list
+    expect: n1 sends nothing on the first two, except possibly an ERROR, and closes them
     why: an unknown peer must learn nothing
     """
     scripted, n2, n3 = await start_n1(env)
@@ -242,11 +245,11 @@ async def acceptor_waits_for_a_hello(env: CaseEnv) -> None:
 async def hello_must_come_within_five_seconds(env: CaseEnv) -> None:
     """A connection without a hello is closed after five seconds.
 
-    given: n1 runs
-    when: n3 opens a connection and is silent; it opens another and sends half a hello; n2 says hello and is
-        silent
+    given: n1 is running
+    when: n3 opens a connection and is silent; it opens another and sends half a hello; n2 sends a hello and
+        is silent
     expect: n1 closes both connections of n3 within ten seconds, and still answers n2
-    why: idle connections use up what peers need
+    why: idle connections consume resources that real peers need
     """
     scripted, n2, n3 = await start_n1(env)
     silent = await n3.connect(scripted.node.address, "n1")
@@ -262,13 +265,13 @@ async def hello_must_come_within_five_seconds(env: CaseEnv) -> None:
 
 @case("D-79", "HELLO-3", harm=Harm.LIVENESS)
 async def ended_connections_make_room(env: CaseEnv) -> None:
-    """Connections that ended without a hello take no room from later ones.
+    """Connections that close before sending a hello release their connection slots.
 
-    given: n1 runs
-    when: n3 opens and ends a few more connections than may wait for a hello, each after n1 has closed the one
-        before. Then n2 says hello
+    given: n1 is running
+    when: n3 opens and closes slightly more connections than the limit on pending handshakes, each after n1
+        has closed the previous one. Then n2 sends a hello
     expect: n1 answers n2 with a hello
-    why: a port scan each night must not keep out the other nodes after a month
+    why: a nightly port scan must not eventually lock out the other nodes
     """
     scripted, n2, n3 = await start_n1(env)
     for _ in range(PENDING_HELLOS_MAX + 6):
@@ -281,13 +284,13 @@ async def ended_connections_make_room(env: CaseEnv) -> None:
 
 @case("D-35", "HELLO-3", "PAYLOAD-1", harm=Harm.PROTOCOL)
 async def hello_has_at_most_4096_bytes(env: CaseEnv) -> None:
-    """A node reads a hello of 4096 bytes, however it is cut, but not one of 4097.
+    """A node accepts a 4096-byte hello however it is fragmented, but rejects one of 4097 bytes.
 
-    given: n1 runs
+    given: n1 is running
     when: n2 sends a hello of 4096 bytes in three pieces, and n3 one of 4097. Then n2 sends a frame of 10,000
         bytes
-    expect: n1 answers n2 with a hello and reads its frame; it closes the connection of n3 without a hello
-    why: an unknown peer may cost a connection and 4 KiB, not more
+    expect: n1 answers n2 with a hello and reads its frame; it closes n3's connection without a hello
+    why: an unidentified peer should cost no more than a connection and 4 KiB
     """
     scripted, n2, n3 = await start_n1(env)
     size = encode(n2.hello(zone="")).size
@@ -306,11 +309,11 @@ async def hello_has_at_most_4096_bytes(env: CaseEnv) -> None:
 
 @case("D-36", "HELLO-4", harm=Harm.SAFETY)
 async def different_settings_are_refused(env: CaseEnv) -> None:
-    """A hello with another version or cluster ends the connection; frames after it are not read.
+    """A hello with the wrong version or cluster closes the connection, and later frames are not read.
 
     given: n1 follows n2 in term 1. Its cluster is called casty and has three members
-    when: n9 says hello with version 1, another cluster name, and another cluster id. In the same write it asks
-        $echo, asks for a vote in term 7, and sends a ping
+    when: n9 sends a hello with version 1, a different cluster name, and a different cluster id. In the same
+        write it asks $echo, asks for a vote in term 7, and sends a ping
     expect: n1 closes the connection without an answer, and stays in term 1. It accepts a client with a size of
         5
     why: nodes of two clusters can elect two leaders
@@ -341,13 +344,13 @@ async def different_settings_are_refused(env: CaseEnv) -> None:
 
 @case("X-10", "HELLO-8", "ERROR-3", harm=Harm.SECURITY)
 async def frames_in_another_name_are_refused(env: CaseEnv) -> None:
-    """A Raft or PEER_LIST frame whose name differs from the hello's ends the connection and has no effect.
+    """A Raft or PEER_LIST frame whose name differs from the hello's closes the connection and has no effect.
 
     given: n1 follows n2 in term 1
     when: n3 sends requests of term 9, responses and peer lists in the name of n2 or of an unknown node, each on
         its own connection
     expect: n1 closes each connection, with nothing but an ERROR, and stays in term 1
-    why: a node that can use another name can vote for another node
+    why: a node that can impersonate another can cast its vote
     """
     scripted, n2, n3 = await follow_n2(env)
     vote = dict(n3.request_vote(9, (9, 8), scripted.members).fields) | {"seq": 1}
@@ -369,7 +372,7 @@ async def frames_in_another_name_are_refused(env: CaseEnv) -> None:
     for said in forged:
         connection = await n3.dial(scripted.node.address, "n1")
         connection.send(said, detail="malformed")
-        await connection.expect_closed(f"the connection of n3 to be closed for a {said.kind} of {said.name!r}")
+        await connection.expect_closed(f"n3's connection to be closed for a {said.kind} of {said.name!r}")
         _expect_no_answer(connection)
     await expect_follower(scripted)
 
@@ -382,12 +385,13 @@ def _expect_no_answer(connection: Connection) -> None:
 
 @case("D-49", "HELLO-5", "HELLO-1", "ERROR-1", harm=Harm.PROTOCOL)
 async def impossible_hellos_are_refused(env: CaseEnv) -> None:
-    """A hello with an impossible address or size ends the connection, and so does an ERROR instead of a hello.
+    """A node disconnects a peer whose hello has an invalid address or size, or who sends an ERROR instead.
 
     given: n1 follows n2
-    when: n9 says hello with malformed addresses, and with an expected size of 0. Then it sends an ERROR first
+    when: n9 sends a hello with malformed addresses, and with an expected size of 0. Then it sends an ERROR
+        first
     expect: n1 closes each connection without a hello, and does not answer the ERROR
-    why: a node without a valid address cannot be dialled, so it cannot be a peer
+    why: a node without a valid address cannot be dialed, so it cannot be a peer
     """
     scripted, _, _ = await follow_n2(env)
     n9 = env.peer("n9")
@@ -406,9 +410,9 @@ async def refused_hello_gets_a_reason(env: CaseEnv) -> None:
     """A node answers a refused hello with an ERROR whose code names the reason.
 
     given: n1 follows n2
-    when: hellos arrive with another version or cluster, with the node id of n1, and with a wrong field
+    when: hellos arrive with a different version or cluster, with the node id of n1, and with a wrong field
     expect: ERROR with VERSION_MISMATCH, CLUSTER_MISMATCH, NODE_ID_IN_USE and BAD_PAYLOAD
-    why: an operator sees which setting is wrong
+    why: the code tells an operator which setting is wrong
     """
     scripted, _, _ = await follow_n2(env)
     n9, twin = env.peer("n9"), env.peer("n1-twin")

@@ -35,12 +35,12 @@ def _expect_error(data: bytes) -> None:
 
 @case("Q-66", "VALUE-9", "REPLICA-1", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def application_error_is_a_value(env: CaseEnv) -> None:
-    """An asker gets an application error as a value, and the actor does not change.
+    """An application error reaches the caller as a value, and leaves the actor unchanged.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client sends reject to a counter, in a session and by an ASK_REQ
     expect: rejected, and ACTOR_FAILED with the field error. Both hold casty:Error. The counter is still 0
-    why: a client catches the error by its type
+    why: clients need to catch the error by its type
     """
     _, client = await alone(env)
     response = await (await open_session(client)).ask(item(1, ["reject"]))
@@ -59,15 +59,15 @@ async def application_error_is_a_value(env: CaseEnv) -> None:
 
 @case("Q-67", "SESSION-10", capabilities=CAPS)
 async def message_with_a_key_runs_once(env: CaseEnv) -> None:
-    """A message with an idempotency key takes effect once, in whichever session it comes.
+    """A message with an idempotency key takes effect once, even across sessions.
 
-    given: n1 leads a cluster of one, and a client has two sessions
-    when: it adds 5 with a key, and repeats that in the other session with a longer format. It uses the key to
-        add 6, and for another counter. It sends fail and reject with new keys, and adds 1 with each of these.
-        Then it sends an empty key, and keys of 256 and 255 bytes
-    expect: 5, 5, $IdempotencyKeyReusedError and 6. The key of fail is still new, and that of reject is not.
-        Then invalid twice, and 7
-    why: the caller of a web server repeats its request with another process
+    given: n1 leads a single-node cluster, and a client has two sessions
+    when: it adds 5 with a key, and retries in the other session using a longer msgpack encoding. It reuses
+        the key to add 6, and for another counter. It sends fail and reject with new keys, and then adds 1
+        with each of those keys. Finally it sends an empty key, and keys of 256 and 255 bytes
+    expect: 5, 5, $IdempotencyKeyReusedError and 6. The key sent with fail remains unused, but the one sent
+        with reject is consumed. Then invalid twice, and 7
+    why: a retried HTTP request may reach a different worker process
     """
     _, client = await alone(env)
     one, other = await open_sessions(client, 2)
@@ -94,13 +94,13 @@ def _record(key: str, expires: int) -> dict[bytes, bytes]:
 
 @case("Q-68", "SESSION-10", "REPLICA-6", capabilities=CAPS)
 async def new_leader_knows_the_idempotency_keys(env: CaseEnv) -> None:
-    """A new leader answers a repetition from the record of its predecessor, until that expires.
+    """A new leader answers a retry from its predecessor's idempotency record until the record expires.
 
     given: n2 has written a counter with the value 5, and two idempotency keys. One expires in an hour, and the
         other has just expired. Then n1 is elected
-    when: a client repeats the message of the first key, and twice that of the second
+    when: a client retries the message of the first key, and twice that of the second
     expect: the stored answer; then 6 and 6
-    why: a client repeats its request after a failover, and the next leader may be of another implementation
+    why: clients retry after a failover, and the new leader may be a different implementation
     """
     keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 5)}
     keys |= _record("recent", now_ms() + 60 * MINUTE_MS) | _record("old", now_ms() - MINUTE_MS)

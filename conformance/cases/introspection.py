@@ -101,7 +101,7 @@ def _row(index: int, entry: Entry) -> tuple[int, int, str]:
 async def digest_is_of_the_sorted_pairs(env: CaseEnv) -> None:
     """`$raft digest` returns the SHA-256 of the array of all pairs, sorted by the UTF-8 bytes of their keys.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client puts values of several types under keys of several scripts, and deletes one
     expect: the digest of the state after each command, with the index of that command
     why: nodes of different implementations must return equal digests for equal states
@@ -122,8 +122,8 @@ async def digest_is_of_the_sorted_pairs(env: CaseEnv) -> None:
 async def snapshot_compacts_and_loses_nothing(env: CaseEnv) -> None:
     """`$raft snapshot` compacts the log up to the last applied entry, and the state survives a restart.
 
-    given: n1 leads a cluster of one and has a state
-    when: it takes a snapshot, is killed and starts again
+    given: n1 leads a single-node cluster and has a state
+    when: it takes a snapshot, is killed and restarts
     expect: ok true; snapshot_index equals last_applied; the log has no earlier entries, and a get still names
         the last applied one; the values are there
     why: compaction must remove only the history, not the state
@@ -154,8 +154,8 @@ async def other_implementations_commands_give_the_same_digest(env: CaseEnv) -> N
 
     given: n1 follows n2 and has commands of another implementation, some of them invalid
     when: n2 commits them one by one
-    expect: last_applied rises with each; at the end the digest is right
-    why: a node that handles one entry differently has another state for ever
+    expect: last_applied increases with each; at the end the digest is right
+    why: a node that applies one entry differently diverges permanently
     """
     log = foreign_log()
     scripted, n2, _ = await follow_n2(env, log)

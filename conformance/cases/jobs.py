@@ -1,4 +1,7 @@
-"""Cases for job queues (JOB-*). The suite writes a queue, as a leader does, and is then its worker."""
+"""Cases for job queues (JOB-*).
+
+The suite acts as the previous leader to write a queue, and then as a worker.
+"""
 
 from __future__ import annotations
 
@@ -88,18 +91,19 @@ async def _dead_letters(client: Client) -> list[Any]:
             case {"waiting": 0, "letters": list()}:
                 return [*outbox["letters"]]
             case _ if time.monotonic() > end:
-                raise ExpectationFailed("an outbox in which nothing waits (JOB-5)", said(outbox))
+                raise ExpectationFailed("an outbox with no pending messages (JOB-5)", said(outbox))
             case _:
                 await client.value("$sleep", 0.01)
 
 
 @case("Q-90", "JOB-1", "JOB-3", "JOB-4", capabilities=CAPS)
 async def job_has_one_attempt_at_a_time(env: CaseEnv) -> None:
-    """A worker takes a job until an attempt succeeds. Only the report of the present attempt ends that one.
+    """A job is retried until it succeeds, and a report for an earlier attempt is ignored.
 
     given: n2 has written a queue with one job. Then n1 is elected
-    when: a client tries to cancel the job. It takes it, takes again, and gives it back. It takes it, and
-        reports a failure of the earlier attempt, and of this one. It takes it again, and reports a result twice
+    when: a client tries to cancel the job. It claims the job, tries to claim another, and releases the
+        first. It claims it again and reports failures for the earlier attempt and the current one. It
+        claims it once more and reports a result twice
     expect: a failure; serial 1 with number 1, and no job; serial 2 with number 1, which runs until its own
         report; serial 3 with number 2; and an empty queue
     why: two workers would act at the same time, and a worker in another language needs these fields
@@ -124,11 +128,11 @@ async def job_has_one_attempt_at_a_time(env: CaseEnv) -> None:
 
 @case("Q-91", "JOB-5", "JOB-4", "REPLICA-12", capabilities=CAPS)
 async def failure_that_no_actor_takes_is_a_dead_letter(env: CaseEnv) -> None:
-    """A job fails after its last attempt. If its actor does not take that, an operator can send the job again.
+    """A failed job whose actor does not handle the failure becomes a dead letter that can be retried.
 
-    given: n2 has written a queue with one job that has one attempt, and whose actor takes no outcome. Then n1
-        is elected
-    when: a client takes the job, and reports a failure. It sends the dead letter again, takes the job, and
+    given: n2 has written a queue with one job, limited to one attempt, whose actor does not handle job
+        outcomes. Then n1 is elected
+    when: a client claims the job and reports a failure. It retries the dead letter, claims the job, and
         reports a result
     expect: a dead letter from the actor to the queue; the same job with the same id; and no dead letter
     why: a payment that has failed must not disappear
@@ -153,11 +157,12 @@ async def failure_that_no_actor_takes_is_a_dead_letter(env: CaseEnv) -> None:
 
 @case("Q-92", "REPAIR-2", level=Level.STRICT, capabilities=CAPS)
 async def new_leader_holds_paused_work(env: CaseEnv) -> None:
-    """A leader holds the timers, the stored messages and the jobs of a paused actor, but serves its clients.
+    """A leader suspends a paused actor's timers, stored messages and jobs, but still serves its clients.
 
     given: n2 has written a counter with a due timer that adds 10, a stored message that adds 100, and a job.
         It has paused all actors. Then n1 is elected
-    when: a client adds 1 and takes a job. It resumes all actors, takes again, and observes the counter
+    when: a client adds 1 and tries to claim a job. It resumes all actors, tries again, and observes the
+        counter
     expect: 1 and no job; then the job, and the value 111
     why: a restored cluster must not repeat a payment before its operator has looked at it
     """

@@ -1,4 +1,4 @@
-"""Cases for the start and end of a node: settings, output, signals and exit status (LAUNCH-1 … LAUNCH-6)."""
+"""Cases for node startup and shutdown: settings, output, signals and exit status (LAUNCH-1 … LAUNCH-6)."""
 
 from __future__ import annotations
 
@@ -45,17 +45,17 @@ async def run(
     except TimeoutError:
         process.kill()
         await process.wait()
-        raise ExpectationFailed("the command to end by itself", f"it still runs: {' '.join(more)}") from None
+        raise ExpectationFailed("the command to exit on its own", f"it still runs: {' '.join(more)}") from None
     assert process.returncode is not None
     return process.returncode, out.decode(errors="replace"), err.decode(errors="replace")
 
 
 @case("L-01", "LAUNCH-2", "LAUNCH-5", harm=Harm.PROTOCOL)
 async def only_ready_is_printed(env: CaseEnv) -> None:
-    """A node prints one line on standard output, READY with its description, when it accepts connections.
+    """Once it accepts connections, a node prints a single READY line with its description on stdout.
 
     given: n1 has just started
-    when: n2 dials it at once. n1 follows n2, answers asks, gets a wrong frame, and ends
+    when: n2 dials it immediately. n1 follows n2, answers asks, receives an invalid frame, and shuts down
     expect: READY with node_id n1, protocol 2, impl and caps; a hello; nothing more on standard output
     why: the program that starts the node waits for that line
     """
@@ -79,7 +79,7 @@ async def only_ready_is_printed(env: CaseEnv) -> None:
 
 @case("L-02", "LAUNCH-3", harm=Harm.LIVENESS)
 async def only_the_advertised_address_is_announced(env: CaseEnv) -> None:
-    """A node announces its advertised address in hellos and peer lists; without one, the address that it bound.
+    """A node announces its advertised address in hellos and peer lists, defaulting to the bound address.
 
     given: n1 advertises the address of a proxy, and n4 advertises none
     when: n2 and n3 dial both nodes
@@ -103,11 +103,12 @@ async def only_the_advertised_address_is_announced(env: CaseEnv) -> None:
 
 @case("L-03", "LAUNCH-4", harm=Harm.HANG, takes=3)
 async def sigterm_ends_the_node(env: CaseEnv) -> None:
-    """SIGTERM ends a node with status 0, also while it is busy.
+    """A node exits with status 0 on SIGTERM, even while busy.
 
-    given: n1 follows n2. It has an ask that takes a minute, a client that does not read, and half a frame
+    given: n1 follows n2. It is handling a minute-long ask, a client that is not reading, and a
+        half-received frame
     when: it gets SIGTERM
-    expect: status 0 within ten seconds; the connections end; n1 starts again on its directory
+    expect: status 0 within ten seconds; the connections end; n1 restarts on its directory
     why: if SIGTERM fails, operators use kill -9
     """
     scripted, n2, _ = await follow_n2(env, entries(1))
@@ -127,12 +128,12 @@ async def sigterm_ends_the_node(env: CaseEnv) -> None:
 
 @case("L-04", "LAUNCH-4", harm=Harm.HANG)
 async def end_of_input_ends_the_node(env: CaseEnv) -> None:
-    """With CF_EXIT_ON_EOF=1, a node ends with status 0 when its standard input ends.
+    """With CF_EXIT_ON_EOF=1, a node exits with status 0 when its standard input is closed.
 
     given: n1 follows n2 and was started with CF_EXIT_ON_EOF=1
-    when: its standard input ends
+    when: its standard input is closed
     expect: status 0 within ten seconds
-    why: if the suite is killed, its nodes must end, too
+    why: if the suite is killed, its nodes must exit too
     """
     scripted, _, _ = await follow_n2(env)
     scripted.node.process.close_input()
@@ -145,7 +146,7 @@ async def end_of_input_is_ignored_by_default(env: CaseEnv) -> None:
     """Without CF_EXIT_ON_EOF, a node ignores the end of its standard input.
 
     given: n1 was started with an empty CF_EXIT_ON_EOF
-    when: its standard input ends, and half a second passes
+    when: its standard input is closed, and half a second passes
     expect: it still answers
     why: a service has no standard input
     """
@@ -159,7 +160,7 @@ async def end_of_input_is_ignored_by_default(env: CaseEnv) -> None:
 
 @case("L-06", "LAUNCH-5", harm=Harm.PROTOCOL)
 async def describe_prints_the_capabilities(env: CaseEnv) -> None:
-    """With --describe, the command prints one JSON object and ends with status 0. READY has the same values.
+    """With --describe, the command prints one JSON object and exits with status 0. READY has the same values.
 
     given: the command has --describe as its last argument, and an unusable data directory
     when: it runs; then a node starts without --describe
@@ -169,7 +170,7 @@ async def describe_prints_the_capabilities(env: CaseEnv) -> None:
     launch = replace(env.launch(), data_dir=str(env.folder / "config.json" / "no-directory"))
     status, out, err = await run(env, launch, "--describe")
     if status != 0:
-        raise ExpectationFailed("--describe to end with status 0", f"status {status}: {err[-200:]}")
+        raise ExpectationFailed("--describe to exit with status 0", f"status {status}: {err[-200:]}")
     described = read_description(out)
     fields: dict[str, Any] = json.loads(out)
     if described.protocol != PROTOCOL_VERSION or not {"impl", "protocol", "caps"} <= fields.keys():
@@ -183,7 +184,7 @@ async def describe_prints_the_capabilities(env: CaseEnv) -> None:
 
 @case("L-07", "LAUNCH-5", "LAUNCH-2", harm=Harm.PROTOCOL)
 async def unknown_capability_is_refused(env: CaseEnv) -> None:
-    """If CF_CAPS requests a capability that the node does not have, it ends with status 127 before READY.
+    """If CF_CAPS requests a capability that the node does not have, it exits with status 127 before READY.
 
     given: CF_CAPS has an invented capability; then only the declared ones
     when: the command runs
@@ -202,13 +203,13 @@ async def unknown_capability_is_refused(env: CaseEnv) -> None:
 
 @case("L-08", "LAUNCH-6", "FORM-1", "PERSIST-1", harm=Harm.DURABILITY)
 async def directory_identifies_the_server(env: CaseEnv) -> None:
-    """A node that starts again on its data directory is the same server, even on another port.
+    """A node that restarts on its data directory is the same server, even on another port.
 
-    given: n1 followed n2 in term 3, had entries up to (3, 3), and was ended by SIGTERM
-    when: it starts again; another node with the id n1 starts on a new directory
-    expect: n1 has the same node id and store id, a new boot id, term 3 and entry 3. The other node has another
-        store id
-    why: the directory holds the promises of the server
+    given: n1 followed n2 in term 3, had entries up to (3, 3), and was stopped with SIGTERM
+    when: it restarts; another node with the id n1 starts on a new directory
+    expect: n1 has the same node id and storage id, a new boot id, term 3 and entry 3. The other node has a
+        different storage id
+    why: the directory holds the server's identity, vote and log
     """
     scripted, n2, _ = await follow_n2(env, entries(1, 3))
     boot = _boot_id(n2)
@@ -223,7 +224,7 @@ async def directory_identifies_the_server(env: CaseEnv) -> None:
     connection = await env.peer("n9").dial(other.address, "n1")
     assert connection.hello is not None
     if connection.hello["store_id"] == scripted.node.store_id:
-        raise connection.hello.failure("another store id with another directory", "the same", "store_id")
+        raise connection.hello.failure("a different storage id with another directory", "the same", "store_id")
 
 
 def _boot_id(peer: Peer) -> bytes:
@@ -238,9 +239,10 @@ def _boot_id(peer: Peer) -> bytes:
 async def node_id_is_read_from_the_directory(env: CaseEnv) -> None:
     """A node that is started without a node id uses the one in its data directory.
 
-    given: a node ran as n7 and has ended
+    given: a node ran as n7 and has exited
     when: it starts on the same directory with an empty node id
-    expect: READY and a hello with node id n7; another store id, because the node has promised nothing
+    expect: READY and a hello with node id n7; a new storage id, because the node has not voted or stored
+        entries
     why: a service that knows only its directory must keep its name
     """
     node = env.node(env.launch("n7"))
@@ -255,7 +257,7 @@ async def node_id_is_read_from_the_directory(env: CaseEnv) -> None:
         raise ExpectationFailed("READY with node_id n7", f"node_id {node.description.node_id!r}")
     second = (await n2.dial(node.address, "n7")).hello
     if first is None or second is None or first["store_id"] == second["store_id"]:
-        raise ExpectationFailed("another store id after the restart", "the same")
+        raise ExpectationFailed("a different storage id after the restart", "the same")
 
 
 @case("L-10", "LAUNCH-1", "LAUNCH-6", "PEER-2", harm=Harm.PROTOCOL)
@@ -291,10 +293,10 @@ async def settings_are_used(env: CaseEnv) -> None:
 
 @case("L-11", "LAUNCH-1", harm=Harm.PROTOCOL)
 async def environment_overrides_the_file(env: CaseEnv) -> None:
-    """If the environment and the configuration file differ, the node uses the value of the environment.
+    """Environment variables override the configuration file.
 
-    given: the file of a node has the cluster name "casty", and its environment has "rocket". The file also has
-        the node id n1, and that of the environment is empty
+    given: a node's configuration file sets the cluster name "casty" and the node id n1. Its environment
+        sets the cluster name "rocket" and an empty node id
     when: the node starts, and a node of each cluster dials it
     expect: it is n1, accepts the node of "rocket" and refuses the node of "casty"
     why: operators override single settings with variables. An empty one counts as absent
@@ -308,13 +310,13 @@ async def environment_overrides_the_file(env: CaseEnv) -> None:
 
 @case("L-12", "LAUNCH-4", harm=Harm.HANG, takes=3)
 async def repeated_sigterm_ends_the_node(env: CaseEnv) -> None:
-    """A node that gets SIGTERM again while it ends still ends with status 0.
+    """A node still exits with status 0 if it receives more SIGTERMs during shutdown.
 
     given: n1 follows n2, and has a client that sends asks and does not read
-    when: SIGTERM comes every few milliseconds until the node has ended
-    expect: status 0 within ten seconds; n1 starts again on its directory
+    when: SIGTERM comes every few milliseconds until the node has exited
+    expect: status 0 within ten seconds; n1 restarts on its directory
     why: a supervisor, a shell and a container runtime may each send the signal
-    hint: keep the signal handler installed until the process has ended
+    hint: keep the signal handler installed until the process has exited
     """
     scripted, n2, _ = await follow_n2(env, entries(1))
     deaf = await scripted.client()

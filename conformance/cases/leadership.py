@@ -1,4 +1,4 @@
-"""Cases for leaders that replicate: which entries they send, from where, and how much at once."""
+"""Cases for replication by the leader: which entries it sends, backtracking and flow control."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def append_before(peer: Peer, index: int) -> Received:
 async def leader_finds_the_match_without_hints(env: CaseEnv) -> None:
     """A leader finds the last common entry even if the follower's refusals have no hints.
 
-    given: n1 has just become the leader, with the log (2, 2) … (6, 2) and its no-op. The log of n2 ends at (2,
+    given: n1 has just become the leader, with the log (2, 2) … (6, 2) and its no-op. n2's log ends at (2,
         2)
     when: n2 refuses without hints until prev_log_index is 2
     expect: AppendEntries after (2, 2) with entry 3, after at most one refusal for each entry
@@ -77,12 +77,13 @@ async def leader_uses_hints(env: CaseEnv) -> None:
 
 @case("R-57", "LEADER-5", "MEMBERS-6", harm=Harm.LIVENESS)
 async def refused_first_entry_waits_for_a_heartbeat(env: CaseEnv) -> None:
-    """If a server refuses the first entry, the leader tries it again with its next heartbeat, not at once.
+    """If a server rejects the first entry, the leader waits for the next heartbeat before retrying.
 
-    given: n1 leads n2 and n3, with a heartbeat each 100 ms. n3 lost its disk, and came back with another store
+    given: n1 leads n2 and n3, with a heartbeat each 100 ms. n3 lost its disk, and came back with a
+        different storage id
     when: n3 refuses entry 1 five times, without hints
     expect: AppendEntries with prev_log_index 0 each time. The five take 0.2 seconds or more
-    why: there is no earlier entry to try. The same request and refusal would fill the network
+    why: there is no earlier entry to try, so immediate retries would flood the network
     """
     scripted, _, n3 = await lead(env)
     n3.acks_heartbeats = False
@@ -108,14 +109,14 @@ async def refused_first_entry_waits_for_a_heartbeat(env: CaseEnv) -> None:
 
 @case("R-20", "LEADER-6")
 async def match_index_never_falls(env: CaseEnv) -> None:
-    """Neither a late acknowledgement of fewer entries nor a refusal reduces what was acknowledged.
+    """Neither a late acknowledgment nor a rejection lowers a follower's match index.
 
-    given: n1 leads. n2 has acknowledged its log up to the no-op at index 6, and the same part of the next
-        request
-    when: another answer to that request arrives late, with match_index 2. Then n2 refuses a request after index
-        7, with a hint that its log ends at 1. Later it cuts the connection
+    given: n1 is the leader. n2 has acknowledged its log up to the no-op at index 6, and the same part of
+        the next request
+    when: another answer to that request arrives late, with match_index 2. Then n2 refuses a request after
+        index 7, with a hint that its log ends at 1. Later it drops the connection
     expect: AppendEntries to n2 continue after index 6 and never before, also on the new connection
-    why: otherwise entries are sent again for ever, and the commit index is wrong
+    why: otherwise entries are sent again forever, and the commit index is wrong
     """
     scripted, n2, _ = await follow_n2(env, entries(1, 1, 1, 1))
     await scripted.make_leader()
@@ -157,8 +158,8 @@ def cut_requests(peer: Peer) -> None:
 async def lost_connection_restarts_replication(env: CaseEnv) -> None:
     """After a lost connection, the leader continues after the last acknowledged entry.
 
-    given: n1 leads. n2 has acknowledged index 1. Entry 2 is on its way to n2, and perhaps entry 3
-    when: n2 cuts the connection, and n1 dials it again
+    given: n1 is the leader. n2 has acknowledged index 1. Entry 2 is in flight to n2, and possibly entry 3
+    when: n2 drops the connection, and n1 dials it again
     expect: the next AppendEntries to n2 comes after index 1 and has the missing entries
     why: requests on a lost connection are lost; a leader that counts on them leaves a gap
     """
@@ -184,12 +185,12 @@ async def lost_connection_restarts_replication(env: CaseEnv) -> None:
 
 @case("R-62", "LEADER-1", harm=Harm.LIVENESS)
 async def full_window_stops_no_heartbeat(env: CaseEnv) -> None:
-    """A follower gets heartbeats however many requests it has left unanswered.
+    """A follower keeps receiving heartbeats no matter how many requests it has left unanswered.
 
-    given: n1 leads. n2 keeps its connection, and answers nothing
-    when: n3 acknowledges 300 commands, one after the other
+    given: n1 is the leader. n2 keeps its connection, and answers nothing
+    when: n3 acknowledges 300 commands, one at a time
     expect: three more AppendEntries to n2
-    why: if its answers are lost, only a heartbeat keeps n2 from an election, and frees the window
+    why: if its responses are lost, only a heartbeat stops n2 from campaigning and reopens the window
     """
     scripted, n2, n3 = await lead(env)
     n2.acks_heartbeats = False
@@ -203,8 +204,8 @@ async def full_window_stops_no_heartbeat(env: CaseEnv) -> None:
 async def lost_connection_empties_the_window(env: CaseEnv) -> None:
     """Bytes that were in flight on a lost connection do not count against later requests.
 
-    given: n1 leads. n3 acknowledges more bytes than may be in flight, and n2 answers nothing
-    when: n2 cuts the connection, and then answers all requests
+    given: n1 is the leader. n3 acknowledges more bytes than may be in flight, and n2 answers nothing
+    when: n2 drops the connection, and then answers all requests
     expect: n2 gets the whole log
     why: a window that stays full starves n2, and nothing is committed when n3 fails
     """
@@ -226,7 +227,7 @@ async def lost_connection_empties_the_window(env: CaseEnv) -> None:
 
 @case("R-38", "LEADER-8", harm=Harm.PROTOCOL)
 async def batches_keep_their_limit(env: CaseEnv) -> None:
-    """AppendEntries with more than one entry has at most batch_bytes_max.
+    """An AppendEntries request with multiple entries never exceeds batch_bytes_max.
 
     given: n1 leads and has five committed entries of 400,000 bytes. n2 has none of them
     when: n2 refuses with conflict_index 2 and then accepts all requests
@@ -258,10 +259,10 @@ async def batches_keep_their_limit(env: CaseEnv) -> None:
 async def command_that_fits_no_frame_is_refused(env: CaseEnv) -> None:
     """A leader refuses a command that fits into an ask, but not into AppendEntries.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client puts a value in an ASK_REQ of exactly frame_bytes_max, and then gets it
     expect: no success; then nil
-    why: an entry that fits into no frame stops replication for ever, or until a snapshot holds it
+    why: an entry too large for any frame blocks replication until a snapshot covers it
     """
     scripted, _ = await alone(env)
     client = await scripted.client()  # its ids begin again, and so have the size of the one below
@@ -270,18 +271,18 @@ async def command_that_fits_no_frame_is_refused(env: CaseEnv) -> None:
     request["value"] = bytes(FRAME_BYTES_MAX - rest + (1 << 20))
     received = await client.ask("$kv", request, seconds=3 * env.timeout)  # 16 MiB take a while
     if (answer := received.get("value")) is not None and answer["ok"]:
-        raise received.failure("no success for a command that fits into no AppendEntries", "ok true", "value")
+        raise received.failure("no success for a command too large for AppendEntries", "ok true", "value")
     await expect_kv(client, None, "get", "k")
 
 
 @case("R-53", "LEADER-12", harm=Harm.LIVENESS, level=Level.STRICT)
 async def unanswered_bytes_keep_their_limit(env: CaseEnv) -> None:
-    """A leader sends a follower at most inflight_bytes_max of entries before it gets an answer.
+    """A leader keeps at most inflight_bytes_max of unacknowledged entries in flight to a follower.
 
-    given: n1 leads. n2 has acknowledged entry 1 and stops acknowledging
+    given: n1 is the leader. n2 has acknowledged entry 1 and stops acknowledging
     when: n1 commits 20 entries of 600,000 bytes with n3; then n2 acknowledges what it got
     expect: at most 8 MiB of entries reach n2 before it acknowledges them, and all 20 in the end
-    why: otherwise a slow link loses its connection, and everything is sent again, for ever
+    why: otherwise a slow link loses its connection, and everything is sent again, forever
     """
     scripted, n2, n3 = await lead(env)
     client = await scripted.client()
@@ -320,12 +321,12 @@ async def _with_wall_clock(env: CaseEnv, *, eager: bool) -> tuple[ScriptedCluste
 
 @case("E-26", "ELECT-4", harm=Harm.LIVENESS, tools=("faketime",))
 async def wall_clock_has_no_effect(env: CaseEnv) -> None:
-    """Changes of the wall clock neither delay nor start an election, and do not stop the heartbeats.
+    """Wall clock jumps do not delay or trigger elections, or interrupt heartbeats.
 
     given: n1 has asked for pre-votes and has no answer. The suite controls its wall clock
     when: the clock is set an hour back. When n1 leads, it is set two hours forward, then two hours back
     expect: n1 asks again. As a leader it sends heartbeats in one term, and asks for no votes
-    why: people and NTP set clocks while clusters run
+    why: operators and NTP adjust clocks on running clusters
     """
     scripted, clock = await _with_wall_clock(env, eager=True)
     n2, _ = scripted.peers
@@ -351,7 +352,7 @@ async def wall_clock_makes_no_leader_silent(env: CaseEnv) -> None:
     given: n1 has just heard from its leader n2, and the suite controls its wall clock
     when: the clock is set a day forward, and n3 asks for a pre-vote
     expect: PRE_VOTE_RESPONSE, vote_granted false
-    why: n3 would depose a leader that works
+    why: n3 would depose a healthy leader
     """
     scripted, clock = await _with_wall_clock(env, eager=False)
     n2, n3 = scripted.peers

@@ -45,13 +45,14 @@ async def expect_renewal(client: Client, token: int, *, succeeds: bool) -> None:
 
 @case("Q-80", "LEASE-1", "LEASE-4", capabilities=CAPS)
 async def lease_has_one_holder(env: CaseEnv) -> None:
-    """A held lease goes only to the next boot of its holder, and each holder gets a higher token.
+    """Only the holder's next boot can take over a held lease, and each holder gets a higher fencing token.
 
-    given: n1 leads a cluster of one, and a client has taken a lease
-    when: another store takes it, and names its token. The next boot takes it without the token, and with it.
-        Both tokens are renewed and released. Then the client takes it for over an hour, and for an hour
+    given: n1 leads a single-node cluster, and a client has acquired a lease
+    when: a node with a different storage id tries to acquire it with its token. The holder's next boot
+        tries without the token, then with it. Both tokens are renewed and released. Then the client
+        requests the lease for more than an hour, and for exactly an hour
     expect: 0, 0, and a higher token. Only that one is renewed and released. Then a failure, and a higher token
-    why: two holders would act at the same time, and a store could not tell the later one
+    why: two holders would act at the same time, and an external service could not tell which is newer
     """
     _, client = await alone(env)
     session = await open_session(client)
@@ -72,12 +73,12 @@ async def lease_has_one_holder(env: CaseEnv) -> None:
 
 @case("Q-81", "LEASE-3", "LEASE-4", capabilities=CAPS)
 async def leader_frees_a_lease_after_its_holder_has_ended(env: CaseEnv) -> None:
-    """The leader frees a lease when 5/4 of its duration have passed since its last renewal, and not before.
+    """The leader expires a lease 5/4 of its duration after the last renewal, and no earlier.
 
-    given: n1 leads a cluster of one, and a client has taken a lease for 800 ms
+    given: n1 leads a single-node cluster, and a client has acquired a lease for 800 ms
     when: the client asks the lease to expire. It renews it after 400 ms, and then observes it
     expect: a failure. The lease is free 1,000 ms after the renewal was sent, or later
-    why: the next holder takes a free lease at once, and this one must have ended by then
+    why: a free lease can be acquired immediately, so the previous holder must have stopped by then
     """
     _, client = await alone(env)
     session = await open_session(client)
@@ -97,12 +98,12 @@ async def leader_frees_a_lease_after_its_holder_has_ended(env: CaseEnv) -> None:
 
 @case("Q-94", "REPAIR-5", "LEASE-1", level=Level.STRICT, capabilities=CAPS)
 async def broken_lease_gets_a_higher_token(env: CaseEnv) -> None:
-    """An operator frees a lease at once, but only with its token.
+    """An operator can break a lease immediately, but only with its current token.
 
-    given: n1 leads a cluster of one, and a client holds a lease for an hour
-    when: it breaks the lease with its token, and takes it again. Then it repeats the first request
+    given: n1 leads a single-node cluster, and a client holds a lease for an hour
+    when: it breaks the lease using its token and acquires it again. Then it retries the break request
     expect: found true; a higher token; found false
-    why: a request that is repeated must not break the lease of the next holder
+    why: a retried request must not break the next holder's lease
     """
     _, client = await alone(env)
     session = await open_session(client)

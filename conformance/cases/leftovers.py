@@ -1,4 +1,4 @@
-"""The case for unfinished files: after a crash they must not keep a node from starting (PERSIST-5)."""
+"""The case for temporary files left by a crash, which must not prevent startup (PERSIST-5)."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from conformance.outcome import ExpectationFailed
 
 @case("P-22", "PERSIST-5", layer=Layer.DISK, harm=Harm.LIVENESS, tools=("strace",), seconds=240)
 async def unfinished_files_do_no_harm(env: CaseEnv) -> None:
-    """Files that a crash left unfinished keep a node neither from starting nor from writing the file again.
+    """Temporary files left by a crash do not prevent a node from starting or from rewriting them.
 
-    given: a trace of renames shows which temporary files n1 writes, on a new directory and when it installs a
-        snapshot. Each such file is put into the earlier directory, complete, in half and empty; so is an
-        unknown .tmp file
-    when: n1 starts again
-    expect: READY; it keeps its promises, and installs the snapshot
+    given: a trace of renames shows which temporary files n1 writes when it initializes a directory and when
+        it installs a snapshot. Each is planted in the earlier directory complete, half written and empty,
+        as is an unknown .tmp file
+    when: n1 restarts
+    expect: READY; it keeps its vote and entries, and installs the snapshot
     why: a crash before a rename must not need an operator
     """
     log = env.folder / "starting.txt"

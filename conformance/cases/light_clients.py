@@ -1,4 +1,4 @@
-"""Cases for a node that serves light clients (CLIENT-3, CLIENT-4)."""
+"""Cases for serving clients, which send `light: true` in their hello (CLIENT-3, CLIENT-4)."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ async def light_client(env: CaseEnv, scripted: ScriptedCluster, name: str = "web
 
 @case("Q-50", "CLIENT-3", harm=Harm.PROTOCOL, capabilities=("light",))
 async def light_clients_are_no_peers(env: CaseEnv) -> None:
-    """A node serves light clients with any node id, and keeps them out of the mesh.
+    """A node serves clients with any node id, and keeps them out of the mesh.
 
     given: n1 follows n2
-    when: light clients connect as web, web, n1 and n2. Each has an address that listens, and lists a peer
-        there. Then n4 connects, and n1 dials it
+    when: clients (light true) connect as web, web, n1 and n2. Each advertises a listening address and lists
+        a peer there. Then n4 connects, and n1 dials it
     expect: light true in each answer, and replies for all four and for n2; no connection to that address, and
         no peer list with it
     why: the workers of a web server share a name, and must not connect to each other
@@ -49,18 +49,18 @@ async def light_clients_are_no_peers(env: CaseEnv) -> None:
     await scripted.join(late)
     await late.raft.ping()
     if hidden.connections:
-        raise ExpectationFailed(f"no connection to {address}, which only light clients have named", "one")
+        raise ExpectationFailed(f"no connection to {address}, which only clients have named", "one")
     for received in (*late.raft.inbox.all, *late.requests.all, *n2.raft.inbox.all, *n2.requests.all):
         if received.kind == "PEER_LIST.peers" and any(at == address for _, at in received["peers"]):
-            raise received.failure("no peer list with the address of a light client", address, "peers")
+            raise received.failure("no peer list with the address of a client", address, "peers")
 
 
 @case("Q-51", "CLIENT-4", harm=Harm.LIVENESS, capabilities=("light",))
 async def light_client_learns_of_each_leader(env: CaseEnv) -> None:
-    """A light client is told the members, the cluster id and the leader, also after an election.
+    """A node tells clients the members, cluster id and leader, and updates them after an election.
 
-    given: n1 follows n2, and an ordinary client is connected
-    when: a light client connects. Then n3 leads in the next term
+    given: n1 follows n2, and a non-member node is connected
+    when: a client connects. Then n3 leads in the next term
     expect: a peer list with n2, n3, the cluster id and the leader n2; then one with the leader n3
     why: the client has no other way to find the leader
     """
@@ -78,10 +78,10 @@ async def light_client_learns_of_each_leader(env: CaseEnv) -> None:
 
 @case("Q-56", "CLIENT-3", harm=Harm.PROTOCOL, capabilities=("light",))
 async def light_client_with_other_requests_is_refused(env: CaseEnv) -> None:
-    """A node refuses a light client that has another version of the requests.
+    """A node rejects a client that uses a different version of the request protocol.
 
     given: n1 follows n2
-    when: a light client says hello without requests, and with requests 3 and 5
+    when: a client (light true) sends a hello without the requests field, then with requests 3 and 5
     expect: VERSION_MISMATCH, and the connection is closed
     why: the client would otherwise wait for responses that never come
     """

@@ -1,4 +1,4 @@
-"""Cases that send the invalid golden vectors to a live node: they have no effect, or end their connection."""
+"""Cases that send invalid golden vectors to a live node, which must ignore them or close the connection."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ from conformance.wire.value import pack
     seconds=120,
 )
 async def malformed_fields_have_no_effect(env: CaseEnv) -> None:
-    """A payload with a field that is missing, of another kind or too large has no effect.
+    """A payload with a missing, mistyped or oversized field has no effect.
 
     given: n3 is a member in term 1, and its log ends at (2, 1)
-    when: n1 sends the vectors of the files fields and raft that must not close the connection
+    when: n1 sends the vectors in the files fields and raft that must not close the connection
     expect: no answer but an ERROR with a code of the vector; the connection stays open; term, vote and log do
         not change
     why: languages convert wrong values differently; in some, true equals 1
@@ -51,7 +51,7 @@ async def invalid_msgpack_has_no_effect(env: CaseEnv) -> None:
     """A payload that is not exactly one msgpack value, or is nested too deep, is BAD_PAYLOAD.
 
     given: n3 is a member in term 1, and its log ends at (2, 1)
-    when: n1 sends the vectors of the file msgpack
+    when: n1 sends the vectors in the file msgpack
     expect: no answer but an ERROR or ASK_RES with a code of the vector; the connection stays open
     why: depth can exhaust the stack, and announced lengths can exhaust the memory
     """
@@ -68,7 +68,7 @@ async def invalid_values_are_refused(env: CaseEnv) -> None:
     when: n1 asks $echo with the values of the file values, and with 20,000 bytes and a map that has 1 and true
     expect: ASK_RES with a code of the vector, or with UNKNOWN_TYPE if it names a type, and then with
         BAD_MESSAGE; the connection stays open
-    why: a wrong date is worse than none, and an ask without an answer is hard to find
+    why: a wrong date is worse than none, and an unanswered ask is hard to debug
     """
     _, n1 = await vector_cluster(env)
     for at, vector in enumerate(invalid("values")):
@@ -98,7 +98,7 @@ async def malformed_hellos_close(env: CaseEnv) -> None:
 
     given: n3 is a member
     when: the first frames of the invalid vectors arrive, each on its own connection
-    expect: n3 closes the connection, perhaps after an ERROR, and still answers n1 and n2
+    expect: n3 closes the connection, possibly after an ERROR, and still answers n1 and n2
     why: without a valid hello, the node does not know its peer
     """
     scripted, _ = await vector_cluster(env)
@@ -115,11 +115,12 @@ async def malformed_hellos_close(env: CaseEnv) -> None:
 
 @case("F-10", "FRAME-3", "FRAME-4", "FRAME-8", "ERROR-3", harm=Harm.PROTOCOL)
 async def broken_frames_close_the_connection(env: CaseEnv) -> None:
-    """A frame that cannot be read ends its connection; a frame of an unknown type does not.
+    """A frame that cannot be read closes its connection; a frame of an unknown type does not.
 
     given: n3 is a member
-    when: clients send the vectors of the file frames, each on its own connection. Others send frames of
-        three types whose names are almost UTF-8: a surrogate, a form that is too long, and half a character
+    when: clients send the vectors in the file frames, each on its own connection. Others send three frame
+        types with names that are invalid UTF-8: a surrogate, an overlong encoding, and a truncated
+        character
     expect: n3 closes the connection for a bad name, for a frame over the limit and at the end of the stream;
         otherwise it stays open
     why: after a wrong length, the start of the next frame is unknown

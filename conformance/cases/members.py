@@ -1,4 +1,4 @@
-"""Cases for leaders that are asked to change the members of their cluster, step by step."""
+"""Cases for each step that a leader takes during a membership change."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def expect_no_entry(scripted: ScriptedCluster, peer: Peer, index: int, why
 
 @case("J-60", "MEMBERS-9", "MEMBERS-8", harm=Harm.LIVENESS, capabilities=CAPS)
 async def server_is_added(env: CaseEnv) -> None:
-    """A new server gets the log as a newcomer, then both lists of voters decide, then the new one.
+    """A new server catches up as a newcomer, then becomes a voter through joint consensus.
 
     given: n1 leads n2 and n3. n4 is fresh and connected. All of them acknowledge all entries
     when: a client asks n1 to add n4
@@ -68,7 +68,7 @@ async def slow_newcomer_is_removed(env: CaseEnv) -> None:
     when: a client asks n1 to add n4 within a second
     expect: entry 2 with the newcomer n4; entry 3 with the voters n1, n2 and n3 and no other server; the answer
         refused
-    why: there is no way back from the next step, and it could wait for n4 for ever
+    why: the next step cannot be undone, and it could wait for n4 forever
     """
     scripted, (n2, _, _) = await lead_beside_n4(env)
     client = await scripted.client()
@@ -83,9 +83,9 @@ async def newcomer_must_answer_once_more(env: CaseEnv) -> None:
     """A new server that has the log must answer another request before it becomes a voter.
 
     given: n1 leads n2 and n3, which acknowledge all entries. n4 is fresh and connected
-    when: a client asks n1 to add n4 within two seconds. n4 acknowledges entry 2, and then falls silent
+    when: a client asks n1 to add n4 within two seconds. n4 acknowledges entry 2, and then goes silent
     expect: entry 3 with the voters n1, n2 and n3 and no other server; the answer refused
-    why: n4 may have lost its disk since it acknowledged the log. Then n1 waits for it for ever
+    why: n4 may have lost its disk since it acknowledged the log. Then n1 waits for it forever
     """
     scripted, (n2, _, n4) = await lead_beside_n4(env)
     client = await scripted.client()
@@ -98,12 +98,12 @@ async def newcomer_must_answer_once_more(env: CaseEnv) -> None:
 
 @case("J-70", "MEMBERS-9", harm=Harm.LIVENESS, capabilities=CAPS, takes=3)
 async def lost_newcomer_does_not_count(env: CaseEnv) -> None:
-    """The answer of a new server no longer counts when the server has lost its connection.
+    """A new server's response no longer counts once that server disconnects.
 
     given: n1 leads n2 and n3. n4 is fresh, and gets the log as a newcomer. It answers, and n2 and n3 do not
-    when: n4 ends. Then n2 and n3 answer again
+    when: n4 exits. Then n2 and n3 answer again
     expect: entry 3 with the voters n1, n2 and n3 and no other server; the answer refused
-    why: there is no way back from the next step. If one more server failed after it, the cluster could stop
+    why: the next step cannot be undone. If one more server failed after it, the cluster could stop
     """
     scripted, (n2, n3, n4) = await lead_beside_n4(env, election_ms=1000)
     client = await scripted.client()
@@ -128,7 +128,7 @@ async def server_learns_of_each_removal(env: CaseEnv) -> None:
     given: n1 leads n2 and n3. n4 is fresh and connected. All of them acknowledge all entries
     when: twice, a client asks n1 to add n4, and then to remove it
     expect: both times, n4 gets a leader_commit that includes its removal
-    why: n4 would still believe that it is a voter, and would campaign again and again
+    why: n4 would still believe that it is a voter, and would campaign repeatedly
     """
     scripted, (n2, _, n4) = await lead_beside_n4(env)
     n4.stored, n4.acks_heartbeats = ALL, True
@@ -143,12 +143,12 @@ async def server_learns_of_each_removal(env: CaseEnv) -> None:
 
 @case("J-72", "MEMBERS-6", harm=Harm.LIVENESS, capabilities=CAPS)
 async def removed_server_is_added_before_it_knows(env: CaseEnv) -> None:
-    """A server that is added again before it knows that it was removed gets the log like any other.
+    """A server that is added back before learning of its removal receives the log normally.
 
     given: n1 leads n2 and n3. n3 has the entry that removes it, but does not know that this is committed
     when: a client asks n1 to add n3. Then n3 answers again
     expect: the answer done
-    why: a leader that still sends n3 only what belongs to its removal never gets it back
+    why: if the leader keeps sending n3 only the entries up to its removal, n3 can never rejoin
     """
     scripted, n2, n3 = await lead(env)
     n2.stored, n3.stored = 2, ALL
@@ -167,12 +167,12 @@ async def removed_server_is_added_before_it_knows(env: CaseEnv) -> None:
 
 @case("J-69", "MEMBERS-9", harm=Harm.LIVENESS, capabilities=CAPS)
 async def removal_needs_those_who_stay(env: CaseEnv) -> None:
-    """A leader does not begin to remove a server while too few of the others answer.
+    """A leader does not start removing a server while too few of the remaining servers are responding.
 
     given: n1 leads n2 and n3. n3 acknowledges all entries, and n2 has fallen silent
     when: a client asks n1 to remove n3 within a second
     expect: the answer refused, and no entry 2
-    why: n1 and n2 would have to decide together from then on. Without n2, the cluster would accept nothing more
+    why: every commit would then need both n1 and n2, so the cluster would be unavailable without n2
     """
     scripted, n2, n3 = await lead(env)
     n2.acks_heartbeats, n3.stored = False, ALL
@@ -183,12 +183,12 @@ async def removal_needs_those_who_stay(env: CaseEnv) -> None:
 
 @case("J-64", "MEMBERS-8", "FORM-1", capabilities=CAPS)
 async def lost_disk_is_replaced(env: CaseEnv) -> None:
-    """A member that lost its disk is replaced by itself, as another server.
+    """A member that lost its disk can replace its former self under a new storage id.
 
-    given: n1 leads n2 and n3. n3 has lost its disk, and came back with another store. All acknowledge all
-        entries
+    given: n1 leads n2 and n3. n3 has lost its disk, and came back with a different storage id. All
+        acknowledge all entries
     when: a client asks n1 to add n3
-    expect: entry 3 with the new store of n3 among the voters, and the old one among the outgoing servers
+    expect: entry 3 with the new storage of n3 among the voters, and the old one among the outgoing servers
     why: n2 and the old n3 may have promised something that the new n3 does not know
     """
     scripted, n2, n3 = await lead(env)
@@ -207,12 +207,12 @@ async def lost_disk_is_replaced(env: CaseEnv) -> None:
 
 @case("J-65", "MEMBERS-7", capabilities=CAPS)
 async def one_change_at_a_time(env: CaseEnv) -> None:
-    """While a change is not complete, a leader begins no other one.
+    """A leader runs only one membership change at a time.
 
     given: n1 leads n2 and n3. A client has asked it to remove n3, and no other server has that entry yet
     when: another client asks it to remove n2
     expect: the answer busy, and no entry 3
-    why: the majorities of two changes at once need not overlap
+    why: the majorities of two concurrent changes might not overlap
     """
     scripted, n2, _ = await lead(env)
     first, second = await scripted.client(), await scripted.client()
@@ -224,10 +224,11 @@ async def one_change_at_a_time(env: CaseEnv) -> None:
 
 @case("J-77", "MEMBERS-7", "TRANSFER-1", level=Level.STRICT, harm=Harm.PROTOCOL, capabilities=CAPS)
 async def senseless_requests_change_nothing(env: CaseEnv) -> None:
-    """A leader refuses a change that names a node twice, and hands over neither to itself nor to a stranger.
+    """A leader rejects a change that lists a node twice, and never transfers to itself or an unknown node.
 
     given: n1 leads n2 and n3
-    when: a client asks it to add and to remove n3, to hand over to n1, and to hand over to n9
+    when: a client asks it to add and to remove n3, to transfer leadership to n1, and to transfer leadership
+        to n9
     expect: refused, done and busy, and no entry 2
     why: an operator's tool must get the same answers from every implementation
     """
@@ -241,11 +242,12 @@ async def senseless_requests_change_nothing(env: CaseEnv) -> None:
 
 @case("J-67", "MEMBERS-12", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=CAPS, tags=("timing",))
 async def lost_disk_is_replaced_after_a_while(env: CaseEnv) -> None:
-    """A leader that is told to replace lost disks does so after five election timeouts, and not before.
+    """A leader configured to replace lost disks does so after five election timeouts, and no earlier.
 
     given: n1, with an election timeout of 400 ms and CF_REPLACE_LOST_DISKS, leads n2 and n3
-    when: n3 loses its disk, and comes back with another store. All acknowledge all entries
-    expect: after two seconds or more, entry 2 with n3 as a newcomer; then entry 3 with the new store as a voter
+    when: n3 loses its disk, and comes back with a different storage id. All acknowledge all entries
+    expect: after two seconds or more, entry 2 with n3 as a newcomer; then entry 3 with the new storage as a
+        voter
     why: a lost disk then needs no operator. But two processes with one node id must not replace each
         other in turn
     """

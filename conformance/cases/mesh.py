@@ -11,9 +11,9 @@ from conformance.harness.env import CaseEnv
 
 @case("D-06b", "PEER-2", "FORM-4", layer=Layer.LIVE, harm=Harm.LIVENESS)
 async def late_seeds_are_joined(env: CaseEnv) -> None:
-    """A node joins its seeds without a restart when they start later than it.
+    """A node joins seeds that start after it does, without needing a restart.
 
-    given: n1 has n2 and n3 as seeds. They have none, and start after n1 has dialled each three times
+    given: n1 has n2 and n3 as seeds. They have none, and start after n1 has dialed each three times
     when: n2 and n3 start
     expect: all three form a cluster
     why: machines start in any order
@@ -30,10 +30,10 @@ async def late_seeds_are_joined(env: CaseEnv) -> None:
 
 @case("D-07b", "PEER-2", "LEADER-7", "LAUNCH-3", layer=Layer.LIVE, harm=Harm.LIVENESS)
 async def restarted_node_is_dialled_again(env: CaseEnv) -> None:
-    """A node that restarts on another port behind its advertised address is dialled again and catches up.
+    """A node that restarts on another port behind its advertised address is dialed again and catches up.
 
     given: one of three nodes is killed, and the others dial it without success
-    when: it starts again on a new port behind the same address
+    when: it restarts on a new port behind the same address
     expect: both others dial it, and it follows the leader
     why: a short restart must not cost the cluster a member
     """

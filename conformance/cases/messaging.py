@@ -21,10 +21,10 @@ MIB = 1 << 20
 async def ask_is_answered(env: CaseEnv) -> None:
     """An ask gets an answer with its id, and nil is a valid answer.
 
-    given: n1 runs
+    given: n1 is running
     when: a client asks $echo with 42 and the ids 0, 7 and 2^64-1, and with nil
     expect: 42 with each id; then nil as a value, without a code
-    why: only the id connects an answer with its ask
+    why: the id is the only way to match a response to its ask
     """
     scripted = await env.scripted()
     connection = (await scripted.client()).connection
@@ -34,14 +34,14 @@ async def ask_is_answered(env: CaseEnv) -> None:
     connection.send(message("ASK_REQ", "$echo", id=8, message=None))
     received = (await connection.receive("ASK_RES", id=8)).expect(code=None)
     if "value" not in received.message.fields or received["value"] is not None:
-        raise received.failure("the value nil", "no value, or another one")
+        raise received.failure("the value nil", "no value, or a different value")
 
 
 @case("M-02", "MSG-3", harm=Harm.LIVENESS)
 async def missing_actor_is_reported_at_once(env: CaseEnv) -> None:
-    """An ask for an actor that does not exist is answered at once with ACTOR_NOT_FOUND.
+    """An ask for an actor that does not exist is answered immediately with ACTOR_NOT_FOUND.
 
-    given: n1 runs
+    given: n1 is running
     when: a client asks "nobody", with a timeout of an hour and without one, and an actor by a number
     expect: ACTOR_NOT_FOUND each time; $echo still answers
     why: otherwise the error looks like a timeout, and its cause is hard to find
@@ -56,9 +56,9 @@ async def missing_actor_is_reported_at_once(env: CaseEnv) -> None:
 
 @case("M-03", "MSG-3", harm=Harm.LIVENESS)
 async def overlapping_asks_are_answered_once(env: CaseEnv) -> None:
-    """Each of many asks on one connection gets one answer, with its own value.
+    """Every pipelined ask on a connection gets exactly one response, with the right value.
 
-    given: n1 runs
+    given: n1 is running
     when: a client sends a thousand asks to $echo, $sleep and a missing actor, without waiting
     expect: a thousand answers with different ids, each with the right value or code
     why: a client must be able to match answers and asks
@@ -83,10 +83,10 @@ async def overlapping_asks_are_answered_once(env: CaseEnv) -> None:
 async def failing_actor_reports_the_error(env: CaseEnv) -> None:
     """An ask that its actor cannot handle is answered with ACTOR_FAILED, and the actor continues.
 
-    given: n1 runs
+    given: n1 is running
     when: a client asks $sleep with a text, a map, nil and a negative number; then with 0.01
     expect: ACTOR_FAILED each time; then 0.01
-    why: one bad message must not end the actor, and its sender must not wait for a timeout
+    why: one bad message must not stop the actor or leave its sender waiting for a timeout
     """
     _, client = await with_client(env)
     for nonsense in ("soon", {"seconds": 1}, None, -1):
@@ -97,7 +97,7 @@ async def failing_actor_reports_the_error(env: CaseEnv) -> None:
 
 @case("M-05", "MSG-6", harm=Harm.LIVENESS)
 async def asks_do_not_delay_raft(env: CaseEnv) -> None:
-    """A node handles Raft frames at once, even after an ask that takes long.
+    """A slow ask does not delay the Raft frames behind it.
 
     given: n1 follows n2
     when: n2 asks $sleep for two seconds, and then sends AppendEntries and a vote request on the same
@@ -121,7 +121,7 @@ async def asks_do_not_delay_raft(env: CaseEnv) -> None:
 async def messages_arrive_in_order(env: CaseEnv) -> None:
     """Messages and asks on one connection reach an actor in the order in which they were sent.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client sends $kv two hundred appends without waiting, as messages and asks in turn. One message has
         100,000 bytes, and four appends in a row are equal. After the last answer, it sends a get
     expect: the appended texts in their order
@@ -146,9 +146,9 @@ async def messages_arrive_in_order(env: CaseEnv) -> None:
 
 @case("M-36", "PEER-14", "MSG-1", harm=Harm.PROTOCOL)
 async def message_on_a_dialled_connection_is_handled(env: CaseEnv) -> None:
-    """A node handles a message that arrives on a connection which the node itself dialled.
+    """A node handles messages that arrive on its outbound connections.
 
-    given: n1 leads a cluster of one, and has dialled the client n9
+    given: n1 leads a single-node cluster, and has dialed the client n9
     when: n9 sends $kv an incr as a message on that connection, and then one as an ask
     expect: the sum of both
     why: a message has no answer, so its sender would not notice the loss
@@ -172,7 +172,7 @@ async def message_on_a_dialled_connection_is_handled(env: CaseEnv) -> None:
 async def undeliverable_messages_are_dropped(env: CaseEnv) -> None:
     """A message that has no receiver or cannot be decoded is dropped without an answer.
 
-    given: n1 runs
+    given: n1 is running
     when: a client sends messages to a missing actor, to a number, and one of an unknown type to $echo
     expect: no answer and no ERROR; the connection stays open
     why: messages are delivered at most once; a sender that needs an answer uses an ask
@@ -192,13 +192,13 @@ async def undeliverable_messages_are_dropped(env: CaseEnv) -> None:
 
 @case("M-08", "MSG-5", "VALUE-4", "PEER-6", harm=Harm.PROTOCOL)
 async def unexpected_answers_are_ignored(env: CaseEnv) -> None:
-    """Answers without a question have no effect.
+    """Unsolicited responses have no effect.
 
-    given: n1 has dialled n2
+    given: n1 has dialed n2
     when: n2 sends ASK_RES and LOOKUP_RES with unknown ids, twice, on both connections; one holds a wrong
         extension value. Then it asks $sleep, and sends an ASK_RES with the id of its own ask
     expect: no answer but the reply of $sleep; the connections stay open
-    why: after each timeout, an answer may still come
+    why: a response can always arrive after its request has timed out
     """
     scripted, n2, _ = await start_n1(env)
     await scripted.meet(n2, back=True)
@@ -217,9 +217,9 @@ async def unexpected_answers_are_ignored(env: CaseEnv) -> None:
 
 @case("M-09", "MSG-4", harm=Harm.PROTOCOL)
 async def expired_ask_is_not_handled(env: CaseEnv) -> None:
-    """An ask whose timeout is over when it arrives has no effect.
+    """An ask that has already timed out on arrival has no effect.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client puts 1 with a timeout of an hour, and 2 with a timeout of 0 ms. It asks a missing actor with
         0 ms, too
     expect: the value is still 1 after a third put, to another key; the asks with 0 ms get no answer
@@ -241,10 +241,10 @@ async def expired_ask_is_not_handled(env: CaseEnv) -> None:
 async def too_large_reply_is_reported(env: CaseEnv) -> None:
     """If a reply is too large for a frame, the ask is answered with REPLY_TOO_LARGE, and the actor continues.
 
-    given: n1 leads a cluster of one. The value of k is a str of 18 MiB, appended in two halves
+    given: n1 leads a single-node cluster. The value of k is a str of 18 MiB, appended in two halves
     when: a client gets k, and then a small value
     expect: REPLY_TOO_LARGE, then the small value; the connection stays open
-    why: without an answer, the client takes the reply for lost and asks again
+    why: without a response, the client assumes that the reply was lost and retries
     """
     _, client = await alone(env)
     for half in (9 * MIB, 18 * MIB):
@@ -258,9 +258,9 @@ async def too_large_reply_is_reported(env: CaseEnv) -> None:
 async def reply_just_over_the_limit_is_not_sent(env: CaseEnv) -> None:
     """A reply that is one byte too large for a frame is not sent, and does not harm its actor.
 
-    given: n1 runs
-    when: a client asks $echo with almost 16 MiB and ten floats of 32 bits. With floats of 64 bits, the frame of
-        the reply has one byte more than frame_bytes_max. Then it asks with 1
+    given: n1 is running
+    when: a client asks $echo with almost 16 MiB and ten 32-bit floats, such that a reply using 64-bit
+        floats exceeds frame_bytes_max by one byte. Then it asks with 1
     expect: REPLY_TOO_LARGE, or a reply in a form that fits into a frame; then 1
     why: the asker would close the connection for such a frame, and lose all its other asks
     """
@@ -275,10 +275,10 @@ async def reply_just_over_the_limit_is_not_sent(env: CaseEnv) -> None:
 
 @case("M-16", "MSG-3", level=Level.STRICT, harm=Harm.LIVENESS)
 async def too_deep_ask_is_answered(env: CaseEnv) -> None:
-    """An ask whose message is nested too deep is answered, because its id can be read.
+    """A node responds to an ask whose message is nested too deeply, since the id is still readable.
 
-    given: n1 runs
-    when: a client asks $echo with a message of three hundred levels
+    given: n1 is running
+    when: a client asks $echo with a message nested three hundred levels deep
     expect: BAD_MESSAGE with the id of the ask
     why: otherwise the client waits for its timeout
     """
@@ -291,7 +291,7 @@ async def too_deep_ask_is_answered(env: CaseEnv) -> None:
 async def lookup_finds_local_actors(env: CaseEnv) -> None:
     """A lookup returns found true for actors of this node, and false for all other names.
 
-    given: n1 runs
+    given: n1 is running
     when: a client looks up $echo, $sleep and $kv, a missing actor, names like $echo, and a name of 255 bytes
     expect: true three times, then false, each with the name and id of the request
     why: each node answers only for its own actors
@@ -316,11 +316,11 @@ async def lookup_finds_local_actors(env: CaseEnv) -> None:
 
 @case("M-15", "MSG-10", harm=Harm.CRASH, tools=("proc",), seconds=120)
 async def client_that_does_not_read_is_bounded(env: CaseEnv) -> None:
-    """Replies to a client that does not read use limited memory, and other clients are served.
+    """A client that never reads its replies uses bounded memory and does not block other clients.
 
-    given: n1 leads a cluster of one, and the value of k has 1 MiB
+    given: n1 leads a single-node cluster, and the value of k has 1 MiB
     when: a client sends eight hundred gets and reads nothing; another client sends asks
-    expect: the memory of n1 grows by less than 400 MiB; each ask of the other client is answered
+    expect: n1's memory grows by less than 400 MiB; each ask of the other client is answered
     why: one slow client must not use up the memory of the node
     """
     scripted, other = await alone(env)
@@ -345,11 +345,11 @@ async def client_that_does_not_read_is_bounded(env: CaseEnv) -> None:
 
 @case("M-30", "MSG-10", harm=Harm.CRASH, tools=("proc",), seconds=120)
 async def client_that_only_writes_is_stopped(env: CaseEnv) -> None:
-    """A node does not collect the asks of a client that reads no replies.
+    """A node does not buffer unlimited asks from a client that never reads its replies.
 
-    given: n1 runs
+    given: n1 is running
     when: a client reads nothing, and asks $echo with 1 MiB as long as n1 reads, up to four hundred times
-    expect: the memory of n1 grows by less than 200 MiB; then another client is served
+    expect: n1's memory grows by less than 200 MiB; then another client is served
     why: a node that stops handling asks but still reads them fills its memory, too
     """
     scripted = await env.scripted()
@@ -375,11 +375,11 @@ async def client_that_only_writes_is_stopped(env: CaseEnv) -> None:
 async def client_that_reads_late_is_served(env: CaseEnv) -> None:
     """A client that reads its replies late gets all of them, and is served as before.
 
-    given: n1 leads a cluster of one, and the value of k has 1 MiB
+    given: n1 leads a single-node cluster, and the value of k has 1 MiB
     when: a client sends forty gets, and reads nothing until another client has waited half a second. Then it
         sends one more ask
     expect: forty-one answers
-    why: the node may stop reading from a client that does not read, but must go on when it does
+    why: a node may apply backpressure to a client that is not reading, but must resume when it does
     """
     scripted, other = await alone(env)
     await expect_kv(other, None, "put", "k", value=b"x" * MIB)
@@ -395,13 +395,14 @@ async def client_that_reads_late_is_served(env: CaseEnv) -> None:
 
 @case("M-18", "MSG-13", "FRAME-6", "PAYLOAD-2", harm=Harm.PROTOCOL)
 async def a_context_changes_no_ask(env: CaseEnv) -> None:
-    """An ask or a message is handled, whatever the CONTEXT before it says.
+    """An ask or message is handled regardless of what the preceding CONTEXT frame contains.
 
-    given: n1 leads a cluster of one
-    when: a client asks $echo three times, after a CONTEXT with one value, with a type that no node admits, and
-        with bytes that are no msgpack. Then it sends the same CONTEXT, a ping, and an incr as a message
+    given: n1 leads a single-node cluster
+    when: a client asks $echo three times, after a CONTEXT with one value, with a type that no node admits,
+        and with bytes that are not msgpack. Then it sends the same CONTEXT, a ping, and an incr as a
+        message
     expect: $echo replies each time, and $kv counts each message
-    why: a trace must never cost a message
+    why: a tracing problem must never cause a message to be lost
     """
     _, client = await alone(env)
     for number, values in enumerate((b"\x81\xa1a\x01", b"\x81\xa1a\xc7\x05\x01\x92\xa1x\xa1y\x80", b"\xc1")):

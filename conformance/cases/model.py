@@ -1,7 +1,7 @@
-"""The group `model`: random plays against the model in `conformance.model`.
+"""The `model` group: random scenarios checked against `conformance.model`.
 
-Every play makes the node a follower, a candidate and a leader. The cases differ in their weights, and run side
-by side.
+Every scenario takes the node through the follower, candidate and leader roles. The cases weight their
+events differently and run concurrently.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ TIMERS: Final = {"timeout": 6, "straw_poll": 5, "check_quorum": 1.5, "ballot": 1
 
 @case("Z-01", "APPEND-3", "APPEND-5", "VOTE-3", "SNAP-2", "PERSIST-1", seconds=SECONDS, takes=60)
 async def mostly_a_follower(env: CaseEnv) -> None:
-    """In random plays, a node that mostly follows does what the model of the specification allows.
+    """A node matches the specification's model in random scenarios where it is mostly a follower.
 
-    given: a cluster of 1 to 7 voters. The suite plays all servers but n1
+    given: a cluster of 1 to 7 voters. The suite simulates every server except n1
     when: leaders with forked logs send entries and snapshots, candidates ask, and n1 compacts and is killed
-    expect: each answer, and the state after it, as conformance/model/server.py says
-    why: most bugs show only after two or three ordinary events in a row
+    expect: every response and resulting state matches conformance/model/server.py
+    why: most bugs appear only after a particular sequence of ordinary events
     """
     await Search(env).run(
         [(FOLLOWING, 30), (CAMPAIGNING, 2), (LEADING, 3)], cuts=("cut_append", "cut_vote"), batches=2, pace=30
@@ -63,12 +63,12 @@ async def mostly_a_follower(env: CaseEnv) -> None:
     takes=60,
 )
 async def mostly_a_leader(env: CaseEnv) -> None:
-    """In random plays, a node that mostly leads does what the model of the specification allows.
+    """A node matches the specification's model in random scenarios where it is mostly the leader.
 
-    given: a cluster of 1 to 7 voters. The suite plays all servers but n1
-    when: n1 is elected again and again. Some followers answer, clients write and read, and the members change
-    expect: each request and each answer to a client as conformance/model/leader.py and clients.py say
-    why: most bugs show only after two or three ordinary events in a row
+    given: a cluster of 1 to 7 voters. The suite simulates every server except n1
+    when: n1 is elected repeatedly. Some followers answer, clients write and read, and the members change
+    expect: every request and client response matches conformance/model/leader.py and clients.py
+    why: most bugs appear only after a particular sequence of ordinary events
     """
     leading = LEADING | dict.fromkeys(FLOODS, 0.15)
     await Search(env).run(
@@ -78,12 +78,13 @@ async def mostly_a_leader(env: CaseEnv) -> None:
 
 @case("Z-03", "VOTE-6", "PREVOTE-1", "ELECT-2", "LEADER-4", "LEADER-13", "MEMBERS-2", seconds=SECONDS, takes=60)
 async def mostly_a_candidate(env: CaseEnv) -> None:
-    """In random plays, a node with short timeouts does what the model of the specification allows.
+    """A node matches the specification's model in random scenarios with short election timeouts.
 
-    given: a cluster of 1 to 7 voters. The suite plays all servers but n1
-    when: n1 times out, asks for pre-votes and votes, gets late and void answers, and loses its quorum
-    expect: elections and leaderships begin and end as conformance/model/server.py says
-    why: most bugs show only after two or three ordinary events in a row
+    given: a cluster of 1 to 7 voters. The suite simulates every server except n1
+    when: n1 times out, requests pre-votes and votes, receives late and invalid responses, and loses its
+        quorum
+    expect: elections and leader changes match conformance/model/server.py
+    why: most bugs appear only after a particular sequence of ordinary events
     """
     await Search(env).run(
         [(FOLLOWING, 4), (CAMPAIGNING, 4), (TIMERS, 7), (LEADING, 2)], cuts=("cut_vote",), batches=1, pace=8
@@ -92,13 +93,13 @@ async def mostly_a_candidate(env: CaseEnv) -> None:
 
 @case("Z-04", "COMMIT-3", "REPLICA-3", "REQUEST-5", "SNAP-8", seconds=SECONDS, takes=60)
 async def mostly_a_state_machine(env: CaseEnv) -> None:
-    """In random plays, a node has the state that the model of the specification computes from its log.
+    """In random scenarios, a node's state matches what the model computes from its log.
 
-    given: a cluster of 1 to 7 voters. The suite plays all servers but n1
+    given: a cluster of 1 to 7 voters. The suite simulates every server except n1
     when: commands are committed, and batches if n1 has the capability replicas. The state goes
         through snapshots and restarts
-    expect: results, digests and snapshots as conformance/model/machine.py says
-    why: most bugs show only after two or three ordinary events in a row
+    expect: results, digests and snapshots match conformance/model/machine.py
+    why: most bugs appear only after a particular sequence of ordinary events
     """
     following = FOLLOWING | {"replicate": 18, "append": 4, "compact": 4, "restart": 1.5}
     leading = LEADING | {"quorum": 10, "command": 9, "compact": 4}

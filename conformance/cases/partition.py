@@ -1,5 +1,4 @@
-"""Cases for live clusters with a cut network: between groups, in one direction, or so that nodes see different
-peers."""
+"""Cases for live clusters under full, one-way and partial network partitions."""
 
 from __future__ import annotations
 
@@ -49,9 +48,9 @@ async def wait_for_answer(cluster: Cluster, node: str, term: int) -> None:
 
 @case("C-06", "COMMIT-1", "APPEND-3", "COMMIT-4", layer=Layer.LIVE, seconds=120)
 async def cut_off_leader_commits_nothing(env: CaseEnv) -> None:
-    """A leader that is cut off acknowledges nothing, and its uncommitted commands are gone afterwards.
+    """A partitioned leader acknowledges nothing, and its uncommitted commands are later discarded.
 
-    given: three nodes run, and four clients work
+    given: three nodes are under load from four clients
     when: the leader is cut off and gets puts. Another leader is elected, and the network is repaired
     expect: the puts do not succeed, and their values do not exist at the end
     why: otherwise two leaders would give different answers
@@ -77,7 +76,7 @@ async def cut_off_leader_commits_nothing(env: CaseEnv) -> None:
 
 @case("C-07", "COMMIT-1", "FORM-3", layer=Layer.LIVE, seconds=180)
 async def majority_is_of_all_members(env: CaseEnv) -> None:
-    """Two of five members commit nothing, even if no other is reachable; three do.
+    """Three of five members can commit, but two cannot, even if they are the only ones reachable.
 
     given: three of five nodes are killed
     when: the other two get puts and ask for pre-votes; then one node comes back
@@ -101,13 +100,13 @@ async def majority_is_of_all_members(env: CaseEnv) -> None:
 
 @case("C-08", "COMMIT-1", "PREVOTE-2", layer=Layer.LIVE, seconds=240)
 async def bridges_and_rings(env: CaseEnv) -> None:
-    """Clusters in which each node reaches only some of the others stay consistent, and work with a majority.
+    """A partially connected cluster stays consistent, and remains available while it has a majority.
 
-    given: five nodes run, and four clients work
-    when: two pairs are connected only through the fifth node; then each node reaches only its two neighbours in
-        a ring
+    given: five nodes are under load from four clients
+    when: two pairs are connected only through the fifth node; then each node reaches only its two neighbors
+        in a ring
     expect: the clients make progress in both networks; no data is lost
-    why: in such networks, leaders may be deposed again and again, or two majorities may seem to exist
+    why: in such networks, leaders may be deposed repeatedly, or two majorities may seem to exist
     """
     cluster = await env.cluster(5)
     a, b, _, d, e = env.rng.sample(cluster.names, 5)
@@ -130,7 +129,7 @@ async def deaf_leader_steps_down(env: CaseEnv) -> None:
     """A leader that gets no answers steps down, so that another can lead.
 
     given: nothing reaches the leader of three nodes, but the others get its heartbeats
-    when: it gets a put, and clients work
+    when: it gets a put, and clients send requests
     expect: the put does not succeed; another node leads, and the clients make progress
     why: its heartbeats would keep the others from electing a leader that can commit
     """
@@ -173,11 +172,12 @@ async def mute_leader_follows_its_successor(env: CaseEnv) -> None:
 
 @case("C-11", "PREVOTE-1", "PREVOTE-2", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
 async def deaf_follower_deposes_no_leader(env: CaseEnv) -> None:
-    """A follower that receives nothing asks for pre-votes again and again, and disturbs no other node.
+    """A follower that can send but not receive keeps requesting pre-votes without disrupting the cluster.
 
-    given: three nodes run, and four clients work. Nothing reaches one follower, but the others get its frames
+    given: three nodes are under load from four clients. Nothing reaches one follower, but the others get
+        its frames
     when: it has asked for pre-votes in five rounds
-    expect: it never asks for votes; the clients make progress all the time
+    expect: it never asks for votes; the clients make progress throughout
     why: its higher terms would depose every leader
     """
     async with under_load(env) as (cluster, clients):

@@ -15,7 +15,7 @@ from conformance.wire.message import Entry
 async def vote_survives(env: CaseEnv) -> None:
     """A server remembers its vote after `kill -9`.
 
-    given: n1 voted for n2 in term 4, was killed and started again
+    given: n1 voted for n2 in term 4, was killed and restarted
     when: n3 asks for its vote in term 4; then n2 asks again
     expect: n3 is denied in term 4, n2 is granted
     why: two votes in one term can elect two leaders
@@ -29,10 +29,10 @@ async def vote_survives(env: CaseEnv) -> None:
 
 @case("P-39", "SNAP-9", "PERSIST-1", harm=Harm.DURABILITY, capabilities=INSPECTION, takes=3)
 async def compaction_keeps_many_later_entries(env: CaseEnv) -> None:
-    """After a compaction, the later entries survive `kill -9`, also if they take many megabytes.
+    """Entries after the compaction point survive `kill -9`, even if they span many megabytes.
 
     given: n1, a follower, has applied entry 2, and has three more entries of 7 MiB, which are not committed
-    when: it compacts its log, and is killed and starts again twice
+    when: it compacts its log, and is killed and restarts twice
     expect: it has all three entries
     why: it has acknowledged them. The log is usually in several files, of which more than one is needed
     """
@@ -50,11 +50,11 @@ async def compaction_keeps_many_later_entries(env: CaseEnv) -> None:
 
 @case("P-40", "FORM-14", harm=Harm.DURABILITY)
 async def fresh_server_with_a_term_is_another_one(env: CaseEnv) -> None:
-    """A fresh server that has only learned of a term draws a new store id when it starts again.
+    """A fresh server that has only learned a term generates a new storage id when it restarts.
 
     given: n1 is fresh, knows n2 and n3, and asks for pre-votes. n2 denies that with term 5
-    when: n1, which asks again in term 5, is killed and starts again
-    expect: a hello with another store id
+    when: n1, which asks again in term 5, is killed and restarts
+    expect: a hello with a different storage id
     why: an old copy of its directory must count as another server, because n1 may have voted since
     """
     scripted, n2, _ = await meet_n1(env, eager=True)
@@ -67,15 +67,17 @@ async def fresh_server_with_a_term_is_another_one(env: CaseEnv) -> None:
     await scripted.node.start()
     await scripted.meet(n2)
     if scripted.server == before:
-        raise ExpectationFailed("another store id, because n1 has promised nothing (FORM-14)", "the same")
+        raise ExpectationFailed(
+            "a new storage id, because n1 has not voted or stored entries (FORM-14)", "the same"
+        )
 
 
 @case("P-03", "PERSIST-1", "APPEND-7", harm=Harm.DURABILITY)
 async def acknowledged_entries_survive(env: CaseEnv) -> None:
-    """Acknowledged entries are still there after `kill -9`.
+    """Acknowledged entries survive `kill -9`.
 
     given: n1 acknowledged entries 2 to 6 of term 1
-    when: it is killed and starts again
+    when: it is killed and restarts
     expect: an empty AppendEntries after (6, 1) succeeds
     why: the leader has counted these entries, and may have committed them
     """
@@ -86,12 +88,12 @@ async def acknowledged_entries_survive(env: CaseEnv) -> None:
 
 @case("P-20", "LAUNCH-6", "FORM-1", harm=Harm.DURABILITY)
 async def restarted_server_is_the_same(env: CaseEnv) -> None:
-    """After a restart on its data directory, a server has the same node id and store id, and a new boot id.
+    """After a restart on its data directory, a server has the same node id and storage id, and a new boot id.
 
     given: n1 is a member
-    when: it is ended by SIGTERM, starts, is killed, and starts again
+    when: it is stopped with SIGTERM, starts, is killed, and restarts
     expect: the same two ids in each hello and a new boot id; n1 is still a member
-    why: with another store id it is another server, whose votes do not count
+    why: with a different storage id it is another server, whose votes do not count
     """
     scripted, n2, n3 = await follow_n2(env)
     boots = {n2.raft.hello["boot_id"] if n2.raft.hello else b""}

@@ -1,4 +1,4 @@
-"""Cases for reads without an entry in the log (READ-*)."""
+"""Cases for linearizable reads that do not append to the log (READ-*)."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ async def expect_open(client: Client, *reads: int) -> None:
 
 @case("Q-20", "READ-2", capabilities=CAPS)
 async def read_waits_for_later_answers(env: CaseEnv) -> None:
-    """A leader answers a read only after a majority has answered a request that it sent after the read came.
+    """A leader serves a read only after a majority has responded to a request sent after the read arrived.
 
-    given: n1 leads, and k2 is 2. n2 and n3 have heartbeats that they do not answer yet
+    given: n1 is the leader, and k2 is 2. n2 and n3 have heartbeats that they do not answer yet
     when: a client reads k2. Then n2 and n3 answer these heartbeats, and after that the later ones
     expect: no answer to the client at first, and then 2
     why: another leader may have been elected after these heartbeats, and may have changed k2
@@ -58,10 +58,10 @@ async def read_waits_for_later_answers(env: CaseEnv) -> None:
 
 @case("Q-21", "READ-1", "LEADER-2", capabilities=CAPS)
 async def new_leader_commits_before_it_reads(env: CaseEnv) -> None:
-    """A new leader answers no read before an entry of its term is committed.
+    """A new leader serves no reads until it has committed an entry in its own term.
 
     given: n1 follows n2 and has a put of k2, which is not committed as far as n1 knows. Then n1 is elected
-    when: a client reads k2. n2 and n3 answer all heartbeats, but do not acknowledge the entries of n1 yet
+    when: a client reads k2. n2 and n3 answer all heartbeats, but do not acknowledge n1's entries yet
     expect: no answer before they do; then the value of the put
     why: n2 may have committed the put and answered its client
     """
@@ -84,9 +84,9 @@ async def new_leader_commits_before_it_reads(env: CaseEnv) -> None:
 
 @case("Q-22", "READ-3", "READ-2", capabilities=CAPS, takes=6)
 async def deposed_leader_answers_no_read(env: CaseEnv) -> None:
-    """A leader that learns of a later term answers no read that waits.
+    """A leader that learns of a higher term does not serve its pending reads.
 
-    given: n1 leads, and k2 is 2. n2 and n3 do not answer its heartbeats
+    given: n1 is the leader, and k2 is 2. n2 and n3 do not answer its heartbeats
     when: a client reads k2. n2 answers with a higher term, and n3 answers as before
     expect: an answer without a value
     why: a later leader may have changed k2
@@ -112,9 +112,10 @@ async def deposed_leader_answers_no_read(env: CaseEnv) -> None:
 
 @case("Q-26", "READ-2", "LEADER-10", capabilities=CAPS)
 async def lost_log_confirms_no_read(env: CaseEnv) -> None:
-    """The answer that shows that a follower lost its log confirms no read.
+    """A response revealing that a follower lost its log does not count toward confirming a read.
 
-    given: n1 leads, and n2 and n3 have acknowledged its log. n2 comes back with a new boot, and n3 is silent
+    given: n1 is the leader, and n2 and n3 have acknowledged its log. n2 comes back with a new boot, and n3
+        is silent
     when: a client reads k2. n2 refuses the next request, with a hint that its log is shorter.
         Later n3 answers
     expect: no answer to the client before n3 answers
@@ -137,10 +138,10 @@ async def lost_log_confirms_no_read(env: CaseEnv) -> None:
 
 @case("Q-23", "READ-4", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=CAPS, tags=("timing",), takes=3)
 async def reads_wait_for_no_heartbeat(env: CaseEnv) -> None:
-    """A leader sends requests for reads at once, and reads that come together share them.
+    """A leader starts confirming a read immediately, and batches concurrent reads.
 
-    given: n1 leads
-    when: a client sends three gets one after the other, and then a hundred at once
+    given: n1 is the leader
+    when: a client sends three gets one at a time, and then a hundred at once
     expect: answers to the three within 1.5 heartbeat intervals; fewer than 50 requests to n2 for the others
     why: a read should take one round trip, and many should cost little more than one
     """
@@ -164,7 +165,7 @@ async def reads_wait_for_no_heartbeat(env: CaseEnv) -> None:
 
 @case("Q-27", "READ-5", "READ-3", level=Level.STRICT, harm=Harm.PROTOCOL, capabilities=CAPS)
 async def leader_gives_read_indexes(env: CaseEnv) -> None:
-    """`$log` of a leader gives a read index, and that of a follower gives none.
+    """`$log` returns a read index on the leader, but not on a follower.
 
     given: n1 follows n2. Later it is elected, and commits its first entry at index 2
     when: a client asks for a read index before and after that, and sends another op

@@ -1,6 +1,6 @@
-"""Cases for live clusters whose members change while clients work.
+"""Cases for membership changes in live clusters under client load.
 
-Each case ends with the checks of `Cluster.expect_consistent`.
+Every case finishes with `Cluster.expect_consistent`.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ async def lose_disk(cluster: Cluster, name: str) -> None:
 async def cluster_survives_a_lost_disk(env: CaseEnv) -> None:
     """After a lost disk is replaced, the cluster survives the next failure.
 
-    given: three nodes run, and four clients work
-    when: a follower is killed, loses its disk, starts again and is added. Then the other follower is killed
+    given: three nodes are under load from four clients
+    when: a follower is killed, loses its disk, restarts and is added. Then the other follower is killed
     expect: the clients make progress with the leader and the new disk; no data is lost
-    why: a node that is never replaced leaves a cluster that the next failure ends
+    why: unless the node is replaced, the next failure takes the cluster down
     """
     async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
@@ -50,12 +50,12 @@ async def cluster_survives_a_lost_disk(env: CaseEnv) -> None:
 
 @case("C-29", "MEMBERS-8", "MEMBERS-9", "MEMBERS-10", layer=Layer.LIVE, capabilities=CAPS, seconds=300)
 async def cluster_moves_to_other_machines(env: CaseEnv) -> None:
-    """All servers of a cluster are replaced, one after the other, while it works.
+    """A cluster stays available while all its servers are replaced one at a time.
 
-    given: n1, n2 and n3 run, and four clients work
-    when: three times, a new node starts and replaces one of them, which is then killed. At last, the leader of
-        n4, n5 and n6 is killed
-    expect: the clients make progress all the time; no data is lost
+    given: n1, n2 and n3 run, and four clients send requests
+    when: three times, a new node starts and replaces one of them, which is then killed. Finally, the leader
+        of n4, n5 and n6 is killed
+    expect: the clients make progress throughout; no data is lost
     why: machines are replaced, and the service must continue
     """
     cluster = await env.cluster(spares=3)
@@ -74,13 +74,13 @@ async def cluster_moves_to_other_machines(env: CaseEnv) -> None:
 
 @case("C-33", "REPLICA-5", "SESSION-2", "MEMBERS-8", layer=Layer.LIVE, capabilities=EXACT_CAPS, seconds=300)
 async def sessions_move_to_other_machines(env: CaseEnv) -> None:
-    """Sessions go on when all servers of a cluster are replaced.
+    """Sessions survive the replacement of every server in the cluster.
 
-    given: n1, n2 and n3 run and compact their logs every 25 entries. Four clients work in sessions, and repeat
-        each message until it has a response
+    given: n1, n2 and n3 run and compact their logs every 25 entries. Four clients send requests in
+        sessions, and retry each message until it has a response
     when: three times, a new node starts and replaces one of them, which is then killed
     expect: each outcome is known. The history is linearizable, so a counter is the number of its increments
-    why: a new member gets the sessions from a snapshot, and must recognise the copies of earlier messages
+    why: a new member gets the sessions from a snapshot, and must recognize duplicates of earlier messages
     """
     cluster = await env.cluster(spares=3, snapshot_every=25)
     async with cluster.run_clients(EXACT) as clients:
@@ -96,9 +96,9 @@ async def sessions_move_to_other_machines(env: CaseEnv) -> None:
 
 @case("C-30", "MEMBERS-10", "MEMBERS-11", "MEMBERS-6", layer=Layer.LIVE, capabilities=CAPS, seconds=180)
 async def removed_leader_comes_back(env: CaseEnv) -> None:
-    """A leader that is removed hands over, disturbs no member, and can be added again.
+    """A removed leader transfers leadership, does not disrupt the cluster, and can be added back.
 
-    given: three nodes run, and four clients work
+    given: three nodes are under load from four clients
     when: the leader is removed, and goes on running. Later it is added again, and one of the others is killed
     expect: the others continue without it, and it asks for no votes. In the end the clients make progress with
         it; no data is lost
@@ -122,11 +122,11 @@ async def removed_leader_comes_back(env: CaseEnv) -> None:
 
 @case("C-31", "TRANSFER-1", "TRANSFER-2", layer=Layer.LIVE, capabilities=CAPS, seconds=300)
 async def handovers_while_nodes_die(env: CaseEnv) -> None:
-    """If a node dies while the leadership is handed over, the cluster continues, and no data is lost.
+    """If a node crashes during a leadership transfer, the cluster continues and no data is lost.
 
-    given: three nodes run, and four clients work
-    when: six times, the leader is asked to hand over to a random node. Meanwhile a random node is killed, and
-        starts again when the others have a leader
+    given: three nodes are under load from four clients
+    when: six times, the leader is asked to transfer leadership to a random node. Meanwhile a random node is
+        killed, and restarts when the others have a leader
     expect: the clients make progress each time; no data is lost
     why: the successor, the leader or the frame between them may be lost at any moment
     """
@@ -162,8 +162,8 @@ async def handovers_while_nodes_die(env: CaseEnv) -> None:
 async def reference_node_is_replaced(env: CaseEnv) -> None:
     """A node under test replaces the lost disk of a node of the reference implementation.
 
-    given: n1 and n2 are under test, n3 is the reference, and does not campaign. Four clients work
-    when: n3 loses its disk, starts again and is added. Then n1 or n2, which does not lead, is killed
+    given: n1 and n2 are under test, n3 is the reference, and does not campaign. Four clients send requests
+    when: n3 loses its disk, restarts and is added. Then n1 or n2, which does not lead, is killed
     expect: the clients make progress with the leader and n3; no data is lost
     why: both implementations must count the same majorities while the members change
     """

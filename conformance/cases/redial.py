@@ -1,4 +1,4 @@
-"""The case for a node that returns: its hello ends the wait before the next attempt to dial it (PEER-19)."""
+"""The case for a returning peer, whose hello cancels the redial backoff (PEER-19)."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ EARLY_SECONDS: Final = 3.0
 
 @case("D-83", "PEER-19", "PEER-2", level=Level.STRICT, harm=Harm.LIVENESS, seconds=60, takes=5)
 async def hello_ends_the_wait(env: CaseEnv) -> None:
-    """A node that waits to dial another one again dials at once when that one says hello.
+    """A node that is backing off from a peer redials immediately when that peer sends a hello.
 
     given: n2, the seed of n1, has closed seven connections of one lane without a hello
-    when: n2 dials n1 and says hello
-    expect: n1 dials n2 before it has answered 15 asks of `$sleep` for 0.1 s, one after the other
+    when: n2 dials n1 and sends a hello
+    expect: n1 dials n2 before it has answered 15 asks of `$sleep` for 0.1 s, one at a time
     why: otherwise a node that returns waits up to 10 s for the connections of the others
     """
     n2 = env.peer("n2")
@@ -44,6 +44,6 @@ async def hello_ends_the_wait(env: CaseEnv) -> None:
         await client.value("$sleep", 0.1)
         if n2.connections != [own]:
             waited = time.monotonic() - began
-            env.require(waited < EARLY_SECONDS, f"n1 has dialled after {waited:.1f} s; its wait may have ended")
+            env.require(waited < EARLY_SECONDS, f"n1 has dialed after {waited:.1f} s; its wait may have ended")
             return
-    raise ExpectationFailed("n1 to dial n2 at once after the hello of n2", "no connection for 1.5 s")
+    raise ExpectationFailed("n1 to dial n2 immediately after n2's hello", "no connection for 1.5 s")

@@ -1,5 +1,7 @@
-"""Cases for batches and the store (REPLICA-*, REQUEST-*). In most of them the suite writes the batches, as a
-leader does."""
+"""Cases for batches and the replicated store (REPLICA-*, REQUEST-*).
+
+In most of them the suite acts as the leader and writes the batches.
+"""
 
 from __future__ import annotations
 
@@ -96,12 +98,13 @@ async def expect_sent(scripted: ScriptedCluster, last: int, store: Store, **valu
 
 @case("Q-70", "REPLICA-3", "REQUEST-3", "REQUEST-1", "REQUEST-5", capabilities=INSPECTION)
 async def batch_needs_the_stamp_of_the_store(env: CaseEnv) -> None:
-    """A batch takes effect only if it names the stamp of the last batch that took effect.
+    """A batch takes effect only if it is based on the revision of the last batch that took effect.
 
     given: n1 follows n2
-    when: it gets a first batch, a second first one, and one that builds on that. A put with the byte 0xc1
-        follows. Then a batch with an earlier time builds on the first: it deletes a range, and sets a key in it
-    expect: a snapshot with the put, the keys and the stamp of the last batch, and the time of the first
+    when: it receives an initial batch, a competing initial batch, and one based on the competitor. A put
+        containing the byte 0xc1 follows. Then a batch with an earlier time, based on the first, deletes a
+        range and sets a key within it
+    expect: a snapshot with the put, the keys and the revision of the last batch, and the time of the first
     why: the other batches were computed from a state that never existed
     """
     log = (
@@ -117,11 +120,11 @@ async def batch_needs_the_stamp_of_the_store(env: CaseEnv) -> None:
 
 @case("Q-43", "REPLICA-5", "REQUEST-5", capabilities=INSPECTION)
 async def snapshot_replaces_the_keys(env: CaseEnv) -> None:
-    """An installed snapshot replaces the whole store, and the next snapshot has the same bytes for its keys.
+    """An installed snapshot replaces the entire store, and its keys reappear unchanged in the next snapshot.
 
     given: n1 follows n2, and has applied a batch
-    when: it installs a snapshot with another stamp, a later time and 300 other keys. Then a batch that names
-        this stamp deletes a range of them
+    when: it installs a snapshot with a different revision, a later time and 300 other keys. Then a batch
+        that names this revision deletes a range of them
     expect: a snapshot with that time and exactly the remaining keys, in the order of their bytes
     why: members of different implementations restore each other's snapshots
     """
@@ -141,7 +144,7 @@ async def snapshot_replaces_the_keys(env: CaseEnv) -> None:
 
 @case("Q-71", "REPLICA-2", "COMMIT-5", capabilities=CAPS)
 async def invalid_batch_ends_the_node(env: CaseEnv) -> None:
-    """A node does not ignore an additional field of a batch.
+    """A node exits rather than ignore an unknown field in a batch.
 
     given: n1 follows n2 and has a batch with one field more
     when: n2 commits it
@@ -156,10 +159,10 @@ async def invalid_batch_ends_the_node(env: CaseEnv) -> None:
 
 @case("Q-72", "RESTORE-2", "REQUEST-1", capabilities=(*CAPS, "introspect"))
 async def recovered_value_is_applied(env: CaseEnv) -> None:
-    """A user's value from before a recovery is applied like any other one.
+    """An application command from before a cluster recovery is applied like any other.
 
     given: n1 follows n2
-    when: n2 commits a put with the old index 14 before it
+    when: n2 commits a put prefixed with its old index, 14
     expect: `$kv` has the value
     why: a new member of a recovered cluster gets these entries
     """
@@ -209,12 +212,12 @@ def shortest(data: bytes) -> bytes:
 
 @case("Q-73", "REPLICA-4", "REPLICA-6", "REQUEST-3", "SESSION-5", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
-    """The batches of a leader form a chain with rising stamps, and write the keys of the specification.
+    """A leader's batches form a chain of increasing revisions, and write the specified keys.
 
     given: n2 and n3 elected n1. Its first entry has the index 1
     when: a client opens a session, and adds 5 twice. The second message acknowledges the first answer
-    expect: each batch names the one before it, and has a higher stamp that begins with 1, and the present time.
-        They leave three keys: the counter, the session, and the second answer
+    expect: each batch names the one before it, and has a higher revision that begins with 1, and the
+        current time. They leave three keys: the counter, the session, and the second answer
     why: followers of other implementations apply them, and continue from these keys when they lead
     """
     scripted, n2, n3 = await lead(env)
@@ -228,7 +231,7 @@ async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
     store = Store()
     for each in _batches_for(n2):
         if not (each.stamp > store.stamp and each.stamp[:8] == (1).to_bytes(8) and store.apply(each)):
-            wanted = f"a batch after {stamp_text(store.stamp)}, with a higher stamp that begins with 1"
+            wanted = f"a batch after {stamp_text(store.stamp)}, with a higher revision that begins with 1"
             raise ExpectationFailed(wanted, f"{stamp_text(each.stamp)} after {stamp_text(each.previous)}")
         if not began - 1 <= each.time <= ended:
             raise ExpectationFailed(f"a time from {began} to {ended} (REQUEST-3)", f"{each.time}")
@@ -251,13 +254,14 @@ async def succeed(env: CaseEnv, keys: Mapping[bytes, bytes]) -> tuple[ScriptedCl
 
 @case("Q-74", "SESSION-5", "SESSION-4", "REPLICA-6", capabilities=CAPS)
 async def new_leader_continues_the_sessions(env: CaseEnv) -> None:
-    """A new leader knows the sessions and their answers from the keys of its predecessor.
+    """A new leader recovers sessions and their stored responses from its predecessor's keys.
 
-    given: n2 has written a counter with the value 5, and two sessions that have used serial 1. They were last
-        used 50 and 70 minutes ago. Then n1 is elected
-    when: a client sends a copy in the first session, copies in the second, and a new message in the first
-    expect: the stored answer, soon expired, and 6
-    why: the client repeats its message with the next leader, which may be of another implementation
+    given: n2 has written a counter with the value 5, and two sessions that have used sequence number 1.
+        They were last used 50 and 70 minutes ago. Then n1 is elected
+    when: a client sends a duplicate in the first session, duplicates in the second, and a new message in
+        the first
+    expect: the stored response; expired after a short while; and 6
+    why: clients retry with the new leader, which may be a different implementation
     """
     recent, idle = b"r" * 16, b"i" * 16
     keys = {
@@ -271,7 +275,7 @@ async def new_leader_continues_the_sessions(env: CaseEnv) -> None:
     end = time.monotonic() + env.timeout
     while (got := await Session(client, idle).ask(item(1, ["add", 1]))) == OUTDATED and time.monotonic() < end:
         await client.value("$sleep", 0.05)
-    expect_response(got, EXPIRED, "a copy in a session that was not used for 70 minutes")
+    expect_response(got, EXPIRED, "a duplicate in a session that was not used for 70 minutes")
     await Session(client, recent).expect(ok(6), item(2, ["add", 1]))
 
 
@@ -300,7 +304,7 @@ async def observe(client: Client, known: bytes | None, query: Sequence[object] =
             return version, value_in(data)
         case _:
             raise ExpectationFailed(
-                "ok with another version and a reply (REPLICA-11)", response_text(*response)
+                "ok with a different version and a reply (REPLICA-11)", response_text(*response)
             )
 
 
@@ -312,7 +316,7 @@ async def new_leader_runs_timers_and_the_outbox(env: CaseEnv) -> None:
         messages for it: add 10, fail, and add 100. Then n1 is elected
     when: a client observes the counter, and then asks for the outbox
     expect: the value reaches 111. No message waits, and there is one timer and one dead letter
-    why: what an actor has sent or planned must outlive its leader
+    why: an actor's outgoing messages and timers must survive a leader change
     """
     keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0)}
     keys |= timer(2, 2000, ["add", 1]) | timer(3, now_ms() + 24 * 60 * MINUTE_MS, ["add", 1000])
@@ -331,7 +335,7 @@ async def new_leader_runs_timers_and_the_outbox(env: CaseEnv) -> None:
 
 @case("Q-93", "REPAIR-1", "REPAIR-4", level=Level.STRICT, capabilities=CAPS)
 async def operator_sets_and_deletes_an_actor(env: CaseEnv) -> None:
-    """An operator sets an attribute, and deletes an actor with its timers.
+    """An operator can set an attribute, and can delete an actor along with its timers.
 
     given: n2 has written a counter with a timer for tomorrow. Then n1 is elected
     when: a client sets its value to a str, and to 7. Then it deletes all counters
@@ -358,12 +362,12 @@ async def operator_sets_and_deletes_an_actor(env: CaseEnv) -> None:
 
 @case("Q-76", "REPLICA-15", level=Level.STRICT, capabilities=CAPS)
 async def due_timers_come_before_a_message(env: CaseEnv) -> None:
-    """A leader runs the due timers of an actor before the message of a client.
+    """A leader runs an actor's due timers before a client's message.
 
     given: n2 has written a session, and a counter with 2,000 due timers that add 1. Then n1 is elected
-    when: a client adds 1 at once
+    when: a client adds 1 immediately
     expect: 2,001
-    why: a hold that has expired must be gone before the next reservation
+    why: for example, an expired seat hold must be released before the next reservation is handled
     """
     session = b"s" * 16
     keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0), b"s" + session: pack(["", 0, now_ms()])}
@@ -375,11 +379,11 @@ async def due_timers_come_before_a_message(env: CaseEnv) -> None:
 
 @case("Q-44", "REPLICA-1", "REPLICA-11", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def leader_without_the_class_fails_the_message(env: CaseEnv) -> None:
-    """A message for an invalid address is refused. One for an unknown class fails, and uses its serial.
+    """An invalid address is rejected; a message to an unknown actor type fails and uses its sequence number.
 
-    given: n1 leads a cluster of one, and has no class with the name event
-    when: a client sends to three addresses that no actor can have. With the same serial, it sends a message to
-        an event, and then to a counter. It sends the first as a query, too
+    given: n1 leads a single-node cluster, and has no class with the name event
+    when: a client sends to three addresses that no actor can have. With the same sequence number, it sends
+        a message to an event, and then to a counter. It sends the first as a query, too
     expect: invalid three times, and then failed with $ActorNotFoundError three times
     why: an address with a zero byte would name the keys of another actor
     """
@@ -397,7 +401,7 @@ async def leader_without_the_class_fails_the_message(env: CaseEnv) -> None:
 async def query_waits_for_a_read_index(env: CaseEnv) -> None:
     """A query waits for a read index, and appends nothing.
 
-    given: n1 leads
+    given: n1 is the leader
     when: a client sends a query while n2 and n3 do not answer. Then they answer again
     expect: no response at first; then 0, and no new entry
     why: a leader that is cut off would answer from an old state
@@ -421,14 +425,14 @@ async def query_waits_for_a_read_index(env: CaseEnv) -> None:
 
 @case("Q-78", "REPLICA-11", "REPLICA-4", "REPLICA-13", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def observer_sees_each_new_version(env: CaseEnv) -> None:
-    """An observer is answered when its actor has another version. Any node can ask that actor.
+    """An observer is notified when the actor's version changes, and any node can ask that actor.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client observes a counter that does not exist. Another client looks it up, and twice adds 1 by an
         ASK_REQ. Then the first lists the keys, and sends add as a query
-    expect: no version and 0; replicated true; 1 and 2 for both clients, with rising versions; the key a; and a
-        failure
-    why: a client follows an actor without polling, and a node without sessions can still use it
+    expect: no version and 0; replicated true; 1 and 2 for both clients, with increasing versions; the key
+        a; and a failure
+    why: clients can observe an actor without polling, and nodes without sessions can still call it
     """
     scripted, client = await alone(env)
     other = await scripted.client()

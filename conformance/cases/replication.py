@@ -13,7 +13,7 @@ from conformance.wire.msgpack_writer import pack
 
 @case("R-01", "APPEND-2", "APPEND-7", harm=Harm.LIVENESS)
 async def empty_append_at_the_start_succeeds(env: CaseEnv) -> None:
-    """AppendEntries after index 0 always succeeds.
+    """AppendEntries with prev_log_index 0 always succeeds.
 
     given: n1, a follower, has a log that ends at (3, 1)
     when: n2, its leader, sends an empty AppendEntries after (0, 0)
@@ -27,7 +27,7 @@ async def empty_append_at_the_start_succeeds(env: CaseEnv) -> None:
 
 @case("R-02", "APPEND-1", "TERM-2")
 async def lower_term_is_refused(env: CaseEnv) -> None:
-    """AppendEntries of an older term is refused and changes nothing.
+    """AppendEntries for an older term is refused and changes nothing.
 
     given: n1 is in term 5 and restarts. Its log ends at (2, 5), and it knows no leader of term 5
     when: n3 sends an entry of term 4 after (1, 1). When n1 follows n2 again, n2 sends one of term 3
@@ -72,7 +72,7 @@ async def gap_with_term_zero_is_refused(env: CaseEnv) -> None:
 
 @case("R-05", "APPEND-2")
 async def other_term_at_prev_is_refused(env: CaseEnv) -> None:
-    """Entries are refused if the entry before them has another term.
+    """A follower rejects entries if the term of the preceding entry does not match.
 
     given: n1, a follower, has a log that ends at (3, 2)
     when: n2, now the leader of term 4, sends an entry after (3, 3)
@@ -107,7 +107,7 @@ async def conflict_removes_the_tail(env: CaseEnv) -> None:
 
 @case("R-08", "APPEND-7")
 async def match_index_is_what_was_compared(env: CaseEnv) -> None:
-    """An acknowledgement covers only the entries of the request, not later ones in the follower's log.
+    """An acknowledgment covers only the entries of the request, not later ones in the follower's log.
 
     given: n1, a follower, has the log (2, 1) … (5, 1), and has committed the entries up to 4
     when: n3, the leader of term 2, sends a heartbeat after (2, 1)
@@ -120,7 +120,7 @@ async def match_index_is_what_was_compared(env: CaseEnv) -> None:
 
 @case("R-09", "APPEND-5", "COMMIT-3", capabilities=("introspect",))
 async def commit_index_stops_at_the_compared_entry(env: CaseEnv) -> None:
-    """The commit index rises only to the last entry that the request compared, not to the end of the log.
+    """The commit index advances only to the last entry that the request matched, not to the end of the log.
 
     given: n1, a follower, has the log (2, 1) … (5, 1), and only entry 1 is committed
     when: n3, the leader of term 2, sends a heartbeat after (2, 1) with leader_commit 5
@@ -143,7 +143,7 @@ async def committed_entries_are_not_overwritten(env: CaseEnv) -> None:
 
     given: n1, a follower, has committed (2, 1) and (3, 1)
     when: n3, as the leader of term 2, sends an entry of term 2 after (1, 1), and one after (2, 1)
-    expect: success false, perhaps with ERROR COMMITTED_CONFLICT; entry 3 of term 1 is still there
+    expect: success false, possibly with ERROR COMMITTED_CONFLICT; entry 3 of term 1 is still there
     why: clients were told that this entry is permanent
     """
     _, _, n3 = await follow_n2(env, entries(1, 1), commit=3)
@@ -157,9 +157,9 @@ async def impossible_entries_are_refused(env: CaseEnv) -> None:
     """Entries with impossible terms are BAD_PAYLOAD, and the log does not change.
 
     given: n1, a follower in term 4, has a log that ends at (2, 3)
-    when: n2 sends entries whose terms fall, are below prev_log_term, or are above the term of the request
-    expect: no success, and perhaps an ERROR; the log does not change
-    why: elections compare logs, and that works only if terms never fall along a log
+    when: n2 sends entries whose terms decrease, are below prev_log_term, or are above the request's term
+    expect: no success, and possibly an ERROR; the log does not change
+    why: elections compare logs, which works only if terms never decrease within a log
     """
     scripted, n2, _ = await follow_n2(env, entries(3), term=4)
     for terms in ((3, 2), (4, 3), (2,), (5,)):
@@ -174,9 +174,9 @@ async def second_leader_of_a_term_is_refused(env: CaseEnv) -> None:
     """A follower refuses a second leader in the same term.
 
     given: n1 follows n2 in term 2
-    when: n3 sends AppendEntries of term 2
-    expect: success false, perhaps with ERROR TWO_LEADERS; n2's entry is still there
-    why: one of the two broke the rules; a mixture of their logs would make it worse
+    when: n3 sends AppendEntries for term 2
+    expect: success false, possibly with ERROR TWO_LEADERS; n2's entry is still there
+    why: one of the two has violated the protocol, and mixing their logs would make things worse
     """
     _, n2, n3 = await follow_n2(env, entries(2, 2))
     (await n3.ask(n3.append(2, (1, 1), entries(2)))).expect(success=False)
@@ -185,7 +185,7 @@ async def second_leader_of_a_term_is_refused(env: CaseEnv) -> None:
 
 @case("R-33", "FORM-7")
 async def entries_of_other_nodes_are_dropped(env: CaseEnv) -> None:
-    """AppendEntries of a node that is not on the member list changes nothing.
+    """AppendEntries from a node that is not on the member list changes nothing.
 
     given: n1 is a member with n2 and n3, and its log ends at (2, 1)
     when: n9, which is not on the list, sends an entry after (2, 1) as the leader of term 9
@@ -203,7 +203,7 @@ async def entries_of_other_nodes_are_dropped(env: CaseEnv) -> None:
 
 @case("R-34", "FORM-8", "COMMIT-3", harm=Harm.PROTOCOL)
 async def members_entry_needs_a_configuration(env: CaseEnv) -> None:
-    """An entry of kind members whose data is no configuration is BAD_PAYLOAD.
+    """A members entry that does not contain a valid configuration is BAD_PAYLOAD.
 
     given: n1, a follower, has a log that ends at (2, 1)
     when: n2 sends entries of kind members after (2, 1): without data, with a number, without lists, and

@@ -33,7 +33,7 @@ GARBAGE: Final = {
 
 @case("X-01", "HELLO-1", "ERROR-3", harm=Harm.CRASH)
 async def other_protocols_are_refused(env: CaseEnv) -> None:
-    """Bytes of other protocols and random bytes end their connection and have no other effect.
+    """Random bytes and traffic from other protocols close the connection and have no other effect.
 
     given: n1 follows n2
     when: an HTTP, a Redis, an SSH and a TLS client connect; others send zeros, ones, and random bytes
@@ -53,7 +53,7 @@ async def other_protocols_are_refused(env: CaseEnv) -> None:
 
 @case("X-02", "PAYLOAD-6", "ERROR-3", harm=Harm.CRASH)
 async def deep_nesting_does_no_harm(env: CaseEnv) -> None:
-    """A payload with more than 256 levels is BAD_PAYLOAD, wherever the levels are.
+    """A payload nested more than 256 levels deep is BAD_PAYLOAD, wherever the nesting occurs.
 
     given: n1 follows n2
     when: n3 sends a hundred thousand nested arrays, nested maps and nested tuples; also in an ask, in a field
@@ -80,12 +80,12 @@ async def deep_nesting_does_no_harm(env: CaseEnv) -> None:
 
 @case("X-03", "PAYLOAD-6", "ERROR-3", harm=Harm.CRASH, tools=("proc",), takes=3)
 async def announced_elements_cost_no_memory(env: CaseEnv) -> None:
-    """Values that announce more elements or bytes than they have use no memory for them.
+    """A node allocates no memory for elements or bytes that a value declares but does not contain.
 
     given: n1 follows n2
     when: n3 sends arrays, maps, strs, bins and extension values that announce 2^32-1 elements or bytes, and 250
         nested arrays and maps that each announce two hundred thousand elements
-    expect: nothing but ERROR; the connection stays open; the memory of n1 never grows by 200 MiB
+    expect: nothing but ERROR; the connection stays open; n1's memory never grows by 200 MiB
     why: otherwise five bytes can cost four gigabytes of memory
     """
     scripted, _, n3 = await follow_n2(env)
@@ -111,8 +111,8 @@ async def extension_values_are_not_fields(env: CaseEnv) -> None:
     """An extension value in a field of a request is BAD_PAYLOAD, even if it stands for a valid value.
 
     given: n1 follows n2 in term 1
-    when: n3 sends vote requests and AppendEntries of term 9 in which one field is a timestamp, bigint, tuple or
-        set
+    when: n3 sends vote requests and AppendEntries for term 9 in which one field is a timestamp, bigint,
+        tuple or set
     expect: nothing but ERROR; n1 stays in term 1
     why: some decoders convert these values into numbers and lists before the fields are checked
     """
@@ -137,8 +137,8 @@ async def largest_numbers_are_valid(env: CaseEnv) -> None:
     """Terms and indexes up to 2^63-1 work like all others.
 
     given: n1 follows n2 in term 1
-    when: n2 sends AppendEntries after index 2^63-1, and with leader_commit 2^63-1. n3 asks for a vote in term
-        2^63-1 with the last entry (2^63-1, 2^63-1), and sends AppendEntries of that term
+    when: n2 sends AppendEntries after index 2^63-1, and with leader_commit 2^63-1. n3 asks for a vote in
+        term 2^63-1 with the last entry (2^63-1, 2^63-1), and sends AppendEntries for that term
     expect: refused; accepted; granted; accepted in that term
     why: numbers that become negative, or lose digits as a float, can elect a wrong leader
     """
@@ -158,7 +158,7 @@ async def largest_numbers_are_valid(env: CaseEnv) -> None:
 
 @case("X-06", "PAYLOAD-1", "PAYLOAD-2", "ERROR-3", harm=Harm.CRASH)
 async def payloads_without_a_map_are_refused(env: CaseEnv) -> None:
-    """A payload that is not a map has no effect, in any type with fields.
+    """A payload that is not a map has no effect in any frame type that expects fields.
 
     given: n1 follows n2
     when: n3 sends arrays, nil, numbers, strs, bins, extension values and empty maps as each type
@@ -175,9 +175,9 @@ async def payloads_without_a_map_are_refused(env: CaseEnv) -> None:
 
 @case("X-07", "TERM-3", "VOTE-6", "ERROR-3", harm=Harm.SAFETY)
 async def unexpected_responses_change_nothing(env: CaseEnv) -> None:
-    """Raft responses without a request have no effect.
+    """Unsolicited Raft responses have no effect.
 
-    given: n1 follows n2 in term 1, and has dialled n2 and n3
+    given: n1 follows n2 in term 1, and has dialed n2 and n3
     when: n2 and n3 send votes, pre-votes, successes and installed snapshots of term 1 on all connections
     expect: no answer and no request; n1 still follows n2
     why: late responses are normal, and must not elect a leader
@@ -226,13 +226,13 @@ async def unusual_batches_are_accepted(env: CaseEnv) -> None:
 
 @case("X-09", "ERROR-3", "PEER-2", harm=Harm.LIVENESS, tools=("prlimit",), seconds=90)
 async def node_without_descriptors_recovers(env: CaseEnv) -> None:
-    """A node without free file descriptors keeps its connections, and accepts new ones when some are free.
+    """A node that runs out of file descriptors keeps its connections, and accepts new ones once it can.
 
-    given: n1 may have 128 descriptors and follows n2
-    when: 200 clients connect and say hello, while n2 sends heartbeats. All clients leave, and a new one
+    given: n1 is limited to 128 file descriptors and follows n2
+    when: 200 clients connect and send a hello, while n2 sends heartbeats. All clients leave, and a new one
         connects
-    expect: n1 answers n2 all the time, and then the new client
-    why: an accept loop must neither end at the first error nor use all CPU time
+    expect: n1 answers n2 throughout, and then the new client
+    why: an accept loop must neither exit on the first error nor spin
     """
     scripted = await env.scripted(under=("prlimit", "--nofile=128:128"))
     n2, n3 = scripted.peers

@@ -1,5 +1,4 @@
-"""Cases for security: peers must not run code, create files, or write into or read secrets from the log
-(T-*)."""
+"""Security cases: peers cannot run code, create files or forge log lines, and logs hold no secrets (T-*)."""
 
 from __future__ import annotations
 
@@ -27,9 +26,9 @@ async def expect_unknown(client: Client, *values: Any) -> None:
 
 @case("T-01", "VALUE-2", harm=Harm.SECURITY)
 async def message_runs_no_code(env: CaseEnv) -> None:
-    """A message that names a class or function of the node's language does not call it.
+    """A message that names a class or function in the node's language cannot invoke it.
 
-    given: n1 runs
+    given: n1 is running
     when: a client sends $echo dataclasses of types such as subprocess:Popen, os:system and builtins:open, whose
         fields would create a file
     expect: UNKNOWN_TYPE for each ask; the file does not exist
@@ -59,7 +58,7 @@ async def message_runs_no_code(env: CaseEnv) -> None:
 
 @case("T-02", "VALUE-2", "LAUNCH-2", harm=Harm.SECURITY)
 async def message_imports_no_module(env: CaseEnv) -> None:
-    """A message that names a type of a module does not import that module.
+    """A message that names a type cannot make the node import its module.
 
     given: n1 runs. If it is written in Python, its path has a module that creates a file when it is imported
     when: a client sends $echo values of types in that module, in `this`, which prints text when it is imported,
@@ -87,7 +86,7 @@ async def message_imports_no_module(env: CaseEnv) -> None:
 async def unknown_extension_codes_are_refused(env: CaseEnv) -> None:
     """Extension values with an unknown code or a wrong body are refused.
 
-    given: n1 runs
+    given: n1 is running
     when: a client asks $echo with values of all codes from -128 to 127 that are not in the table, and with time
         zones that are paths
     expect: BAD_MESSAGE each time
@@ -105,11 +104,11 @@ async def unknown_extension_codes_are_refused(env: CaseEnv) -> None:
 
 @case("T-07", "HELLO-4", harm=Harm.SAFETY)
 async def other_clusters_raft_frames_are_ignored(env: CaseEnv) -> None:
-    """Raft frames of a node of another cluster are not read, even if it has the ids of a member.
+    """A node ignores Raft frames from another cluster, even if the sender has a member's ids.
 
     given: n1 is a member of a cluster with n2, in term 1
-    when: a node with the node id and store id of n3, but another cluster id, says hello. In the same write it
-        asks for a vote in term 9 and sends AppendEntries of term 9
+    when: a node with the node id and storage id of n3, but a different cluster id, sends a hello. In the
+        same write it asks for a vote in term 9 and sends AppendEntries for term 9
     expect: n1 closes the connection without a hello, and stays in term 1
     why: two clusters with the same node ids would depose each other's leaders
     """
@@ -125,9 +124,9 @@ async def other_clusters_raft_frames_are_ignored(env: CaseEnv) -> None:
 
 @case("T-08", "HELLO-5", "LAUNCH-6", harm=Harm.SECURITY)
 async def names_are_not_used_as_paths(env: CaseEnv) -> None:
-    """Names that peers choose create no files outside the data directory.
+    """Names chosen by peers cannot create files outside the data directory.
 
-    given: n1 runs
+    given: n1 is running
     when: hellos, peer lists and messages arrive with names that are paths, have a zero byte, or have 255 bytes
     expect: n1 refuses the hellos; new files appear only in the data directory
     why: otherwise a peer could choose where the node writes a file
@@ -155,7 +154,7 @@ def _files(folder: Path) -> set[Path]:
 
 @case("T-09", "LAUNCH-2", harm=Harm.SECURITY)
 async def node_listens_on_loopback_only(env: CaseEnv) -> None:
-    """Without other settings, a node listens only on a loopback address.
+    """By default, a node listens only on a loopback address.
 
     given: n1 is ready
     when: a client connects to its port at another address of this machine
@@ -191,9 +190,9 @@ def _own_address() -> str:
 
 @case("T-10", "ERROR-1", harm=Harm.SECURITY)
 async def texts_of_peers_are_escaped_in_the_log(env: CaseEnv) -> None:
-    """A node shortens and escapes texts of peers in its log.
+    """A node truncates and escapes text from peers before logging it.
 
-    given: n1 runs
+    given: n1 is running
     when: a client sends an ERROR whose code, rule and text have line ends, terminal escapes and a megabyte of
         text
     expect: standard error has no such line and no such escape, and less than 100,000 bytes
@@ -216,10 +215,10 @@ async def texts_of_peers_are_escaped_in_the_log(env: CaseEnv) -> None:
 async def messages_are_not_logged(env: CaseEnv) -> None:
     """With default settings, a node does not log messages and values.
 
-    given: n1 runs
+    given: n1 is running
     when: a client sends a secret to $echo, to $kv, to a missing actor, and in a value of an unknown type
     expect: answers, the last one UNKNOWN_TYPE; the secret is not on standard error
-    why: more people can read logs than data
+    why: logs are usually readable by more people than the data is
     """
     scripted, client = await with_client(env)
     secret = "swordfish-4711"

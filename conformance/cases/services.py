@@ -41,9 +41,10 @@ VALUES: Final[list[Any]] = [
 async def put_get_and_delete(env: CaseEnv) -> None:
     """`$kv` stores values of every kind without changing their type, and deletes them.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client puts, gets and deletes a value of each kind; then it deletes and gets the missing key
-    expect: nil for put, the value for get, true for delete, then false and nil; put returns rising indexes
+    expect: nil for put, the value for get, true for delete, then false and nil; put returns increasing
+        indexes
     why: most cases use these answers
     """
     _, client = await alone(env)
@@ -62,9 +63,9 @@ async def put_get_and_delete(env: CaseEnv) -> None:
 
 @case("K-02", "KV-1", "KV-2", harm=Harm.PROTOCOL)
 async def compare_and_set(env: CaseEnv) -> None:
-    """cas sets a value only if the present one is the expected one, and returns whether it did.
+    """cas sets a value only if the current value matches the expected one, and reports whether it did.
 
-    given: n1 leads a cluster of one, and k is 1
+    given: n1 leads a single-node cluster, and k is 1
     when: a client calls cas with 2 → 3, 1 → 2 and 1 → 4
     expect: false, true, false; k is 2
     why: clients build locks and counters with it
@@ -80,7 +81,7 @@ async def compare_and_set(env: CaseEnv) -> None:
 async def increment_and_append(env: CaseEnv) -> None:
     """incr adds to a number and append to a str; a missing key counts as 0 or as an empty str.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client adds 5, -7 and 1.5 to n, and appends "ab" and "c" to t. Then it uses both on values of wrong
         types
     expect: 5, -2, -0.5; 2, 3; then bad_request with definite true, and unchanged values
@@ -108,7 +109,7 @@ async def increment_and_append(env: CaseEnv) -> None:
 async def malformed_requests_are_refused(env: CaseEnv) -> None:
     """A malformed request is answered with bad_request and has no effect.
 
-    given: n1 leads a cluster of one, and k is 1
+    given: n1 leads a single-node cluster, and k is 1
     when: a client sends requests without an op, with an unknown op, without fields, and with fields of wrong
         types
     expect: ok false, bad_request, definite true and a text, each time; k is still 1
@@ -136,13 +137,13 @@ async def malformed_requests_are_refused(env: CaseEnv) -> None:
 
 @case("M-13", "KV-2", "COMMIT-4", harm=Harm.LIVENESS)
 async def followers_name_the_leader(env: CaseEnv) -> None:
-    """A node that does not lead refuses all requests of `$kv`, and names the leader if it knows one.
+    """A non-leader rejects all `$kv` requests, and reports the leader if it knows one.
 
     given: n1 knows no leader; later it follows n2
     when: a client sends each op before and after that, and a malformed request
-    expect: not_leader, definite true, and leader nil, later n2; bad_request for the last; no new entry in the
-        log of n1
-    why: clients find the leader this way, and know that they may repeat the request
+    expect: not_leader, definite true, and leader nil, later n2; bad_request for the last; no new entry in
+        n1's log
+    why: clients find the leader this way, and know that they may retry the request
     """
     scripted, n2, _ = await start_n1(env)
     client = await scripted.client()
@@ -164,7 +165,7 @@ async def followers_name_the_leader(env: CaseEnv) -> None:
 async def echo_and_sleep(env: CaseEnv) -> None:
     """`$echo` replies with the message; `$sleep` waits the given seconds and replies with them.
 
-    given: n1 runs
+    given: n1 is running
     when: a client asks $sleep for 0.4 s, $echo with a map, and $sleep for 0 s
     expect: the map and 0 arrive first; 0.4 arrives after 0.4 s
     why: the suite uses these actors to check that one ask does not delay another
@@ -217,7 +218,7 @@ def foreign_log() -> list[Entry]:
 
 @case("K-06", "KV-4", "COMMIT-3", "ERROR-3", harm=Harm.SAFETY)
 async def other_implementations_commands_are_applied(env: CaseEnv) -> None:
-    """A node applies commands of any implementation by their fields; invalid ones change nothing.
+    """A node applies commands written by any implementation, and invalid commands change nothing.
 
     given: n1 follows n2. Its log has commands without fields that n1 would add, with unknown fields, and
         invalid ones
@@ -236,7 +237,7 @@ async def other_implementations_commands_are_applied(env: CaseEnv) -> None:
 
 @case("K-07", "KV-4", "KV-1", "LEADER-2", harm=Harm.SAFETY)
 async def appended_commands_are_portable(env: CaseEnv) -> None:
-    """`$kv` appends a map with the fields of the request, which every implementation can read.
+    """`$kv` logs each command as a map of the request's fields, which every implementation can read.
 
     given: n2 and n3 elected n1
     when: a client sends each op that changes something
@@ -268,10 +269,10 @@ async def appended_commands_are_portable(env: CaseEnv) -> None:
 
 @case("K-25", "PEER-16", capabilities=("replicas",), harm=Harm.PROTOCOL)
 async def member_tells_which_commands_it_can_read(env: CaseEnv) -> None:
-    """A member tells its peers which commands it can read, before anything else.
+    """A member advertises which commands it can read before sending anything else.
 
     given: n1, which has `$kv` and a store
-    when: n2 and n3 connect; then n2 connects again
+    when: n2 and n3 connect; then n2 reconnects
     expect: the first PEER_LIST of n1 on each connection has commands: a list with the empty str and $store4,
         and nil or a map of types
     why: a leader must know it before it appends a command
@@ -290,11 +291,11 @@ async def member_tells_which_commands_it_can_read(env: CaseEnv) -> None:
 
 @case("K-26", "REQUEST-6", capabilities=("replicas",))
 async def unreadable_commands_are_not_appended(env: CaseEnv) -> None:
-    """A leader appends no batch while a member has no store.
+    """A leader does not append batches while any member lacks a replicated store.
 
-    given: n1 leads. n2 and n3 have told that they have only an apply callback
-    when: a client opens a session. Then both tell that they have a store, too, and the client tries again. Then
-        n3 comes back with an older version, which tells nothing, and the client opens another one
+    given: n1 is the leader. n2 and n3 have advertised that they have only an apply callback
+    when: a client opens a session. Then both advertise a store as well, and the client retries. Then n3
+        returns with an older version that advertises nothing, and the client opens another session
     expect: unsupported, ok, and unsupported
     why: they could not apply it, nor any later entry
     """
@@ -317,10 +318,10 @@ async def _expect_unsupported(client: Client) -> None:
 
 @case("K-27", "REQUEST-6", capabilities=("replicas",))
 async def absent_members_count(env: CaseEnv) -> None:
-    """A leader appends no command that a member could not read when the leader last heard of it.
+    """A leader does not append a command that an offline member was last known to be unable to read.
 
-    given: n1 leads. n3 has told that it has only an apply callback, and has ended
-    when: some seconds later, n2 tells that it has a store. A client opens a session
+    given: n1 is the leader. n3 has advertised that it has only an apply callback, and has exited
+    when: some seconds later, n2 advertises that it has a store. A client opens a session
     expect: unsupported
     why: when n3 comes back, it could apply neither the batch nor any later entry
     """
@@ -336,10 +337,10 @@ async def absent_members_count(env: CaseEnv) -> None:
 
 @case("K-28", "PEER-16", capabilities=("replicas",))
 async def member_with_another_form_of_log_is_refused(env: CaseEnv) -> None:
-    """A member refuses one that tells $replicas, $leases or $store.
+    """A member rejects another member that advertises $replicas, $leases or $store.
 
     given: n1 runs, and n2 and n3 are connected
-    when: n2 tells $replicas, and n3 tells $leases. Then n2 connects again, and tells $store
+    when: n2 advertises $replicas, and n3 advertises $leases. Then n2 reconnects and advertises $store
     expect: VERSION_MISMATCH each time
     why: as a leader, such a member would append commands that n1 cannot read
     """

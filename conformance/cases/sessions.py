@@ -1,4 +1,4 @@
-"""Cases for the sessions of clients, and for the frames of their requests (SESSION-*)."""
+"""Cases for client sessions and their request frames (SESSION-*)."""
 
 from __future__ import annotations
 
@@ -117,13 +117,13 @@ async def serve(scripted: ScriptedCluster) -> Client:
 
 @case("Q-01", "SESSION-2", "SESSION-3", "SESSION-5", "KV-9", capabilities=CAPS)
 async def copy_gets_the_stored_response(env: CaseEnv) -> None:
-    """A copy of a message has no effect, and gets the response of the first one.
+    """A duplicate message has no effect and receives the original response.
 
-    given: n1 leads a cluster of one. A client has two sessions
-    when: it adds 5 twice, sends a message that fails and one with a reply of 100,000 bytes, and sends copies
-        of all. Then it adds 1 in the other session
-    expect: 5, 10, ValueError and the large reply, and the same for the copies; then 12
-    why: a client that gets no answer sends the message again, and would count twice
+    given: n1 leads a single-node cluster. A client has two sessions
+    when: it adds 5 twice, sends a message that fails and one with a reply of 100,000 bytes, and sends
+        duplicates of all. Then it adds 1 in the other session
+    expect: 5, 10, ValueError and the large reply, and the same for the duplicates; then 12
+    why: a client retries when it gets no response, so the message would be applied twice
     """
     _, client = await alone(env)
     one, other = await open_sessions(client, 2)
@@ -140,13 +140,14 @@ async def copy_gets_the_stored_response(env: CaseEnv) -> None:
 
 @case("Q-60", "SESSION-2", "SESSION-9", "SESSION-3", capabilities=CAPS)
 async def messages_keep_the_order_of_their_client(env: CaseEnv) -> None:
-    """A message takes effect after the one that it names, and never after the client has given it up.
+    """A message takes effect only after its predecessor, and never after the client has abandoned it.
 
-    given: n1 leads a cluster of one, and a client has a session
-    when: serial 2 comes before 1, and then again. The client gives up 3, and sends the empty request as 4. Then
-        3 arrives. It gives up 5, which arrives with first_open 6, and sends 6 after it
+    given: n1 leads a single-node cluster, and a client has a session
+    when: sequence number 2 arrives before 1, and again after it. The client abandons 3 and sends the empty
+        request as 4. Then 3 arrives. The client abandons 5, which arrives with first_open 6, and then sends
+        6
     expect: early, 1, 3; ok and outdated; outdated and 67
-    why: after a timeout, a query must show for good whether the message has taken effect
+    why: after a timeout, a query must show conclusively whether the message took effect
     """
     _, client = await alone(env)
     session = await open_session(client)
@@ -161,13 +162,14 @@ async def messages_keep_the_order_of_their_client(env: CaseEnv) -> None:
 
 @case("Q-61", "SESSION-5", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def stored_answers_are_deleted(env: CaseEnv) -> None:
-    """A session deletes the answers that its client has, and the oldest ones beyond its limit.
+    """A session discards acknowledged responses, and the oldest responses once it exceeds its limit.
 
-    given: n1 leads a cluster of one. A session has used the serials 1, 2 and 3, each in its own batch
-    when: serial 4 has first_open 2, and copies of 1 and 2 follow. Then the client sends
-        the serials up to 1,026, and copies of 2 and 3
+    given: n1 leads a single-node cluster. A session has used the sequence numbers 1, 2 and 3, each in its
+        own batch
+    when: sequence number 4 has first_open 2, and duplicates of 1 and 2 follow. Then the client sends the
+        sequence numbers up to 1,026, and duplicates of 2 and 3
     expect: outdated and 2; then outdated and 3
-    why: the store would grow with each message
+    why: otherwise the store would grow with every message
     """
     _, client = await alone(env)
     session = await open_session(client)
@@ -186,13 +188,13 @@ async def stored_answers_are_deleted(env: CaseEnv) -> None:
 
 @case("Q-62", "SESSION-4", "SESSION-1", capabilities=CAPS)
 async def sessions_end_by_close_and_by_their_number(env: CaseEnv) -> None:
-    """A session ends when its client closes it, and the least recently used one when there are too many.
+    """A client can close its session, and the least recently used session is evicted at the limit.
 
-    given: n1 leads a cluster of one
+    given: n1 leads a single-node cluster
     when: a client closes a session twice, and uses it. It opens two sessions and then 1,022 others, uses the
         first, and opens one more
     expect: ok twice, and expired. Then the second session is expired, and the first is not
-    why: a client must learn that the leader no longer recognises its copies
+    why: a client must learn that the leader no longer recognizes its duplicates
     """
     _, client = await alone(env)
     closed = await open_session(client)
@@ -210,11 +212,11 @@ async def sessions_end_by_close_and_by_their_number(env: CaseEnv) -> None:
 
 @case("Q-04", "SESSION-8", "SESSION-3", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def only_the_leader_takes_requests(env: CaseEnv) -> None:
-    """A node that does not lead answers not_executed to each request that needs a batch.
+    """A non-leader answers not_executed to every request that requires a batch.
 
     given: n1 follows n2
     when: a client opens a session, sends a message, closes a session, and renews a lease
-    expect: not_executed four times; the log of n1 has no new entry
+    expect: not_executed four times; n1's log has no new entry
     why: the client then asks the leader, and knows that nothing has happened
     """
     scripted, n2, _ = await follow_n2(env)
@@ -232,13 +234,13 @@ async def only_the_leader_takes_requests(env: CaseEnv) -> None:
 
 @case("Q-45", "SESSION-8", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def requests_of_one_frame_keep_their_order(env: CaseEnv) -> None:
-    """The messages of a REQUESTS frame are run in their order, and each gets its response.
+    """The messages in a REQUESTS frame run in order, and each gets its own response.
 
-    given: n1 leads a cluster of one, and a client has a session
-    when: one frame has a message that adds 1, its copy, one that adds 2, one that is early, and one with the
-        largest serial
+    given: n1 leads a single-node cluster, and a client has a session
+    when: one frame holds a message that adds 1, its duplicate, one that adds 2, one that is out of order,
+        and one with the largest sequence number
     expect: 1, 1, 3, early and 11, each with the id of its request
-    why: a client sends all messages of one moment together, and relies on their order
+    why: a client batches concurrent messages and relies on their order
     """
     _, client = await alone(env)
     session = await open_session(client)
@@ -256,11 +258,11 @@ async def requests_of_one_frame_keep_their_order(env: CaseEnv) -> None:
 
 @case("Q-63", "SESSION-8", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def malformed_frame_runs_nothing(env: CaseEnv) -> None:
-    """A REQUESTS frame of another form is refused as a whole.
+    """A malformed REQUESTS frame is rejected as a whole.
 
-    given: n1 leads a cluster of one, and a client has a session
-    when: it sends the invalid requests of the vectors, a frame with a valid message before an invalid one, and
-        a large and a small one with 4,097 requests. Then it adds 1 with the first serial
+    given: n1 leads a single-node cluster, and a client has a session
+    when: it sends the invalid requests of the vectors, a frame with a valid message before an invalid one,
+        and a large and a small one with 4,097 requests. Then it adds 1 with the first sequence number
     expect: BAD_PAYLOAD for each frame, and no response; then 1
     why: a client could not tell which of the messages have taken effect
     """
@@ -285,11 +287,11 @@ def _stop_acknowledging(scripted: ScriptedCluster) -> None:
 
 @case("Q-64", "REPLICA-8", "REPLICA-11", "SESSION-3", capabilities=CAPS)
 async def answers_wait_for_the_commit(env: CaseEnv) -> None:
-    """No answer shows the pending state: not that to a message, a copy, a failure, a closed session or a query.
+    """Responses never expose uncommitted state, even for duplicates, failures, closed sessions or queries.
 
-    given: n1 leads, and a client has three sessions. n2 and n3 acknowledge no new entry
-    when: it adds 5, sends a copy and a message that fails, and closes a session and uses it. A query follows.
-        Then n2 and n3 acknowledge
+    given: n1 is the leader, and a client has three sessions. n2 and n3 acknowledge no new entry
+    when: it adds 5, sends a duplicate and a message that fails, and closes a session and uses it. A query
+        follows. Then n2 and n3 acknowledge
     expect: 0 for the query, and no other response at first; then 5, 5, ValueError, ok and expired
     why: the next leader may lack the batch, and none of these answers would then be true
     """
@@ -317,9 +319,9 @@ async def answers_wait_for_the_commit(env: CaseEnv) -> None:
 
 @case("Q-65", "REPLICA-8", "SESSION-3", capabilities=CAPS)
 async def deposed_leader_does_not_know_the_outcome(env: CaseEnv) -> None:
-    """A message whose batch is appended gets uncertain when the term ends.
+    """A message whose batch is appended but uncommitted is answered with uncertain when the term ends.
 
-    given: n1 leads, and has sent the batch of a message to n2, which does not acknowledge it
+    given: n1 is the leader, and has sent the batch of a message to n2, which does not acknowledge it
     when: n3 sends a heartbeat of the next term
     expect: uncertain
     why: n2 may commit the batch. After not_executed, the client would believe that it has no effect
@@ -338,9 +340,9 @@ async def deposed_leader_does_not_know_the_outcome(env: CaseEnv) -> None:
 async def late_requests_are_shed(env: CaseEnv) -> None:
     """A request that has spent its budget is shed, unless it has already run.
 
-    given: n1 leads a cluster of one, and has added 5 with an idempotency key
+    given: n1 leads a single-node cluster, and has added 5 with an idempotency key
     when: a client sends, with a budget of 0, a duplicate, a retry with the key, a new message, the empty
-        request and a query. It repeats the new message with a large budget
+        request and a query. It retries the new message with a large budget
     expect: $OverloadedError for the new message, its duplicate and the query, and ok for the others.
         The counter stays at 5
     why: a client reports that a shed message had no effect, so it must neither have run nor run later

@@ -72,7 +72,7 @@ async def expect_values(scripted: ScriptedCluster, **wanted: object) -> None:
 
 @case("S-01", "SNAP-1", "TERM-2", capabilities=CAPS)
 async def snapshot_of_a_lower_term_is_refused(env: CaseEnv) -> None:
-    """A snapshot of a leader of an older term changes nothing.
+    """A snapshot from the leader of an older term has no effect.
 
     given: n1 is in term 5 and restarts. Its log ends at (2, 5), and it knows no leader of term 5
     when: n3 sends a snapshot up to (9, 4) in term 4. Then n2 sends one in term 5, and between its two chunks
@@ -112,9 +112,9 @@ async def older_snapshot_changes_nothing(env: CaseEnv) -> None:
     """A snapshot that ends at or before the commit index changes nothing.
 
     given: n1, a follower, has committed entries up to 4
-    when: n2 sends the first byte of snapshots up to (3, 1) and (4, 1) with another state, before and after n1
-        compacted its log
-    expect: installed true; entry 4 and the state of n1 do not change
+    when: n2 sends the first byte of snapshots up to (3, 1) and (4, 1) with a different state, before and
+        after n1 compacted its log
+    expect: installed true; entry 4 and n1's state do not change
     why: applied entries would be undone (openraft issue 543, NuRaft issue 407)
     """
     log = [Entry(1, "command", command(key="k", value=number)) for number in range(3)]
@@ -131,7 +131,7 @@ async def older_snapshot_changes_nothing(env: CaseEnv) -> None:
 
 @case("S-04", "SNAP-5", "APPEND-2", capabilities=CAPS)
 async def matching_entry_keeps_the_later_ones(env: CaseEnv) -> None:
-    """If the log has the snapshot's last entry, the later entries stay.
+    """A follower whose log contains the snapshot's last entry keeps the entries after it.
 
     given: n1, a follower, has entries up to (5, 1) and then (6, 2). Only entry 1 is committed
     when: n2 sends a snapshot up to (4, 1)
@@ -145,11 +145,12 @@ async def matching_entry_keeps_the_later_ones(env: CaseEnv) -> None:
 
 @case("S-05", "SNAP-6", "APPEND-2", capabilities=CAPS)
 async def conflicting_entry_removes_the_log(env: CaseEnv) -> None:
-    """If the log has another entry at the index of the snapshot's last one, the whole log is removed.
+    """A follower discards its entire log if it conflicts with the snapshot's last entry.
 
     given: n1, a follower, has entries of term 1 up to 6, and only entry 1 is committed
     when: n3, the leader of term 2, sends a snapshot up to (4, 2)
-    expect: installed true; there is no entry 5 or 6, also after a restart; an entry after (4, 2) is accepted
+    expect: installed true; there is no entry 5 or 6, even after a restart; an entry after (4, 2) is
+        accepted
     why: the old entries do not belong to the snapshot, and would be counted as replicated (Figure 13, step 7)
     """
     scripted, _, n3 = await follow_n2(env, entries(1, 1, 1, 1, 1))
@@ -165,12 +166,12 @@ async def conflicting_entry_removes_the_log(env: CaseEnv) -> None:
 
 @case("S-06", "SNAP-2", "SNAP-4", capabilities=CAPS)
 async def nothing_is_installed_before_the_end(env: CaseEnv) -> None:
-    """Chunks are combined by their offsets, and the snapshot is installed after the last one.
+    """A follower assembles chunks by offset, and installs the snapshot only after the last one.
 
     given: n1, a follower, has only entry 1
     when: n2 sends a snapshot up to (9, 1) in four chunks
     expect: installed false with the next offset after the first three; entry 9 exists only after the last
-    why: a part of a state is not a valid state
+    why: a partial snapshot is not a valid state
     """
     scripted, n2, _ = await follow_n2(env)
     step = -(-len(STATE) // 4)
@@ -245,12 +246,12 @@ async def snapshot_of_a_later_term_is_refused(env: CaseEnv) -> None:
 
 @case("S-56", "FORM-8", "TERM-2", capabilities=CAPS)
 async def snapshot_of_another_cluster_is_refused(env: CaseEnv) -> None:
-    """A member refuses a snapshot with another cluster id or another origin.
+    """A member refuses a snapshot with a different cluster id or a different origin.
 
     given: n1 follows n2, and has entry 1
-    when: n2 sends a snapshot up to (9, 1) with another cluster id, and one with the origin n1, n2, n4
+    when: n2 sends a snapshot up to (9, 1) with a different cluster id, and one with the origin n1, n2, n4
     expect: INSTALL_SNAPSHOT_RES with installed false for each; an entry after (1, 1) is accepted
-    why: the state of another cluster would replace this one, or strangers would vote in it
+    why: another cluster's state would replace this one, or its servers would become voters here
     """
     scripted, n2, n3 = await follow_n2(env)
     right = chunk(scripted, n2, (9, 1))
@@ -263,14 +264,14 @@ async def snapshot_of_another_cluster_is_refused(env: CaseEnv) -> None:
 
 @case("S-59", "FORM-13", "MEMBERS-2", "MEMBERS-5", "TERM-2", capabilities=CAPS)
 async def fresh_server_joins_with_a_snapshot(env: CaseEnv) -> None:
-    """A fresh server accepts the snapshot of a formed cluster, unless the origin contains its own pair.
+    """A fresh server accepts an existing cluster's snapshot unless it is listed there as a founder.
 
     given: n1 is fresh, with an election timeout of 400 ms. n2 has announced the id of its cluster
     when: n2 sends a snapshot up to (9, 1) whose origin is n1, n2 and n3, and then one whose origin is n2, n3
         and n4, and whose configuration has the voter n1, too. Then n2 is silent
     expect: installed false; installed true; then n1 campaigns
-    why: the leader of an old cluster no longer has entry 1. But a server on the origin has voted, and a fresh
-        one with the same pair is an old copy
+    why: the leader of a long-running cluster no longer has entry 1. But every founding member has voted, so
+        a fresh server with a founder's node id and storage id has a stale data directory
     """
     scripted, n2, n3 = await start_n1(env, eager=True)
     n2.cluster_id = scripted.cluster_id
@@ -287,10 +288,10 @@ async def fresh_server_joins_with_a_snapshot(env: CaseEnv) -> None:
 
 @case("S-17", "SNAP-4", "PERSIST-1", harm=Harm.DURABILITY, capabilities=INSPECTION)
 async def installed_snapshot_survives(env: CaseEnv) -> None:
-    """An installed snapshot and the entries after it are still there after `kill -9`.
+    """An installed snapshot and the entries after it survive `kill -9`.
 
     given: n1 installed a snapshot up to (20, 1), and has a committed entry at 21
-    when: it is killed and starts again, twice
+    when: it is killed and restarts, twice
     expect: the state and entry 21 are there each time
     why: the leader no longer has these entries and cannot send them again
     """
@@ -306,12 +307,12 @@ async def installed_snapshot_survives(env: CaseEnv) -> None:
 
 @case("S-72", "PERSIST-1", "VOTE-2", harm=Harm.DURABILITY, capabilities=INSPECTION, seconds=90)
 async def vote_outlives_a_long_log(env: CaseEnv) -> None:
-    """A vote is still there when a long log after it has been compacted.
+    """A vote survives the compaction of a long log written after it.
 
     given: n1 has voted for n3 in term 2
-    when: n3 commits 36 MB. n1 takes a snapshot, is killed and starts again. n2 asks for its vote in term 2
+    when: n3 commits 36 MB. n1 takes a snapshot, is killed and restarts. n2 asks for its vote in term 2
     expect: vote_granted false
-    why: a vote that is stored in the log is deleted with the oldest file
+    why: a vote stored in the log could be deleted along with the oldest log file
     """
     scripted, n2, n3 = await follow_n2(env)
     (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=True)
@@ -351,7 +352,7 @@ async def snapshot_of_a_second_leader_is_refused(env: CaseEnv) -> None:
 
     given: n1 follows n2 in term 1
     when: n3 sends a snapshot up to (9, 1) in term 1
-    expect: installed false, perhaps with ERROR TWO_LEADERS; n1 still follows n2
+    expect: installed false, possibly with ERROR TWO_LEADERS; n1 still follows n2
     why: one of the two broke the rules, and its state may be wrong
     """
     scripted, n2, n3 = await follow_n2(env)
@@ -361,7 +362,7 @@ async def snapshot_of_a_second_leader_is_refused(env: CaseEnv) -> None:
 
 @case("S-50", "SNAP-11", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def impossible_snapshots_are_refused(env: CaseEnv) -> None:
-    """A snapshot up to index 0 and a chunk over the limit are BAD_PAYLOAD; a chunk of the limit is not.
+    """A snapshot at index 0 and an oversized chunk are BAD_PAYLOAD; a chunk exactly at the limit is valid.
 
     given: n1, a follower, has entry 1
     when: n2 sends a snapshot up to (0, 0), and then one up to (9, 1) in one chunk of 1 MiB and a byte. Later it

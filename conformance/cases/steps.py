@@ -1,4 +1,4 @@
-"""Steps that many cases share: they set up a follower or a leader, send requests and check answers."""
+"""Steps shared by many cases: setting up a follower or leader, sending requests and checking responses."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ async def expect_no_victory(
             return asked
         for peer in voters:
             peer.requests.skip()
-    raise Inconclusive(f"each of {CANDIDACIES_MAX} candidacies had ended before the node got the votes")
+    raise Inconclusive(f"all {CANDIDACIES_MAX} elections ended before the node received the votes")
 
 
 async def expect_quorum(scripted: ScriptedCluster, few: Sequence[Peer], last: Peer) -> dict[str, Received]:

@@ -1,6 +1,7 @@
-"""The profile `store`: any replicated store, seen only by its clients (spec/store.md).
+"""The `store` profile: black-box cases for any replicated store (spec/store.md).
 
-An adapter need not name the leader. So each fault visits each node in turn, except in `mixed`.
+An adapter does not have to identify the leader, so each fault is applied to every node in turn, except in
+`mixed`.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ def store_case(
 
 @store_case("V-01", "calm", "DICT-1", "ADAPTER-1", "ADAPTER-2", "ADAPTER-3", harm=Harm.SAFETY)
 async def calm(env: CaseEnv) -> None:
-    """Calm: without faults, all clients see one dictionary.
+    """Calm: without faults, all clients see one consistent key-value map.
 
     given: three nodes, each with a client that reads and writes, and one that only reads
-    when: nothing happens
+    when: no faults are injected
     expect: the adapter keeps its contract, and the history is linearizable
     why: a store that fails here fails the other cases for the same reason
     hint: a store may need a setting, or a flag on each read, to make its reads linearizable
@@ -50,12 +51,13 @@ async def calm(env: CaseEnv) -> None:
 
 @store_case("V-02", "contention", "DICT-1", harm=Harm.SAFETY, has_cas=True)
 async def contention(env: CaseEnv) -> None:
-    """Contention: of many conditional writes on one value, one succeeds.
+    """Contention: only one of many concurrent conditional writes to a key succeeds.
 
     given: three nodes with six clients
     when: all clients send a cas for one key at the same moment, 60 times
-    expect: at most one of them succeeds each time. A pass needs 30 rounds with a winner and a rival
-    why: two holders of one lock, or a lost update
+    expect: at most one succeeds in each round. Passing requires 30 rounds that have both a winner and a
+        competing write
+    why: otherwise two clients could hold the same lock, or an update could be lost
     hint: compare when the entry is applied, not before it is replicated
     """
     async with Store.started(env) as store:
@@ -74,7 +76,7 @@ async def contention(env: CaseEnv) -> None:
 
 @store_case("V-03", "isolate", harm=Harm.SAFETY)
 async def isolate(env: CaseEnv) -> None:
-    """Isolate: a node that is cut off gives no stale answer.
+    """Isolate: a partitioned node never returns stale data.
 
     given: three nodes under load
     when: each node in turn is cut off from the others: both ways, then one way. The others overwrite
@@ -92,14 +94,14 @@ async def isolate(env: CaseEnv) -> None:
 
 @store_case("V-04", "pause", harm=Harm.SAFETY)
 async def pause(env: CaseEnv) -> None:
-    """Pause: a node that was stopped gives no stale answer.
+    """Pause: a node that was suspended never returns stale data.
 
     given: three nodes under load
     when: each node in turn acknowledges a write and gets SIGSTOP. The others read that key and overwrite it.
         The node gets SIGCONT when a new read of the key waits for it
     expect: a linearizable history, and all nodes serve again
     why: a long garbage collection or a suspended machine stops a leader, and it does not notice
-    hint: a lease may end between its check and the read
+    hint: a lease can expire between checking it and serving the read
     """
     async with Store.started(env) as store, store.load():
         for node in store.nodes:
@@ -120,10 +122,10 @@ async def kill(env: CaseEnv) -> None:
     """Kill: no acknowledged write is lost when processes die.
 
     given: three nodes under load
-    when: each node in turn, then all at once, get SIGKILL and start again. Writes succeed between all steps
+    when: each node in turn, then all at once, get SIGKILL and restart. Writes succeed between all steps
     expect: a linearizable history, and all nodes serve again
-    why: what is only in the memory of a process is lost with it
-    hint: write an entry to its file, past all buffers of the process, before it is acknowledged
+    why: data held only in a process's memory is lost when the process dies
+    hint: flush an entry from all user-space buffers to its file before acknowledging it
     """
     async with Store.started(env) as store, store.load():
         await crash_each_then_all(store, cuts_power=False)
@@ -134,10 +136,10 @@ async def rotate(env: CaseEnv) -> None:
     """Rotate: no acknowledged write is lost when only a majority returns.
 
     given: three nodes under load, after some elections
-    when: all are killed and two start again; three times, each time without another node.
-        Writes succeed through both
+    when: all nodes are killed and two restart; this happens three times, leaving out a different node each
+        time. Writes succeed through both running nodes
     expect: a linearizable history, and all nodes serve again
-    why: each majority must find what the one before it has acknowledged
+    why: each majority must recover everything that the previous one acknowledged
     hint: the term and the vote must survive a restart, like the log (Figure 2 of the Raft paper)
     """
     async with Store.started(env) as store, store.load():
@@ -154,10 +156,10 @@ async def rotate(env: CaseEnv) -> None:
 
 @store_case("V-07", "power-cut", harm=Harm.DURABILITY)
 async def power_cut(env: CaseEnv) -> None:
-    """Power cut: no acknowledged write is lost with the data that was not synced.
+    """Power cut: no acknowledged write is lost when unsynced data is discarded.
 
-    given: three nodes under load; what they have written before it counts as synced
-    when: each node in turn, then all at once, are killed and lose what they have not synced; they start again.
+    given: three nodes under load; anything written before the load counts as synced
+    when: each node in turn, then all at once, are killed and lose what they have not synced; they restart.
         Writes succeed between all steps
     expect: a linearizable history, and all nodes serve again
     why: the operating system keeps written data in memory for some seconds
@@ -169,13 +171,13 @@ async def power_cut(env: CaseEnv) -> None:
 
 @store_case("V-08", "early-power-cut", "DICT-1", "DICT-3", harm=Harm.DURABILITY)
 async def early_power_cut(env: CaseEnv) -> None:
-    """Early power cut: a cluster that has just formed survives it, too.
+    """Early power cut: a newly formed cluster also survives losing its unsynced data.
 
     given: three nodes under load, just after their first start
     when: all are killed and lose what they have not synced, also the files of their first start
     expect: a linearizable history. A node that does not serve again is a warning (NONSTRICT)
     why: a file with the id of a node is often written once, and never synced
-    hint: sync a new file before it is renamed or used; if V-07 fails, too, mend that first
+    hint: sync a new file before it is renamed or used; if V-07 fails, too, fix that first
     """
     async with Store.started(env, has_power_cuts=True, is_synced=False) as store, store.load():
         await store.kill(*store.nodes, cuts_power=True)
@@ -184,13 +186,13 @@ async def early_power_cut(env: CaseEnv) -> None:
 
 @store_case("V-09", "mixed", "DICT-1", "DICT-2", "ADAPTER-4", harm=Harm.SAFETY)
 async def mixed(env: CaseEnv) -> None:
-    """Mixed: the clients see one dictionary through a long mix of faults.
+    """Mixed: the history stays linearizable through a long mix of faults.
 
     given: three or five nodes under load, and a schedule from the seed
     when: partitions, pauses, kills, power cuts and slow disks overlap, and aim at leaders and elections.
-        Snapshots, transfers and changes of the members come between them, if the adapter offers these
+        Snapshots, transfers and membership changes come between them, if the adapter offers these
     expect: a linearizable history, and all nodes serve again after each round
-    why: many faults of a store need a second failure while it recovers from the first
-    hint: play the schedule in the notes again, and read the logs of the nodes; mend the other cases first
+    why: many bugs appear only when a second failure interrupts recovery from the first
+    hint: fix the other cases first; then replay the schedule from the notes and read the nodes' logs
     """
     await play_mixed(env)

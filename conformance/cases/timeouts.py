@@ -19,12 +19,13 @@ SPREAD: Final = 0.2
 
 @case("E-22", "ELECT-1", layer=Layer.LIVE, harm=Harm.LIVENESS, tags=("timing",))
 async def election_timeouts_are_random(env: CaseEnv) -> None:
-    """Each node draws a new election timeout for each election.
+    """A node picks a new random timeout for every election.
 
     given: three members with an election timeout of 0.3 s are cut off from each other
     when: each has begun 13 rounds of pre-votes
-    expect: for each node, the times between its rounds fill at least 20 % of the range from 0.3 to 0.6 s
-    why: two nodes with equal timeouts campaign at the same time. If they keep them, they do so again and again
+    expect: each node's intervals between rounds span at least 20% of the range from 0.3 to 0.6 s
+    why: nodes with equal timeouts campaign simultaneously, and keep splitting the vote unless the timeouts
+        change
     """
     cluster = await env.cluster(election_ms=300)
     await cluster.observer.leader(followers=2)
@@ -44,10 +45,10 @@ async def requests_of_the_leader_restart_the_timer(env: CaseEnv) -> None:
     """A follower does not campaign while its leader sends requests, even if it must refuse them.
 
     given: n1, a member with entry 1, restarts with an election timeout of 600 ms
-    when: for more than two election timeouts, n2 sends AppendEntries that do not fit the log; then it sends
-        requests of a snapshot without data for as long
+    when: for more than two election timeouts, n2 sends AppendEntries that do not match the log; then it
+        sends empty snapshot chunks for just as long
     expect: no PRE_VOTE_REQUEST
-    why: a follower that is far behind would depose the leader that sends it what it lacks
+    why: a lagging follower would depose the leader that is helping it catch up
     """
     scripted, n2, _ = await follow_n2(env)
     await scripted.restart_eager(election_ms=600)
@@ -92,7 +93,7 @@ async def no_leader_without_a_majority(env: CaseEnv) -> None:
 
 @case("E-27", "PREVOTE-2", layer=Layer.LIVE, harm=Harm.LIVENESS, capabilities=("prevote",), tags=("timing",))
 async def returning_node_deposes_no_leader(env: CaseEnv) -> None:
-    """A node that was cut off follows the present leader when it comes back, and the term does not change.
+    """A partitioned node rejoins as a follower of the current leader, without changing the term.
 
     given: three nodes have an election timeout of 1 s. A follower is cut off for two rounds of pre-votes
     when: it is connected again

@@ -1,4 +1,4 @@
-"""Cases for the handover of the leadership (TRANSFER-*)."""
+"""Cases for leadership transfer (TRANSFER-*)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def ask_to_campaign(peer: Peer, term: int) -> None:
 
 @case("J-50", "TRANSFER-2", harm=Harm.LIVENESS)
 async def follower_campaigns_at_once(env: CaseEnv) -> None:
-    """A follower that its leader asks to campaign asks for votes at once, without pre-votes.
+    """A follower that receives TIMEOUT_NOW from its leader requests votes immediately, skipping pre-vote.
 
     given: n1 follows n2 in term 1, and its log ends at (2, 1)
     when: n2 sends TIMEOUT_NOW
@@ -59,7 +59,7 @@ async def server_without_a_log_does_not_take_over(env: CaseEnv) -> None:
     given: n1 has voted for n2 and follows it, but has no entry
     when: n2 sends TIMEOUT_NOW, and then entry 1
     expect: no VOTE_REQUEST, and n1 accepts entry 1 in the same term
-    why: it could only begin the formation again, which the others have completed
+    why: campaigning could only restart cluster formation, which the others have already completed
     """
     scripted, n2, n3 = await start_n1(env)
     await scripted.meet(back=True)
@@ -74,11 +74,11 @@ async def server_without_a_log_does_not_take_over(env: CaseEnv) -> None:
 
 @case("J-53", "TRANSFER-3", level=Level.STRICT, harm=Harm.LIVENESS)
 async def leader_hands_over_before_it_ends(env: CaseEnv) -> None:
-    """A leader that is told to end asks another server to lead first.
+    """A leader transfers leadership before a graceful shutdown.
 
     given: n1 leads n2 and n3, which have its whole log
-    when: it gets SIGTERM. The server that it asks campaigns
-    expect: TIMEOUT_NOW in its term to n2 or n3; then it ends with status 0
+    when: it receives SIGTERM, and its chosen successor campaigns
+    expect: TIMEOUT_NOW in its term to n2 or n3; then it exits with status 0
     why: otherwise the others wait for an election timeout at each planned restart
     """
     scripted, n2, n3 = await lead(env)
@@ -93,14 +93,14 @@ async def leader_hands_over_before_it_ends(env: CaseEnv) -> None:
 
 @case("J-54", "TRANSFER-1", capabilities=CAPS)
 async def successor_needs_the_whole_log(env: CaseEnv) -> None:
-    """A leader that hands over accepts no commands, and waits until the other server has its whole log.
+    """During a leadership transfer, the leader rejects commands and waits for its successor to catch up.
 
     given: n1 leads n2 and n3. n3 lacks the last entry
-    when: a client asks n1 to hand over to n3, and then to put a value. Later n3 acknowledges the entry, and
-        campaigns when it is asked
-    expect: the put has certainly no effect. TIMEOUT_NOW comes after the acknowledgement. n1 grants its vote and
+    when: a client asks n1 to transfer leadership to n3, and then to put a value. Later n3 acknowledges the
+        entry, and campaigns when it is asked
+    expect: the put definitely has no effect. TIMEOUT_NOW follows the acknowledgment. n1 grants its vote,
         follows n3, and answers done
-    why: n3 could not win without the entry, and never gets the whole log if there is always another one
+    why: n3 cannot win without the entry, and never catches up if new entries keep arriving
     """
     scripted, n2, n3 = await lead(env, election_ms=1000)
     client = await scripted.client()
@@ -110,7 +110,7 @@ async def successor_needs_the_whole_log(env: CaseEnv) -> None:
     answer = await client.kv("put", "k", value=1)
     if answer["ok"] or not answer["definite"]:
         raise ExpectationFailed(
-            "$kv put to be refused, definite true, during the handover (TRANSFER-1)", f"{answer}"
+            "$kv put to be refused, definite true, during the transfer (TRANSFER-1)", f"{answer}"
         )
     await scripted.fence(n3)
     n3.requests.expect_none("TIMEOUT_NOW")
@@ -127,10 +127,10 @@ async def successor_needs_the_whole_log(env: CaseEnv) -> None:
 
 @case("J-58", "TRANSFER-1", capabilities=CAPS)
 async def leader_commits_its_log_before_it_hands_over(env: CaseEnv) -> None:
-    """A leader that hands over waits until its whole log is committed, even if the other server has it.
+    """A leadership transfer waits until the entire log is committed, even if the successor is up to date.
 
     given: n1 leads four others. Of these, only n2 has the last entry
-    when: a client asks n1 to hand over to n2. Later n3 acknowledges the entry, too
+    when: a client asks n1 to transfer leadership to n2. Later n3 acknowledges the entry, too
     expect: TIMEOUT_NOW to n2, after that
     why: the client that waits for the entry would not learn its outcome
     """
@@ -151,10 +151,10 @@ async def leader_commits_its_log_before_it_hands_over(env: CaseEnv) -> None:
 
 @case("J-59", "TRANSFER-1", capabilities=CAPS)
 async def learner_is_no_successor(env: CaseEnv) -> None:
-    """A leader hands over to a voter, even if a learner has the whole log, too.
+    """A leader transfers leadership to a voter, even if a learner is equally up to date.
 
     given: n1 leads n2 and n3, and n0 is a learner. All of them have the whole log
-    when: a client asks n1 to hand over to any server
+    when: a client asks n1 to transfer leadership to any server
     expect: TIMEOUT_NOW to n2 or n3
     why: a learner may not lead. The cluster would be without a leader until n1 gives up
     """
@@ -171,11 +171,11 @@ async def learner_is_no_successor(env: CaseEnv) -> None:
 
 @case("J-55", "TRANSFER-1", harm=Harm.LIVENESS, capabilities=CAPS)
 async def leader_goes_on_without_a_successor(env: CaseEnv) -> None:
-    """A leader whose successor does not campaign accepts commands again.
+    """A leader resumes accepting commands if its successor does not campaign.
 
     given: n1, with an election timeout of 400 ms, leads n2 and n3. n3 lacks the last entry
-    when: a client asks n1 to hand over to n3, which does not catch up. Later n3 has all entries, and the client
-        asks again. n3 gets TIMEOUT_NOW, and does nothing
+    when: a client asks n1 to transfer leadership to n3, which does not catch up. Later n3 has all entries,
+        and the client asks again. n3 gets TIMEOUT_NOW, and does nothing
     expect: both times n1 goes on in its term, and a put succeeds again
     why: otherwise one lost frame leaves the cluster with a leader that accepts nothing
     """
@@ -203,10 +203,10 @@ async def leader_goes_on_without_a_successor(env: CaseEnv) -> None:
 
 @case("J-56", "TRANSFER-1", "MEMBERS-7", harm=Harm.LIVENESS, capabilities=CAPS)
 async def no_step_of_a_change_during_a_handover(env: CaseEnv) -> None:
-    """A leader that hands over takes no further step of a change.
+    """A leader does not advance a membership change during a leadership transfer.
 
     given: n1 leads n2 and n3. A client has asked it to remove n3, and no other server has that entry yet
-    when: another client asks it to hand over to n2. Then n2 and n3 acknowledge the entry
+    when: another client asks it to transfer leadership to n2. Then n2 and n3 acknowledge the entry
     expect: n2 gets TIMEOUT_NOW before the last entry of the change
     why: with one more entry, n2 would again lack the whole log. The next leader completes the change
     """
