@@ -161,7 +161,7 @@ def test_settings_come_from_the_command_line_the_environment_and_the_file(tmp_pa
     [(StorageError("on fire"), 74), (UnusableStorageError("corrupt"), 78), (OSError("in use"), 64)],
     ids=["disk", "directory", "port"],
 )
-def test_what_ends_a_node_decides_its_exit_status(
+def test_exit_status_reflects_why_the_node_stopped(
     error: Exception, status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """PERSIST-4, PERSIST-5: in one line on standard error."""

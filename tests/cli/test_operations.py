@@ -24,7 +24,7 @@ MINIMAL = ROOT / "conformance" / "minimal"
 
 
 @pytest.mark.extended
-async def test_what_is_wrong_is_said_and_changes_nothing(tmp_path: Path) -> None:
+async def test_invalid_operation_is_reported_and_changes_nothing(tmp_path: Path) -> None:
     """Each exit status has one meaning (casty/docs/operations/status.md)."""
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "notes").write_text("no backup")
@@ -153,7 +153,7 @@ async def test_the_commands_use_tls(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-async def test_a_watch_ends_with_the_interrupt(tmp_path: Path) -> None:
+async def test_watch_stops_on_interrupt(tmp_path: Path) -> None:
     """It prints reports until then, and no traceback."""
     async with node(tmp_path, *ALONE) as n1:
         await n1.ready()

@@ -84,7 +84,7 @@ def test_no_command_is_proposed_that_needs_a_leader() -> None:
     assert "casty recover" in text(report)
 
 
-def test_an_election_is_no_loss() -> None:
+def test_an_election_is_not_a_loss() -> None:
     members = rows("n1", "n2", "n3")
     report = Report({name: answer(name, members, None) for name in ("n1", "n2", "n3")})
     assert report.exit_status == 2
@@ -92,7 +92,7 @@ def test_an_election_is_no_loss() -> None:
 
 
 @pytest.mark.parametrize("replaces", [True, False])
-def test_a_lost_disk_is_no_working_voter(replaces: bool) -> None:
+def test_a_lost_disk_is_not_a_working_voter(replaces: bool) -> None:
     """Its node answers, but another directory voted. Some clusters repair that by themselves (MEMBERS-12)."""
     nodes = cluster("n1", "n2", "n3", members=rows("n1", "n2", "n3", lost="n2"))
     for status in nodes.values():
@@ -210,7 +210,7 @@ def test_a_voter_without_the_committed_entries_does_not_count() -> None:
     assert (report.exit_status, report.voters, "recover" in text(report)) == (2, (1, 3, 2), False)
 
 
-def test_a_cluster_of_impaired_members_accepts_no_commands() -> None:
+def test_cluster_accepts_no_commands_when_no_member_can_apply_the_log() -> None:
     nodes = {name: status | {"impaired": "it fails"} for name, status in cluster("n1", "n2", "n3").items()}
     assert (Report(nodes).exit_status, "recover" in text(Report(nodes))) == (2, False)
 
@@ -231,7 +231,7 @@ def test_a_log_that_is_ahead_of_the_clocks_is_only_mentioned() -> None:
     assert (Report(nodes).exit_status, "3,600 s ahead" in text(Report(nodes))) == (0, True)
 
 
-def test_a_leader_that_has_ended_does_not_lead_because_others_name_it() -> None:
+def test_stopped_leader_is_not_reported_as_leading_although_peers_name_it() -> None:
     nodes = cluster("n1", "n2", "n3")
     silent = Report(nodes | {"n1": None})
     assert (silent.exit_status, silent.unavailable_reason) == (2, "its leader does not answer")

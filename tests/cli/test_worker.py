@@ -111,7 +111,7 @@ def worker(folder: Path, function: str, *options: str) -> AbstractAsyncContextMa
 
 @pytest.mark.extended
 @pytest.mark.processes
-async def test_it_waits_for_the_cluster_and_ends_its_attempt_at_a_signal(
+async def test_worker_waits_for_the_cluster_and_ends_its_attempt_on_a_signal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Under TLS, with the seeds in the environment and the options of its module."""

@@ -48,7 +48,7 @@ def run_program(name: str, seed: str) -> None:
 
 
 @pytest.mark.extended
-def test_it_has_the_calls_of_the_async_client(client: BlockingClient) -> None:
+def test_blocking_client_has_the_same_methods_as_the_async_client(client: BlockingClient) -> None:
     """[ACTOR-68] With their results and errors. Only the async client has workers and dead letters."""
     assert {name for name in vars(casty.Client) if not name.startswith("_")} - set(dir(client)) == {
         "worker",
@@ -97,7 +97,7 @@ def test_threads_share_a_new_client(seed: str) -> None:
     assert "casty-client" not in [thread.name for thread in threading.enumerate()]
 
 
-async def test_it_works_in_a_running_event_loop(client: BlockingClient) -> None:
+async def test_blocking_client_works_inside_a_running_event_loop(client: BlockingClient) -> None:
     """[ACTOR-68] As in a notebook."""
     loop = asyncio.get_running_loop()
     with client.lease("notebook"):

@@ -117,7 +117,7 @@ async def test_wrong_arguments_are_refused(client: Client) -> None:
             await call()
 
 
-async def test_a_registered_type_travels(client: Client) -> None:
+async def test_registered_type_can_be_sent(client: Client) -> None:
     client.register_type(Fraction, "fraction", encode=str, decode=Fraction)
     assert await client.ref("counter/a", Counter).ask(Do("echo", Fraction(1, 3))) == Fraction(1, 3)
 
@@ -136,7 +136,7 @@ async def test_a_ref_to_an_ordinary_actor_can_only_be_passed_on(
     assert await system.ref("counter/a", Counter).ask(Keep(None)) == probe
 
 
-async def test_context_variables_travel_and_the_interceptor_runs(
+async def test_context_variables_propagate_and_the_interceptor_runs(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
     """[ACTOR-63] MSG-13."""

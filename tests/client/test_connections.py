@@ -32,7 +32,7 @@ async def add(client: Client) -> int:
     return await client.ref("counter", Counter).ask(Add())
 
 
-async def test_clients_have_one_connection_and_are_no_peers(cluster: Cluster, follower: str) -> None:
+async def test_clients_have_one_connection_and_are_not_peers(cluster: Cluster, follower: str) -> None:
     """[ACTOR-64] CLIENT-3, CLIENT-4: they may have the name of a node. Idle ones stay connected."""
     leader, peers = await cluster.leader(), {name: set(each.peers) for name, each in cluster.systems.items()}
     clients = [casty.connect([seeds_of(cluster)[follower]], name=name) for name in ("a", "a", leader, follower)]

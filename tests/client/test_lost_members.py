@@ -42,7 +42,7 @@ async def test_a_lookup_that_ends_with_its_node_leaves_no_error_to_the_loop() ->
     assert reported == []
 
 
-async def test_messages_that_have_not_left_at_the_end_are_dead_letters(cluster: Cluster) -> None:
+async def test_messages_unsent_at_close_become_dead_letters(cluster: Cluster) -> None:
     """[ACTOR-67]"""
     await cluster.start(1)
     await cluster.kill("n1")

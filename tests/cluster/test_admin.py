@@ -173,7 +173,7 @@ async def test_a_call_on_the_leader_ends_with_its_timeout(
         go_on.set()
 
 
-async def test_what_cannot_be_done_is_refused_with_the_reason() -> None:
+async def test_impossible_request_is_refused_with_a_reason() -> None:
     """Nothing has changed then."""
     async with cluster() as nodes:
         await append(nodes, 1)
@@ -205,7 +205,7 @@ def test_a_connected_client_does_not_make_a_refusal_uncertain() -> None:
     casty.testing.run(main)
 
 
-async def test_the_leadership_is_transferred_and_given_away_at_the_end() -> None:
+async def test_leadership_is_transferred_on_request_and_at_shutdown() -> None:
     """TRANSFER-1, TRANSFER-3: no election timeout passes. Here it would take a minute."""
     async with cluster() as nodes:
         leader = await append(nodes, 1)

@@ -112,7 +112,7 @@ async def test_calls_during_the_start_wait_or_return_false(call: str, tmp_path: 
 
 @pytest.mark.parametrize("was_started", [True, False])
 @pytest.mark.parametrize("call", [*RAFT, *SETTERS])
-async def test_after_the_end_every_raft_call_raises(call: str, was_started: bool) -> None:
+async def test_every_raft_call_raises_after_shutdown(call: str, was_started: bool) -> None:
     """[ACTOR-35]: also on a node that never ran."""
     system = node(size=1, node_id="n1")
     if was_started:
@@ -125,7 +125,7 @@ async def test_after_the_end_every_raft_call_raises(call: str, was_started: bool
     assert (system.is_leader, system.leader_id, system.commit_index) == (False, None, 0)
 
 
-async def test_after_the_end_actors_are_gone() -> None:
+async def test_actors_are_gone_after_shutdown() -> None:
     """[ACTOR-26], [ACTOR-35]."""
     system = node(size=1, node_id="n1")
     async with system:

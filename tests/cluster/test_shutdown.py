@@ -93,7 +93,7 @@ async def test_open_asks_and_lookups_and_commands_end_with_the_node() -> None:
                 await within(call)
 
 
-async def test_the_other_nodes_notice_the_end_at_once() -> None:
+async def test_peers_notice_a_shutdown_immediately() -> None:
     """MSG-9: the connections are closed."""
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")
@@ -211,7 +211,7 @@ async def test_a_peer_that_does_not_read_delays_the_shutdown_only_briefly(
         await within(clog.sending)
 
 
-async def test_messages_sent_before_the_end_arrive() -> None:
+async def test_messages_sent_before_shutdown_arrive() -> None:
     """Rule 24, phase 6: queued frames are sent before connections are closed."""
     async with client(node_id="a") as a:
         mute = await spawned(a, Mute(), "mute")
@@ -222,7 +222,7 @@ async def test_messages_sent_before_the_end_arrive() -> None:
         await until(lambda: len(mute.asked) == 100)
 
 
-async def test_no_node_is_dialled_after_the_end() -> None:
+async def test_no_node_is_dialed_after_shutdown() -> None:
     """Rule 24: connections that this node closes are not made again."""
     async with Listener() as listener:
         a = client(listener.address, node_id="a")

@@ -88,7 +88,7 @@ CLEAN = ("env", "-i", f"PATH={os.defpath}")
     [(*CLEAN, *NODE, "--config", "{config}"), (*CLEAN, *NODE, *PLACEHOLDERS)],
     ids=["file", "placeholders"],
 )
-def test_the_node_is_told_in_any_of_three_ways(command: tuple[str, ...], tmp_path: Path) -> None:
+def test_node_can_be_configured_in_three_ways(command: tuple[str, ...], tmp_path: Path) -> None:
     """The file and the command line say the same as the environment, which all other cases use (LAUNCH-1)."""
     play("L-10", command, tmp_path)
 

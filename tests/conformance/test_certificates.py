@@ -79,7 +79,7 @@ def shake_hands(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> bytes | 
     return here.getpeercert(binary_form=True)
 
 
-def test_the_node_is_told_files_that_are_there() -> None:
+def test_certificate_files_passed_to_the_node_exist() -> None:
     """LAUNCH-7: the certificate and its key in one file."""
     told = environment("n1", check_node_id=True)
     assert told.pop("CF_TLS_CHECK_NODE_ID") == "1"

@@ -42,7 +42,7 @@ class Wires:
             self.say("PRE_VOTE_REQUEST", source, target, seq=seq)
 
 
-def test_who_is_answered_with_success_by_a_majority_leads() -> None:
+def test_node_acknowledged_by_a_majority_is_the_leader() -> None:
     wires = Wires(5)
     wires.follow("n2", "n1", 3)
     wires.follow("n2", "n1", 3)  # the same follower counts once
@@ -70,7 +70,7 @@ def test_answers_that_never_arrived_make_no_leader(fate: Fate) -> None:
         run(wires.observer.leader(since=0))
 
 
-def test_who_cannot_be_meant_is_not_and_what_was_before_does_not_count() -> None:
+def test_ineligible_nodes_and_earlier_traffic_are_ignored() -> None:
     wires = Wires()
     wires.follow("n2", "n1", 3)
     with pytest.raises(ExpectationFailed, match="other than n1"):
@@ -99,7 +99,7 @@ def test_attempts_at_a_node_that_is_down_are_counted() -> None:
         run(wires.observer.refused("n2", 3, since=0))
 
 
-def test_a_mesh_is_one_when_each_has_dialled_each_other() -> None:
+def test_a_mesh_is_one_when_each_has_dialed_each_other() -> None:
     with pytest.raises(ExpectationFailed, match="no hello n1→n2"):
         run(Wires().observer.connected([("n1", "n2")]))
 
@@ -127,7 +127,7 @@ def test_acknowledged_appends_and_increments_are_kept_once() -> None:
             expect_kept(history, {key: value})
 
 
-def test_a_history_that_does_not_fit_leaves_its_picture(tmp_path: Path) -> None:
+def test_invalid_history_leaves_a_diagram(tmp_path: Path) -> None:
     fine = [did("put", "r", 1), did("get", "r", None, value=1, at=1.0)]
     expect_linearizable(fine, Trace(), tmp_path, 1.0)
     assert list(tmp_path.iterdir()) == []

@@ -52,7 +52,7 @@ MISTAKES: Final = (
 @pytest.mark.extended
 @pytest.mark.needs("proc")
 @pytest.mark.parametrize(("name", "case", "got"), MISTAKES)
-def test_each_mistake_is_told_and_nothing_is_left(
+def test_each_node_bug_is_reported_and_nothing_leaks(
     tmp_path: Path, name: str, case: str, got: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To the letter, where there is a golden text."""
@@ -85,9 +85,7 @@ def test_each_fake_node_with_a_golden_text_is_run() -> None:
         ("ignores_sigterm", {"E-01": "PASS", "R-01": "PASS"}),
     ],
 )
-def test_a_run_ends_with_the_status_of_its_worst_case(
-    tmp_path: Path, name: str, states: dict[str, str]
-) -> None:
+def test_run_exits_with_the_status_of_its_worst_case(tmp_path: Path, name: str, states: dict[str, str]) -> None:
     ended = conformance_run(tmp_path, [*states], fake_node(name))
     assert ended.status == ("FAIL" in states.values()), ended.err
     assert {id: outcome_of(tmp_path, id)["state"] for id in states} == states
@@ -120,7 +118,7 @@ def outcome_of(out: Path, case: str) -> dict[str, Any]:
     ],
     ids=["dishonest", "undescribed", "module", "wrapped", "program", "quoted", "directory", "script"],
 )
-def test_a_command_that_cannot_be_tested_is_told_at_once(
+def test_untestable_command_is_reported_immediately(
     tmp_path: Path,
     node: list[str],
     status: int,
@@ -225,7 +223,7 @@ def test_an_interrupted_run_leaves_no_process_and_keeps_what_there_is(
 @pytest.mark.slow
 @pytest.mark.needs("proc")
 @pytest.mark.timeout(120)
-def test_a_worker_that_is_killed_is_the_suite_s_trouble(tmp_path: Path) -> None:
+def test_killed_worker_is_reported_as_a_suite_error(tmp_path: Path) -> None:
     with marked() as mark:
         with endless_run(tmp_path, mark, "2") as process:
             for worker in (tmp_path / ".work").glob("*.worker"):

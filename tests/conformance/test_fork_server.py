@@ -152,7 +152,7 @@ async def test_a_second_node_at_the_same_time_is_not_forked(
     assert [facts_of(process)["is forked"] for process in processes] == [True, False]
 
 
-async def test_the_end_of_the_server_is_no_fault_of_the_node(
+async def test_the_end_of_the_server_is_not_a_fault_of_the_node(
     command: list[str], server: ForkServer, tmp_path: Path
 ) -> None:
     process = await start(command, tmp_path, server)
@@ -165,7 +165,7 @@ async def test_the_end_of_the_server_is_no_fault_of_the_node(
 
 
 @pytest.mark.parametrize("status", [0, 1, 9])
-def test_the_status_of_a_fork_that_ends_at_once_is_no_process_id(status: int, script: Path) -> None:
+def test_the_status_of_a_fork_that_ends_at_once_is_not_a_process_id(status: int, script: Path) -> None:
     """A signal to the group 1 reaches all processes of the user. So this test does not use `NodeProcess`."""
     script.with_name("early.py").write_text(
         f"import os\nos.register_at_fork(after_in_child=lambda: os._exit({status}))"
@@ -247,7 +247,7 @@ def test_modules_that_cannot_be_preloaded_are_refused(source: str, said: str, sc
         "./no-such-file",
     ],
 )
-def test_other_commands_are_no_programs_in_python(command: str) -> None:
+def test_other_commands_are_not_treated_as_python_programs(command: str) -> None:
     assert PythonCommand.of(command.split()) is None
     with pytest.raises(HarnessError, match="is no program in Python: expected `python SCRIPT`"):
         ForkServer(command.split(), ["json"], SECONDS)

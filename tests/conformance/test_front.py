@@ -80,7 +80,7 @@ def test_the_worst_that_happened_is_the_status(states: list[State], strict: bool
 
 
 @pytest.mark.parametrize("state", [State.SKIP, State.UNSUPPORTED])
-def test_a_case_that_was_not_played_is_told_unless_it_is_expected(state: State) -> None:
+def test_skipped_case_is_reported_unless_expected(state: State) -> None:
     run = Run(
         [Outcome("E-01", State.PASS, 0.1, "s"), Outcome("E-02", state, 0.1, "s", reason="a tool is missing")]
     )
@@ -92,7 +92,7 @@ def test_a_case_that_was_not_played_is_told_unless_it_is_expected(state: State) 
     assert told == f"no failure was found, but some cases have no result: {state} E-02"
 
 
-def test_trouble_and_interruption_outweigh_the_cases() -> None:
+def test_suite_errors_and_interrupts_take_precedence_over_case_results() -> None:
     run = Run(outcomes(State.FAIL), trouble=["a worker crashed"])
     assert run.status(1, strict=False) is Exit.HARNESS_ERROR
     run.interrupted = True
@@ -178,7 +178,7 @@ def test_the_baseline_and_the_level_say_what_a_failure_means(tmp_path: Path) -> 
     assert (fixed.state, fixed.reason) == (State.XPASS, "the baseline says that it fails: issue 7")
 
 
-def test_what_is_not_declared_is_not_played(tmp_path: Path) -> None:
+def test_cases_for_undeclared_features_are_not_run(tmp_path: Path) -> None:
     async def run(_: CaseEnv) -> None:
         raise AssertionError
 

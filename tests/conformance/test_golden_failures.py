@@ -93,7 +93,7 @@ def _alike(text: str, *, keeps_last_words: bool) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "case_id"), MUTANTS)
-def test_a_failure_is_told_in_these_words(tmp_path: Path, name: str, case_id: str) -> None:
+def test_failure_output_matches_the_golden_text(tmp_path: Path, name: str, case_id: str) -> None:
     outcome = played(name, case_id, tmp_path)
     assert told(name, case_id, outcome) == golden(name, case_id).read_text(encoding="utf-8")
 

@@ -128,13 +128,13 @@ BAD: dict[str, list[Operation]] = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_what_one_dictionary_could_have_answered_is_linearizable(name: str) -> None:
+def test_history_of_a_sequential_dictionary_is_linearizable(name: str) -> None:
     verdict = check(GOOD[name], seconds=200)
     assert (verdict.result, verdict.impossible) == (Result.LINEARIZABLE, None), verdict.text
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_no_dictionary_could_have_answered_is_not(name: str) -> None:
+def test_impossible_history_is_not_linearizable(name: str) -> None:
     verdict = check(BAD[name], seconds=200)
     assert verdict.result is Result.NOT_LINEARIZABLE
     assert verdict.impossible in BAD[name]
@@ -206,7 +206,7 @@ def test_a_history_survives_its_file(tmp_path: Path) -> None:
     assert read_history(tmp_path / "history.jsonl") == operations
 
 
-def test_a_line_that_is_no_operation_is_named(tmp_path: Path) -> None:
+def test_a_line_that_is_not_a_operation_is_named(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     write_history([ran(0, 1, "put", 1)], path)
     path.write_text(path.read_text() + '{"op": "put"}\n')
@@ -302,7 +302,7 @@ def test_the_checker_agrees_with_all_orders_there_are(history: list[Operation]) 
 @pytest.mark.extended
 @examples(300)
 @given(histories())
-def test_what_is_left_out_as_needless_was_needless(history: list[Operation]) -> None:
+def test_pruning_does_not_change_the_verdict(history: list[Operation]) -> None:
     useful = {id(op) for op in worth_trying(history)}
     without = [op for op in history if op.outcome == "ok" or id(op) in useful]
     assert brute_force(without) == brute_force(history)

@@ -162,7 +162,7 @@ def test_a_follower_s_refusal_leads_to_the_leader_within_one_operation() -> None
     assert [len(stand.asked) for stand in (follower, leader)] == [1, 1]
 
 
-def test_what_is_not_answered_in_time_is_unknown_and_not_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timed_out_request_has_unknown_outcome_and_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     def let_the_time_pass(_stand: Stand, _said: Message) -> None:
         loop = asyncio.get_running_loop()
         clock = loop.time

@@ -56,7 +56,7 @@ def test_one_node_that_comes_to_another_state_after_a_restart_is_one_too() -> No
 @pytest.mark.parametrize(
     ("scripted", "tampered"), [((), None), (("n3",), None), ((), "n2")], ids=["equal", "played", "tampered"]
 )
-def test_equal_states_and_forged_states_are_no_violation(
+def test_equal_states_and_forged_states_are_not_a_violation(
     scripted: tuple[str, ...], tampered: str | None
 ) -> None:
     script = formed(3, *scripted)
@@ -169,7 +169,7 @@ def test_a_peer_that_takes_a_node_s_name_is_not_taken_for_it() -> None:
     assert script.found() == []
 
 
-def test_what_follows_from_the_first_violations_is_counted_only() -> None:
+def test_later_violations_are_only_counted() -> None:
     checker = Checker()
     script = formed()
     for _ in range(EACH_MAX + 3):

@@ -182,7 +182,7 @@ def test_a_vote_for_a_formation_without_the_voter(script: Script) -> None:
 
 
 @breaks_nothing()
-def test_a_server_outside_that_votes(script: Script) -> None:
+def test_vote_by_a_non_member(script: Script) -> None:
     """MEMBERS-4: the candidate does not count it."""
     script.wipe("n3")
     script.grant(script.ask_vote("n2", "n3", 2, (1, 1)))

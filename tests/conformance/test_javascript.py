@@ -49,7 +49,7 @@ def test_its_own_tests_pass() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("id", ["F-01", "E-06", "R-22", "P-03", "K-06"])
-def test_it_passes_what_every_node_must(run: Callable[[str], str], id: str) -> None:
+def test_node_passes_the_required_cases(run: Callable[[str], str], id: str) -> None:
     assert run(id) == "PASS"
 
 
@@ -57,7 +57,7 @@ def test_it_passes_what_every_node_must(run: Callable[[str], str], id: str) -> N
 @pytest.mark.parametrize(
     "id", [pytest.param("P-11", marks=pytest.mark.needs("strace")), "P-14", "P-15", "P-19", "C-28"]
 )
-def test_it_survives_damaged_and_lost_disks(run: Callable[[str], str], id: str) -> None:
+def test_node_survives_damaged_and_lost_disks(run: Callable[[str], str], id: str) -> None:
     """CI runs only the scripted layer of the suite against this node. These cases are of other layers."""
     assert run(id) == "PASS"
 

@@ -24,11 +24,11 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str]:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("id", ["F-01", "F-13", "D-10", "E-02", "E-06", "R-06", "R-22", "R-51", "P-03", "K-06"])
-def test_it_passes_what_every_node_must(run: Callable[[str], str], id: str) -> None:
+def test_node_passes_the_required_cases(run: Callable[[str], str], id: str) -> None:
     assert run(id) == "PASS"
 
 
-def test_it_needs_only_msgpack() -> None:
+def test_minimal_node_depends_only_on_msgpack() -> None:
     """Readers copy the folder, and run it without the library and the suite."""
     imported = {
         name for text in MODULES.values() for name in re.findall(r"^ *(?:from|import) (\w+)", text, re.M)
@@ -36,6 +36,6 @@ def test_it_needs_only_msgpack() -> None:
     assert imported - set(sys.stdlib_module_names) - set(MODULES) == {"msgpack"}
 
 
-def test_it_has_under_1500_lines() -> None:
+def test_minimal_node_has_under_1500_lines() -> None:
     """People read all of it before they write their own node."""
     assert sum(len(text.splitlines()) for text in MODULES.values()) < 1500

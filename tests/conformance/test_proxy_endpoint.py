@@ -65,7 +65,7 @@ async def test_what_arrived_before_a_write_failed_is_still_read() -> None:
     assert (endpoint.is_lost, endpoint.is_open, endpoint.gone.is_set()) == (True, False, True)
 
 
-async def test_the_end_of_a_connection_that_was_reset_meanwhile_is_no_mistake() -> None:
+async def test_closing_an_already_reset_connection_is_not_an_error() -> None:
     log = Log()
     endpoint = Endpoint(log)
     loop = asyncio.get_running_loop()

@@ -94,7 +94,7 @@ async def test_a_delayed_frame_arrives_later_and_nothing_overtakes_it() -> None:
         assert all(0.05 <= float(delay.removesuffix(" s")) <= 0.1 for delay in delays)
 
 
-async def test_the_end_does_not_overtake_a_delayed_frame() -> None:
+async def test_close_does_not_overtake_a_delayed_frame() -> None:
     async with pair() as net:
         near, far = await net.connect()
         net.network.add(Fault(Delay(0.05, 0.05), kinds=VOTES))
@@ -154,7 +154,7 @@ async def test_faults_add_up_in_the_order_of_their_addition() -> None:
         assert [fate for *_, fate in net.fates[1:]] == ["duplicated", "passed"]
 
 
-async def test_garbage_meets_the_faults_that_ask_for_no_kind() -> None:
+async def test_faults_without_a_kind_filter_apply_to_garbage() -> None:
     async with pair() as net:
         net.network.add(Fault(Drop(), kinds=VOTES))
         net.network.add(Fault(Duplicate()))
@@ -181,7 +181,7 @@ async def test_garbage_meets_the_faults_that_ask_for_no_kind() -> None:
     cuts=st.lists(st.integers(0, 400), max_size=6),
     when=st.integers(0, 6),
 )
-def test_what_is_not_dropped_arrives_in_order_however_it_is_cut(
+def test_undropped_data_arrives_in_order_however_it_is_split(
     frames: list[Frame], cuts: list[int], when: int
 ) -> None:
     sent = stream(hello("n1"), *frames)

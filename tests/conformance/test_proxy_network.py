@@ -37,7 +37,7 @@ async def test_a_partition_lets_nothing_through_either_way_and_heals() -> None:
         await far.take(vote(3))
 
 
-async def test_an_undelivered_hello_is_answered_with_an_end_when_its_dialler_gives_up() -> None:
+async def test_connection_with_undelivered_hello_closes_when_its_dialer_gives_up() -> None:
     async with pair() as net:
         net.network.partition(["n1"], ["n2"])
         near = await net.dial()

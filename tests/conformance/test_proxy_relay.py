@@ -86,7 +86,7 @@ async def test_large_frames_pass_in_both_directions_at_once() -> None:
 
 
 @pytest.mark.parametrize("data", [GARBAGE, TLS, b"\x00"], ids=["http", "tls", "one byte"])
-async def test_bytes_that_are_no_frames_pass_and_are_recorded_as_they_are(data: bytes) -> None:
+async def test_bytes_that_are_not_frames_pass_and_are_recorded_as_they_are(data: bytes) -> None:
     async with pair() as net:
         near = await net.dial()
         near.write(data)
@@ -121,7 +121,7 @@ async def test_a_frame_over_the_limit_passes_as_bytes_and_so_does_what_follows()
         assert "FRAME_TOO_LARGE" in last.problem
 
 
-async def test_a_frame_that_is_cut_off_by_the_end_is_recorded_as_bytes() -> None:
+async def test_frame_truncated_by_close_is_recorded_as_bytes() -> None:
     async with pair() as net:
         near, far = await net.connect()
         near.write(vote(3).encode()[:-1])

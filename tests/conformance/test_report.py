@@ -184,7 +184,7 @@ def test_a_failure_names_the_rules_that_were_broken() -> None:
     assert "  rule   PERSIST-1 (" in text and "VOTE-4 (" not in text and "\n  why " not in text
 
 
-def test_without_its_artifacts_a_failure_is_still_told(tmp_path: Path, found: dict[str, Any]) -> None:
+def test_failure_is_reported_even_without_its_artifacts(tmp_path: Path, found: dict[str, Any]) -> None:
     text = page(found, tmp_path)
     Outline(text)
     assert "wanted</b>VOTE_RESPONSE with vote_granted=false" in text
@@ -246,7 +246,7 @@ def test_a_kept_case_is_played_again_with_its_seed(folder: Path, tmp_path: Path)
     assert (other.returncode, "E-06 is PASS; it was FAIL before" in other.stderr) == (0, True), other.stderr
 
 
-def test_what_a_node_was_sent_is_sent_to_another(folder: Path, capsys: Any) -> None:
+def test_recorded_input_can_be_replayed_to_another_node(folder: Path, capsys: Any) -> None:
     kept = str(folder / "cases" / "E-06")
     assert main(["replay", kept, "--as-script", "n1"]) == 0
     same = capsys.readouterr().out
@@ -330,7 +330,7 @@ def test_failures_fit_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     assert max(map(len, text.splitlines())) <= 70
 
 
-def test_a_reader_that_goes_away_is_no_error() -> None:
+def test_a_reader_that_goes_away_is_not_an_error() -> None:
     class Gone(io.StringIO):
         def write(self, _: str) -> int:
             raise BrokenPipeError

@@ -134,7 +134,7 @@ def test_connections_begin_with_a_handshake_and_end_as_they_did(tmp_path: Path) 
     assert found[-1].source[0] == HOSTS["n2"]
 
 
-def test_bytes_after_the_end_have_no_packet(tmp_path: Path) -> None:
+def test_bytes_after_close_produce_no_packet(tmp_path: Path) -> None:
     late = [
         *RECORDS,
         Sent(1.4, 1, "n1", "n2", SMALL),

@@ -152,7 +152,7 @@ def test_a_file_that_ends_within_a_line_gives_what_is_before_it(tmp_path: Path) 
         ),
     ],
 )
-def test_a_line_that_is_no_record_is_named_with_the_reason(line: str, reason: str, tmp_path: Path) -> None:
+def test_a_line_that_is_not_a_record_is_named_with_the_reason(line: str, reason: str, tmp_path: Path) -> None:
     path = written(tmp_path / "wire.jsonl", RECORDS[:1])
     with path.open("a") as file:
         file.write(line + "\n")
@@ -174,14 +174,14 @@ def test_a_line_that_is_no_record_is_named_with_the_reason(line: str, reason: st
         ('{"casty-trace": 1}\n', "'began' is None; expected a time"),
     ],
 )
-def test_a_file_that_is_no_trace_says_so(line: str, reason: str, tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_trace_says_so(line: str, reason: str, tmp_path: Path) -> None:
     path = tmp_path / "other.json"
     path.write_text(line)
     with pytest.raises(TraceError, match=reason):
         list(read_trace(path))
 
 
-def test_bytes_that_are_no_text_are_named(tmp_path: Path) -> None:
+def test_bytes_that_are_not_text_are_named(tmp_path: Path) -> None:
     path = written(tmp_path / "wire.jsonl", [])
     with path.open("ab") as file:
         file.write(b"\xff\n")

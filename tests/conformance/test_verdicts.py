@@ -44,7 +44,7 @@ def test_a_broken_invariant_ends_the_case(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(("stalls", "is_late"), [([70], False), ([90], True), ([45, 45], True)])
-def test_steps_that_the_suite_plays_too_late_are_no_evidence(
+def test_steps_that_the_suite_plays_too_late_are_not_evidence(
     stalls: list[int], is_late: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0
@@ -92,7 +92,7 @@ def test_a_flood_ends_the_case_and_not_the_disk(
     assert "the file is full" in repr([*artifacts.records(Path(outcome.artifacts))][-1])
 
 
-def test_a_trace_that_is_not_checked_in_time_is_no_pass(
+def test_a_trace_that_is_not_checked_in_time_is_not_a_pass(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watchdog, "CHECK_SECONDS", 0.0)

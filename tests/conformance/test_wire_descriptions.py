@@ -200,7 +200,7 @@ def test_a_value_as_a_tree() -> None:
     ]
 
 
-def test_what_can_be_read_of_a_broken_frame_is_in_its_tree() -> None:
+def test_tree_shows_the_readable_part_of_a_broken_frame() -> None:
     lines = tree(Frame(17, b"", bytes.fromhex("83 a2 6964 07 a1 78 92 01 c1")))
     assert [line.path for line in lines[3:]] == ["", "id", "x", "x[0]"]
 

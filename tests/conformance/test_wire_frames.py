@@ -28,7 +28,7 @@ def test_a_frame_is_its_layout() -> None:
 
 
 @pytest.mark.parametrize("frame", [Frame(256, b"", b""), Frame(-1, b"", b""), Frame(1, b"n" * 65_536, b"")])
-def test_what_no_layout_holds_is_not_written(frame: Frame) -> None:
+def test_frame_that_fits_no_layout_is_not_encoded(frame: Frame) -> None:
     """A frame of any bytes may be built, but not one that the lengths cannot tell."""
     with pytest.raises(ValueError, match="a frame holds a u8, and lengths of a u16 and a u32"):
         frame.encode()
@@ -83,7 +83,7 @@ def test_a_frame_of_just_the_limit_is_read_and_the_limit_may_change() -> None:
     assert reader.next_frame() == large
 
 
-def test_what_is_announced_takes_no_memory() -> None:
+def test_declared_length_allocates_no_memory() -> None:
     """Nor is what was read kept for ever."""
     reader = FrameReader()
     tracemalloc.start()

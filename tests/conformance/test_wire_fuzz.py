@@ -104,7 +104,7 @@ def test_any_configuration_is_answered(data: bytes) -> None:
 @example(b"\xc1")
 @example(b"")
 @example(bytes.fromhex("de0001"))
-def test_what_is_msgpack_another_reader_says_the_same_of(data: bytes) -> None:
+def test_decoder_agrees_with_an_independent_msgpack_reader(data: bytes) -> None:
     """Its skip looks at the layout alone, not at UTF-8 or depth."""
     unpacker = msgpack.Unpacker()
     unpacker.feed(data)
@@ -164,7 +164,7 @@ def test_nesting_costs_no_stack(payload: bytes) -> None:
         bytes.fromhex("c9 ffffffff 03"),
     ],
 )
-def test_what_is_announced_takes_no_memory(payload: bytes) -> None:
+def test_declared_length_allocates_no_memory(payload: bytes) -> None:
     """PAYLOAD-6."""
     frame = Frame(1, b"echo", payload)
     tracemalloc.start()
@@ -177,7 +177,7 @@ def test_what_is_announced_takes_no_memory(payload: bytes) -> None:
     assert peak < 500_000
 
 
-def test_what_is_nested_is_not_copied_at_each_level() -> None:
+def test_nested_data_is_not_copied_at_each_level() -> None:
     """A hundred tuples around a megabyte are no hundred megabytes."""
     value: Any = bytes(1_000_000)
     for _ in range(100):

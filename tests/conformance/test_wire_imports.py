@@ -45,7 +45,7 @@ def test_nothing_of_the_library_is_imported(path: Path) -> None:
 
 @pytest.mark.extended
 @for_each("path", [p for p in SUITE if set(p.parts) & set(WITHOUT_PYTEST)], ids=name_of)
-def test_what_wire_dump_stands_on_imports_nothing_of_pytest(path: Path) -> None:
+def test_wire_dump_dependencies_do_not_import_pytest(path: Path) -> None:
     assert not imported(path) & {"pytest", "_pytest", "xdist", "hypothesis"}
 
 

@@ -150,7 +150,7 @@ def test_a_field_that_is_missing(kind: str) -> None:
         ("81 a1 78 c7 05 63 c0", "PAYLOAD-6", "x", "a body of 5 bytes", "1 bytes and the end", (3, 7)),
     ],
 )
-def test_bytes_that_are_no_msgpack(
+def test_bytes_that_are_not_msgpack(
     payload: str, rule: str, path: str, expected: str, got: str, range: tuple[int, int]
 ) -> None:
     frame = Frame(PING, b"", bytes.fromhex(payload))
@@ -310,7 +310,7 @@ def test_frames_that_are_wrong_before_their_fields(
     assert (error.stage, error.code, error.rule, (error.start, error.end)) == (stage, code, rule, range)
 
 
-def test_what_comes_first_is_a_hello_and_nothing_later_is() -> None:
+def test_hello_must_come_first_and_only_first() -> None:
     """The forms of PEER_LIST are told apart by their place (HELLO-1); by their fields where it is not known."""
     hello, peers = built("PEER_LIST.hello"), built("PEER_LIST.peers")
     assert (decode(hello, first=True).kind, decode(hello).kind) == ("PEER_LIST.hello", "PEER_LIST.hello")

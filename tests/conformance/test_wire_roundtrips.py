@@ -118,7 +118,7 @@ def test_python_times_go_out_and_come_back_as_their_texts() -> None:
 
 
 @pytest.mark.parametrize("value", [object(), {"a": [object]}, zoneinfo, {1: {2: range(3)}}])
-def test_what_is_no_value_is_not_packed(value: Any) -> None:
+def test_unsupported_value_is_not_packed(value: Any) -> None:
     with pytest.raises(TypeError, match="is no kind of value that messages hold"):
         pack(value)
 
@@ -168,12 +168,12 @@ def test_any_body_of_any_code_is_built_or_refused(code: int, body: Any) -> None:
     "key",
     [Dataclass("a:B", {"x": 1}), EnumMember("a:C", (1,)), Ref("n1", "x"), Decimal("1E+3"), 2**64, (1, b"")],
 )
-def test_what_cannot_change_may_be_a_key(key: Any) -> None:
+def test_immutable_values_can_be_keys(key: Any) -> None:
     assert through_the_wire({key: True}) == {key: True}
 
 
 @pytest.mark.parametrize("key", [[], {}, ([],), Dataclass("a:B", {"x": {}}), Ext(4, [])])
-def test_what_can_change_may_not_be_a_key(key: Any) -> None:
+def test_mutable_values_cannot_be_keys(key: Any) -> None:
     """VALUE-1: no list, map or set, nor what contains one."""
     with pytest.raises(PayloadError, match="a key that is no list, map or set, and holds none") as caught:
         through_the_wire(Pairs([(key, True)]))

@@ -99,7 +99,7 @@ def mistake(vector: Vector) -> tuple[str, str | None]:
 
 
 @for_each("vector", [v for v in INVALID if v["id"] in BEYOND_A_CODEC], ids=id_of)
-def test_what_only_a_class_or_a_table_of_zones_could_tell_is_read(vector: Vector) -> None:
+def test_vectors_that_need_a_class_or_time_zone_data_to_reject_are_decoded(vector: Vector) -> None:
     """They name types: the codec says which and constructs none (VALUE-2), so nothing is lost in reading."""
     frame = frame_of(vector)
     assert frame is not None

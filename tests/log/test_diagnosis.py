@@ -109,7 +109,7 @@ def test_a_size_that_differs_from_the_locked_list_is_logged_at_the_start() -> No
     assert Server(formed, options=Options(expected_size=5)).notices == []
 
 
-def test_what_a_peer_chooses_does_not_make_a_notice_a_new_one() -> None:
+def test_peer_controlled_text_does_not_defeat_notice_deduplication() -> None:
     """ERROR-3: one that claims to lead term after term would fill the log."""
     n1 = member(1)
     for term in (2, 3):

@@ -126,7 +126,7 @@ async def test_members_take_their_snapshots_at_different_times() -> None:
     )
 
 
-async def test_a_snapshot_is_due_after_so_many_bytes() -> None:
+async def test_snapshot_is_due_at_the_byte_threshold() -> None:
     """SNAP-9: a few large commands also fill a disk. A large state is not written for each of them."""
     async with bench(snapshot_every=1_000_000) as b:
         size = SNAPSHOT_BYTES // 4

@@ -99,7 +99,7 @@ async def test_after_a_restart_of_all_a_member_waits_for_the_first_commit(cluste
     await restarts
 
 
-async def test_an_impaired_member_is_live_but_not_ready(cluster: Cluster) -> None:
+async def test_member_that_cannot_apply_the_log_is_live_but_not_ready(cluster: Cluster) -> None:
     async def impair(system: DistributedActorSystem) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(type(raft_host_of(system).health), "blocked_reason", "it needs a callback")

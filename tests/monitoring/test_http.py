@@ -90,7 +90,7 @@ class Stuck(Actor[Any]):
 
 
 @pytest.mark.event_loops
-async def test_the_port_answers_from_before_the_start_to_the_end(tmp_path: Path) -> None:
+async def test_http_port_answers_from_before_startup_until_shutdown(tmp_path: Path) -> None:
     system = node(size=1, node_id="n1", persistence_dir=tmp_path)
     port = await system.serve_http(0)
     assert port.host == "127.0.0.1"

@@ -32,7 +32,7 @@ def code_at(place: Place) -> str:
 
 @pytest.mark.slow
 @for_each("mutant", ENTRIES, ids=lambda mutant: mutant.name)
-def test_every_entry_fits_the_code_and_changes_it(mutant: Mutant) -> None:
+def test_every_mutant_applies_and_changes_the_code(mutant: Mutant) -> None:
     library = Library()
     for edit in mutant.edits:
         match = library.locate(edit)

@@ -27,7 +27,7 @@ def book(*seeds: Address, member: bool = False) -> AddressBook:
     return AddressBook(NodeId("me"), ME, seeds, member=member, random=Random(1))
 
 
-def test_seeds_are_dialled_at_once_and_again_with_growing_pauses() -> None:
+def test_seeds_are_dialed_at_once_and_again_with_growing_pauses() -> None:
     """PEER-2: from 0.1 s, doubling to at most 10 s, with jitter; never given up."""
     known = book(ONE, ME)
     dial = Dial(ONE, "actor")
@@ -51,7 +51,7 @@ def test_seeds_are_dialled_at_once_and_again_with_growing_pauses() -> None:
     assert known.due(now + 10) == [dial]
 
 
-def test_a_node_that_says_hello_is_dialled_at_once() -> None:
+def test_a_node_that_says_hello_is_dialed_at_once() -> None:
     """PEER-2: the node is back, so the next attempt must not wait for its pause."""
     known = book(ONE, member=True)
     now = 0.0
@@ -69,7 +69,7 @@ def test_a_node_that_says_hello_is_dialled_at_once() -> None:
     assert Dial(ONE, "actor") in known.due(now + 7)
 
 
-def test_a_node_that_others_follow_is_dialled_at_once() -> None:
+def test_a_node_that_others_follow_is_dialed_at_once() -> None:
     """PEER-2, PEER-15: otherwise a client finds the new leader only after a long pause."""
     known = book(ONE)
     known.record_hello(A, ONE, member=True, now=0.0)
@@ -125,7 +125,7 @@ def test_the_address_in_a_nodes_own_hello_has_priority() -> None:
     assert known.known() == [(A, THREE)]
 
 
-def test_a_connected_node_that_cannot_be_dialled_is_remembered() -> None:
+def test_a_connected_node_that_cannot_be_dialed_is_remembered() -> None:
     """PEER-13."""
     known = book()
     known.record_hello(A, ONE, member=False, now=0.0)
@@ -138,7 +138,7 @@ def test_a_connected_node_that_cannot_be_dialled_is_remembered() -> None:
     assert known.address_of(A) is None
 
 
-def test_a_member_is_dialled_while_another_process_has_its_node_id() -> None:
+def test_a_member_is_dialed_while_another_process_has_its_node_id() -> None:
     """PEER-18: "where it was last connected, in the lane raft", until it is connected again."""
     known = book(member=True)
     member, other = server(A), server(A, store=2)
@@ -157,7 +157,7 @@ def test_a_member_is_dialled_while_another_process_has_its_node_id() -> None:
     assert (dials, known.due(100.0)) == ([Dial(ONE, "raft")], [])
 
 
-def test_a_member_that_was_connected_for_a_moment_is_dialled_there() -> None:
+def test_a_member_that_was_connected_for_a_moment_is_dialed_there() -> None:
     """PEER-18: "where the server was last connected", for however short a time, and before it was listed."""
     known = book(member=True)
     member, other = server(A), server(A, store=2)
@@ -171,7 +171,7 @@ def test_a_member_that_was_connected_for_a_moment_is_dialled_there() -> None:
     assert known.due(1.0) == [Dial(ONE, "raft")]
 
 
-def test_a_member_is_dialled_where_a_peer_list_has_it_while_another_process_has_its_node_id() -> None:
+def test_a_member_is_dialed_where_a_peer_list_has_it_while_another_process_has_its_node_id() -> None:
     """PEER-18: "or where a PEER_LIST has its node id"; this node was never connected with the member."""
     known = book(member=True)
     known.record_hello(A, TWO, member=True, now=0.0)
@@ -198,7 +198,7 @@ def test_the_places_of_many_servers_do_not_displace_those_of_members() -> None:
     assert len(known._last_addresses) == PEERS_MAX
 
 
-def test_nodes_that_said_hello_are_dialled_before_those_from_peer_lists() -> None:
+def test_nodes_that_said_hello_are_dialed_before_those_from_peer_lists() -> None:
     """PEER-5: a long list of invented addresses does not delay real nodes."""
     known = book(ONE)
     for number in range(100):
@@ -227,7 +227,7 @@ def test_a_node_does_not_dial_itself() -> None:
     assert known.known() == [(A, own)]
 
 
-def test_an_address_with_an_open_connection_is_not_dialled_again() -> None:
+def test_an_address_with_an_open_connection_is_not_dialed_again() -> None:
     """PEER-2, PEER-4: otherwise two names for one address would replace each other's connection for ever."""
     known = book(ONE)
     dial = known.due(0.0)[0]

@@ -87,7 +87,7 @@ def test_a_host_is_an_address_or_an_ipv6_network() -> None:
 
 @pytest.mark.extended
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(1, 1000)), min_size=20))
-def test_a_pool_is_bounded_and_has_room_for_a_modest_party(takes: list[tuple[int, int]]) -> None:
+def test_pool_is_bounded_but_admits_a_client_with_low_usage(takes: list[tuple[int, int]]) -> None:
     """CLIENT-5: also if a party opens a new connection for each request."""
     pool = Pool("overloaded", 1000)
     accounts, modest = [pool.open(party) for party in "aaabb"], pool.open("c")
@@ -130,7 +130,7 @@ async def test_idle_sockets_of_many_hosts_replace_no_handshake_that_has_begun(ca
         await peer.greet(**LIGHT)
 
 
-async def test_the_party_with_the_most_connections_loses_one(
+async def test_client_identity_with_the_most_connections_loses_one(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """CLIENT-5, [ACTOR-87]: members and administrators need no place."""
@@ -154,7 +154,7 @@ async def test_the_party_with_the_most_connections_loses_one(
 
 
 @pytest.mark.extended
-async def test_open_asks_and_watches_have_shares(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_in_flight_asks_and_watches_have_quotas(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-5, [ACTOR-87]: an answer, a timeout and the end of the connection give the bytes back."""
     monkeypatch.setattr(admission, "POOL_BYTES", 11 * admission.ASK_BYTES)
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
@@ -179,7 +179,7 @@ async def test_open_asks_and_watches_have_shares(ca: Authority, monkeypatch: pyt
         assert refused(n1) == {"overloaded": 1, "observers": 1}
 
 
-async def test_messages_that_a_member_passes_on_have_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_forwarded_messages_have_a_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-5, [ACTOR-87]: each counts until its outcome. The others keep their order."""
     monkeypatch.setattr(admission, "POOL_BYTES", 6 * admission.ASK_BYTES)
     monkeypatch.setattr("casty.replicated.client.pending_sends.SENDS_MAX", 2)
@@ -198,7 +198,7 @@ async def test_messages_that_a_member_passes_on_have_a_share(monkeypatch: pytest
 
 
 @pytest.mark.extended
-async def test_observers_do_not_use_the_share_of_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_observers_do_not_use_the_request_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-5: and those of a connection that has ended count no longer."""
     monkeypatch.setattr(admission, "POOL_BYTES", 4000)
     monkeypatch.setattr("casty.replicated.scheduling.observers.WAIT_SECONDS", 0.0)
@@ -216,7 +216,7 @@ async def test_observers_do_not_use_the_share_of_requests(monkeypatch: pytest.Mo
 
 @pytest.mark.extended
 @pytest.mark.parametrize("is_reply", [False, True])
-async def test_the_party_with_the_largest_buffers_loses_a_connection(
+async def test_client_identity_with_the_largest_buffers_loses_a_connection(
     is_reply: bool, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """CLIENT-5, [ACTOR-87]: incomplete frames and unread replies. Another party keeps the largest one."""
@@ -287,7 +287,7 @@ WEIGHED = st.recursive(
 
 @pytest.mark.extended
 @given(WEIGHED, st.binary())
-def test_the_weight_is_that_of_the_specification(weighed: Weighed, garbage: bytes) -> None:
+def test_decoding_cost_matches_the_specification(weighed: Weighed, garbage: bytes) -> None:
     """CLIENT-6: an invalid body hides nothing that follows it, and raises nothing."""
     value, weight = weighed
     assert decoding_cost(msgpack.packb([bytes(5000), value]), 1 << 30) == 4 + weight
@@ -296,7 +296,7 @@ def test_the_weight_is_that_of_the_specification(weighed: Weighed, garbage: byte
     )
 
 
-def test_small_values_that_cost_much_are_heavy() -> None:
+def test_small_values_can_be_too_expensive_to_decode() -> None:
     """CLIENT-6: sets in sets, bodies in bodies, values in marked fields, and timestamps."""
     sets, copies = packed(p.EXT_TUPLE, [0] * 3000), packed(p.EXT_TUPLE, [bytes(2 << 20)])
     for _ in range(100):
@@ -307,7 +307,7 @@ def test_small_values_that_cost_much_are_heavy() -> None:
 
 
 @pytest.mark.extended
-async def test_no_heavy_value_of_a_client_is_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_expensive_client_values_are_not_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-6, [ACTOR-88]: in each place where a frame can have one."""
     heavy, sizes = msgpack.packb(HEAVY), list[int]()
     setup(n1 := node(size=1, node_id="n1"))
@@ -332,7 +332,7 @@ async def test_no_heavy_value_of_a_client_is_decoded(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.extended
-async def test_large_messages_work_and_heavy_ones_have_no_effect(cluster: Cluster) -> None:
+async def test_large_messages_work_and_expensive_ones_have_no_effect(cluster: Cluster) -> None:
     """CLIENT-6, [ACTOR-88]: the session continues."""
     await cluster.start(1, setup)
     async with cluster.connect() as light:
@@ -344,14 +344,16 @@ async def test_large_messages_work_and_heavy_ones_have_no_effect(cluster: Cluste
 
 
 @pytest.mark.extended
-async def test_a_member_sends_values_of_any_weight() -> None:
+async def test_members_are_exempt_from_the_decoding_cost_limit() -> None:
     """CLIENT-6"""
     async with node(node_id="n1") as n1, peer_of(n1, member=True) as peer:
         await n1.spawn(Echo, name="echo")
         assert (await peer.ask("echo", HEAVY))["value"] == HEAVY
 
 
-async def test_heavy_frames_of_many_connections_leave_time_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_expensive_frames_on_many_connections_do_not_starve_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Each has a loop iteration of its own. None is lost, even if its connection is closed after it."""
     monkeypatch.setattr(admission, "THROTTLE_COST", 1000)
     async with client(node_id="a") as a, AsyncExitStack() as stack:

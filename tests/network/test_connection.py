@@ -280,7 +280,7 @@ async def test_a_peer_that_does_not_read_its_answers_is_not_read_from() -> None:
     assert transport.reads
 
 
-async def test_a_node_always_reads_from_a_connection_that_it_dialled() -> None:
+async def test_a_node_always_reads_from_a_connection_that_it_dialed() -> None:
     """MSG-10: otherwise two busy nodes could wait for each other for ever."""
     connection, transport, owner = connected(OUT)
     connection.send(bytes(2 * HIGH_WATER))
@@ -365,7 +365,7 @@ async def test_close_sends_queued_frames_and_then_waits_a_short_time(monkeypatch
             await asyncio.sleep(0.001)
 
 
-async def test_the_owner_hears_of_the_end_once() -> None:
+async def test_owner_is_notified_of_close_once() -> None:
     """`disown` reports the end at once; the later event of the transport changes nothing."""
     connection, transport, owner = connected()
     connection.disown()

@@ -164,7 +164,7 @@ async def test_a_name_without_an_address_is_an_error(monkeypatch: pytest.MonkeyP
         await Dialer().connect(Address("empty.test", 1), 5.0, None)
 
 
-async def test_what_the_other_side_says_first_is_not_lost() -> None:
+async def test_first_bytes_from_the_peer_are_not_lost() -> None:
     """PEER-5: several attempts may run, and the protocol comes only when one has won."""
     said = b"SSH-2.0-server\r\n" * 1000
 

@@ -54,7 +54,7 @@ async def test_anything_before_the_hello_ends_the_connection(kind: int) -> None:
         assert await peer.refused() == (None if kind == p.ERROR else "HELLO_EXPECTED")
 
 
-async def test_a_seed_that_refuses_is_dialled_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_seed_that_refuses_is_dialed_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """PEER-2: a seed is never given up."""
     monkeypatch.setattr(book_module, "BACKOFF_MIN", 0.005)
     async with Listener() as listener, client(listener.address, node_id="a") as a:

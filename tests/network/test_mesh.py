@@ -125,7 +125,7 @@ async def test_ipv6_addresses_go_in_brackets() -> None:
         assert str(b.peers[identity_of(a).node_id]) == f"[::1]:{a.listen.port}"
 
 
-async def test_a_wildcard_host_is_dialled_where_its_connection_came_from() -> None:
+async def test_a_wildcard_host_is_dialed_where_its_connection_came_from() -> None:
     """PEER-4; rule 61: the default node id is not 0.0.0.0, because three such nodes would have one id."""
     async with client(node_id="a") as a, client(a, host="0.0.0.0") as b, client(a, host="") as c:
         await meshed(a, b, c)

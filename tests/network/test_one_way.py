@@ -70,7 +70,7 @@ async def test_a_node_that_cannot_dial_the_others_can_lead(tmp_path: Path) -> No
             await append([first, second], "again")
 
 
-async def test_asks_messages_and_lookups_reach_a_node_that_cannot_be_dialled() -> None:
+async def test_asks_messages_and_lookups_reach_a_node_that_cannot_be_dialed() -> None:
     """PEER-13."""
     async with one_way() as (a, b):
         await b.spawn(Echo, name="echo")
@@ -80,7 +80,7 @@ async def test_asks_messages_and_lookups_reach_a_node_that_cannot_be_dialled() -
             await a.lookup("nobody", timeout=0.05)
 
 
-async def test_an_open_lookup_asks_a_new_node_that_cannot_be_dialled() -> None:
+async def test_an_open_lookup_asks_a_new_node_that_cannot_be_dialed() -> None:
     """PEER-13."""
     async with client(node_id="a") as a:
         searching = asyncio.create_task(a.lookup("echo", timeout=None))
@@ -89,7 +89,7 @@ async def test_an_open_lookup_asks_a_new_node_that_cannot_be_dialled() -> None:
             assert await (await within(searching)).ask(1) == 1
 
 
-async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_all() -> None:
+async def test_no_message_overtakes_another_when_the_node_can_be_dialed_after_all() -> None:
     """PEER-13, MSG-2: frames stay on the connection that b dialled while it is open."""
     port = free_port()
     async with client(node_id="a") as a, client(a, node_id="b", advertise=f"127.0.0.1:{port}") as b:
@@ -155,7 +155,7 @@ async def test_the_time_to_dial_begins_again_with_each_connection() -> None:
                 await until(lambda: routes.reverse)
 
 
-async def test_raft_changes_over_as_soon_as_the_node_can_be_dialled() -> None:
+async def test_raft_changes_over_as_soon_as_the_node_can_be_dialed() -> None:
     """PEER-13, LEADER-7: the core begins anew on the new connection. Actors stay with the one that is open."""
     async with node(size=2, node_id="a") as a, Listener() as listener:
         hello: dict[str, Any] = {"member": True, "expected_size": 2, "store_id": listener.store_id}
@@ -182,7 +182,7 @@ async def test_a_newer_connection_replaces_the_one_in_use() -> None:
         await until(lambda: not routes_of(a).reverse)
 
 
-async def test_the_node_that_dialled_reads_while_its_own_frames_wait() -> None:
+async def test_the_node_that_dialed_reads_while_its_own_frames_wait() -> None:
     """PEER-13, MSG-10: only the accepting node may wait, so they never wait for each other."""
     async with client(node_id="a") as a, Listener() as listener:
         keeper = await spawned(a, Keeper(), "keeper")

@@ -202,7 +202,7 @@ def test_a_caller_has_its_own_role_and_ends_with_the_first_of_its_chain() -> Non
     assert Caller.of([own, signer]).expires == signer.expires < own.expires
 
 
-async def test_a_light_client_has_no_side_door(ca: Authority) -> None:
+async def test_client_cannot_bypass_role_checks(ca: Authority) -> None:
     """It sends no request that is for members, and asks no service that is."""
     web = ca.issue("web", role="client")
     async with leader(ca) as n1:
@@ -244,7 +244,7 @@ async def test_only_workers_and_members_take_and_report(role: str, may_work: boo
         assert msgpack.unpackb(status.data)[:2] == ([0, 1] if may_work else [1, 0])
 
 
-async def test_a_light_client_with_the_role_worker_does_a_job(ca: Authority) -> None:
+async def test_a_client_with_the_role_worker_does_a_job(ca: Authority) -> None:
     async def charge(job: Charge, ctx: JobContext) -> str:
         return "paid"
 
@@ -415,7 +415,7 @@ async def test_connections_end_with_the_trust(tmp_path: Path, monkeypatch: pytes
         assert node_of(n1).refused == {"certificate": 2}
 
 
-async def test_a_light_client_leaves_a_member_that_it_no_longer_trusts(tmp_path: Path) -> None:
+async def test_a_client_leaves_a_member_that_it_no_longer_trusts(tmp_path: Path) -> None:
     ca, other = authority(tmp_path), authority(tmp_path / "other", "other")
     (trusted := tmp_path / "trusted.pem").write_bytes(ca.file.read_bytes())
     tls = replace(ca.issue("web", role="client"), ca=trusted)

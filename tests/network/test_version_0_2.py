@@ -42,7 +42,7 @@ async def test_a_member_whose_seed_runs_0_2_does_not_wait_for_it() -> None:
             await ready
 
 
-async def test_a_node_of_0_2_that_is_no_member_gets_an_error_for_its_commands() -> None:
+async def test_a_node_of_0_2_that_is_not_a_member_gets_an_error_for_its_commands() -> None:
     """READ-1: it sends its messages for replicated actors to `$log`. Nothing is appended."""
     async with cluster(1) as (new,), peer_of(new, "old") as old:
         before = new.commit_index
@@ -52,7 +52,7 @@ async def test_a_node_of_0_2_that_is_no_member_gets_an_error_for_its_commands() 
         assert new.commit_index == before
 
 
-async def test_a_light_client_of_0_2_is_refused() -> None:
+async def test_a_client_of_0_2_is_refused() -> None:
     """CLIENT-3."""
     async with cluster(1) as (new,), peer_of(new, "old", greet=False) as old:
         old.send(old.hello(light=True))
@@ -61,7 +61,7 @@ async def test_a_light_client_of_0_2_is_refused() -> None:
         assert text.startswith("old uses the request format of Casty 0.2")
 
 
-async def test_a_light_client_refuses_a_member_of_0_2() -> None:
+async def test_a_client_refuses_a_member_of_0_2() -> None:
     """CLIENT-3."""
     async with Listener() as seed, casty.connect([seed.address], cluster=CLUSTER) as light:
         old = await seed.next()

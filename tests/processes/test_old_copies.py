@@ -140,7 +140,7 @@ def looked_at(directory: Path, scratch: Path) -> tuple[int, dict[str, int]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
-async def test_a_member_with_an_older_copy_is_refused_and_nothing_is_lost(leads: bool, tmp_path: Path) -> None:
+async def test_a_member_with_a_stale_copy_is_refused_and_nothing_is_lost(leads: bool, tmp_path: Path) -> None:
     """HELLO-11, PEER-11, LEADER-10: the copy was made while the process ran that was killed later."""
     async with cluster(tmp_path) as three:
         victim = await three.a_member(leads=leads)

@@ -179,7 +179,7 @@ def test_another_boot_or_disk_remembers_nothing_of_what_matched(
     assert (probe.prev_log_index, len(probe.entries)) == (0, 2)
 
 
-def test_the_end_of_an_old_connection_does_not_end_the_new_one() -> None:
+def test_closing_an_old_connection_does_not_affect_the_new_one() -> None:
     """LEADER-7: n2 came back with another disk before the old connection was given up."""
     n1 = steady(1)
     reborn = server(2, store=9)
@@ -190,7 +190,7 @@ def test_the_end_of_an_old_connection_does_not_end_the_new_one() -> None:
     assert len(n1.appends(reborn)) == 1
 
 
-def test_the_end_of_an_unknown_connection_is_ignored() -> None:
+def test_closing_an_unknown_connection_is_ignored() -> None:
     """LEADER-7: also that of a node which is not on the list."""
     n1 = steady(1)
     n1.disconnects(server(9))

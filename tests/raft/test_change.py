@@ -267,7 +267,7 @@ def test_the_new_voters_must_be_there_before_they_decide() -> None:
     assert (before, n1.results, history(n1)) == ([], ["refused"], [])
 
 
-def test_answers_of_different_times_are_no_majority() -> None:
+def test_answers_of_different_times_are_not_a_majority() -> None:
     """MEMBERS-9: "must answer another request within an election timeout"; n2 may be gone when n3 answers."""
     n1 = steady(1, size=5)
     n1.changes(remove=[N5])
@@ -314,7 +314,7 @@ def test_a_newcomer_that_comes_back_with_another_store_ends_the_change() -> None
     assert (n1.results, n1.configuration) == (["refused"], configuration())
 
 
-def test_after_the_joint_list_there_is_no_way_back() -> None:
+def test_change_cannot_be_undone_after_the_joint_configuration() -> None:
     """MEMBERS-9: "The first step is irreversible", however long it takes."""
     n1 = steady(1)
     n1.changes(remove=[N3], timeout=1)

@@ -79,7 +79,7 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     assert n1.commit == 0
 
 
-def test_with_an_entry_of_its_own_term_all_before_it_are_committed() -> None:
+def test_committing_a_current_term_entry_commits_all_earlier_ones() -> None:
     """COMMIT-1, LEADER-2, §5.4.2: "all prior entries are committed indirectly because of the Log Matching
     Property"; the no-op does that without any client."""
     n1 = leader(1, 1, 1, size=5)
@@ -169,7 +169,7 @@ def test_a_leader_without_a_majority_gives_its_proposals_up_for_lost() -> None:
     assert n1.lost == [b"a"]
 
 
-def test_what_was_committed_before_it_stepped_down_is_still_a_success() -> None:
+def test_proposal_committed_before_step_down_still_succeeds() -> None:
     """COMMIT-4: the two followers had it; only its own disk was slow."""
     n1 = steady(1)
     n1.slow = True
@@ -183,7 +183,7 @@ def test_what_was_committed_before_it_stepped_down_is_still_a_success() -> None:
     assert (before, proposals(n1)) == (([b"b"], {}), {3: b"a"})
 
 
-def test_an_entry_of_another_leader_at_the_same_index_is_no_success() -> None:
+def test_an_entry_of_another_leader_at_the_same_index_is_not_a_success() -> None:
     """COMMIT-4: a proposal is answered by its entry, not by its index."""
     n1 = steady(1)
     n1.proposes(b"mine")
@@ -246,7 +246,7 @@ def test_the_next_entries_carry_the_commit_index() -> None:
     assert told(n1, N2) == [(3, 1)]
 
 
-def test_without_entries_the_commit_index_is_told_soon() -> None:
+def test_commit_index_is_advertised_promptly_without_new_entries() -> None:
     """COMMIT-7: "even if it has no new entries to send". Each server is told once."""
     n1 = unhurried()
     n1.proposes(b"a")

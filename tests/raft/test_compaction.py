@@ -55,7 +55,7 @@ def test_the_entries_after_the_snapshot_stay() -> None:
 
 
 @pytest.mark.parametrize("index", [4, 5, 99])
-def test_what_is_not_applied_cannot_be_compacted(index: int) -> None:
+def test_unapplied_entries_cannot_be_compacted(index: int) -> None:
     """SNAP-9: "A server compacts only what it has applied"."""
     n1 = steady(1, 1)
     n1.proposes(b"x", b"y")
@@ -64,7 +64,7 @@ def test_what_is_not_applied_cannot_be_compacted(index: int) -> None:
 
 
 @pytest.mark.parametrize("index", [1, 2])
-def test_an_older_snapshot_of_its_own_is_of_no_use(index: int) -> None:
+def test_older_local_snapshot_is_not_used(index: int) -> None:
     """SNAP-9: it was serialised while a newer one arrived; the newer one stays."""
     n1 = member(1, 1, after=snapshot(3, 1, b"newer"))
     n1.compacts(snapshot(index, 1, b"older"))
@@ -171,7 +171,7 @@ def test_a_follower_whose_entries_are_gone_gets_the_snapshot() -> None:
     assert first == install(2, whole, length=4, seq=first.seq)
 
 
-def test_a_snapshot_travels_in_chunks_one_at_a_time() -> None:
+def test_snapshot_is_sent_one_chunk_at_a_time() -> None:
     """SNAP-8, Figure 13: data "starting at offset", "done: true if this is the last chunk"."""
     got = transfer(compacted())
     assert [(c.offset, c.data, c.done) for c in got] == [
@@ -414,9 +414,7 @@ def test_a_follower_that_lacks_a_few_entries_gets_them_and_no_snapshot() -> None
         "so many or more",
     ],
 )
-def test_so_many_entries_are_kept_or_as_many_as_are_smaller_than_the_snapshot(
-    data: bytes, options: Options, kept: int
-) -> None:
+def test_retained_entries_depend_on_count_and_snapshot_size(data: bytes, options: Options, kept: int) -> None:
     """SNAP-13: what takes less than the snapshot is worth keeping in any case."""
     n1 = steady(1, options=options)
     n1.proposes(b"a", b"b", b"c")

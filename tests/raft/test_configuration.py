@@ -28,7 +28,7 @@ def value(**changes: Any) -> dict[str, Any]:
     return {key: item for key, item in whole.items() if item is not None}
 
 
-def test_what_was_encoded_is_what_is_decoded() -> None:
+def test_configuration_round_trips() -> None:
     """MEMBERS-1: all four lists."""
     changing = configuration(3, outgoing=members(4), learners=(N5,), newcomers=(REBORN,))
     for each in (configuration(5), changing):
@@ -79,14 +79,14 @@ WRONG: list[Any] = [
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-def test_anything_else_is_the_senders_mistake(wrong: Any) -> None:
+def test_malformed_configuration_is_rejected(wrong: Any) -> None:
     """FORM-8, MEMBERS-1: "Each list is a member list, but only voters must be non-empty"."""
     with pytest.raises(ValueError, match=r"^a configuration is|^a member is|must be sorted"):
         decode_configuration(msgpack.packb(wrong))
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x82", b"\x00\x00", b"\x91" * 5000, b"\xa1\xff"])
-def test_bytes_that_are_no_msgpack_are_the_senders_mistake(data: bytes) -> None:
+def test_configuration_that_is_not_msgpack_is_rejected(data: bytes) -> None:
     """FORM-8: no other exception comes out, however odd the bytes."""
     with pytest.raises(ValueError, match=r"no configuration|^a configuration is"):
         decode_configuration(data)
@@ -105,7 +105,7 @@ def test_members_are_sorted_by_the_bytes_of_their_ids() -> None:
     assert [s.node_id for s in sorted_members(servers)] == ["N3", "n1", "n10", "n2"]
 
 
-def test_two_stores_of_one_node_are_no_list() -> None:
+def test_member_list_rejects_two_storage_ids_for_one_node() -> None:
     """FORM-4: "exactly expected_cluster_size pairs of distinct node ids"."""
     assert not is_member_list(sorted_members({N1, N2, N3, server(3, store=9)}))
 

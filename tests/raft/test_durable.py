@@ -143,7 +143,7 @@ def test_a_compaction_is_one_write_and_leaves_the_rest_of_the_log_alone() -> Non
     )
 
 
-def test_entries_after_a_snapshot_travel_with_it() -> None:
+def test_entries_after_a_snapshot_accompany_it() -> None:
     """SNAP-6: the log after the snapshot begins right behind it."""
     book = Book(1, 1)
     book.is_replaced_by(snapshot(9, 2))

@@ -110,7 +110,7 @@ def test_an_early_answer_never_claims_what_is_not_durable() -> None:
     assert n1.says(N3) == [success(2, 2, seq=2)._replace(term=Term(1))]
 
 
-def test_what_was_replaced_before_it_was_written_is_not_acknowledged() -> None:
+def test_entries_replaced_before_being_written_are_not_acknowledged() -> None:
     """APPEND-7: "of at most what is durable": entry 3 of term 1 never is, only another one."""
     n1 = member(1, 1)
     n1.slow = True
@@ -121,7 +121,7 @@ def test_what_was_replaced_before_it_was_written_is_not_acknowledged() -> None:
     assert (n1.says(N2), n1.says(N3)) == ([success(1, 2, seq=1)], [success(2, 3, seq=2)])
 
 
-def test_what_a_snapshot_replaced_is_not_acknowledged() -> None:
+def test_entries_replaced_by_a_snapshot_are_not_acknowledged() -> None:
     """APPEND-7, SNAP-6: the whole log is gone with what was on its way to the disk."""
     n1 = member(1, 1)
     n1.slow = True

@@ -287,7 +287,7 @@ def test_one_voter_counts_once() -> None:
     assert n1.role is Role.CANDIDATE
 
 
-def test_a_denial_is_no_vote() -> None:
+def test_a_denial_is_not_a_vote() -> None:
     """VOTE-6: four denied votes do not elect the candidate."""
     n1, request = candidate(1, size=5)
     for peer in (N2, N3, N4, N5):
@@ -321,7 +321,7 @@ def test_the_vote_of_an_outsider_counts_for_nothing(outsider: ServerId) -> None:
     assert n1.role is Role.CANDIDATE
 
 
-def test_a_pre_vote_is_no_vote() -> None:
+def test_a_pre_vote_is_not_a_vote() -> None:
     """VOTE-6, PREVOTE-1: a pre-vote that comes late, or under a vote's seq, is not counted as a vote."""
     n1, request = candidate(1)
     n1.hears(N2, yes(pre_vote(2, seq=request.seq)), yes(pre_vote(1, seq=request.seq)))

@@ -53,7 +53,7 @@ def test_a_batch_stays_within_its_limit() -> None:
     assert [len(first.entries), *[count for _, count in sent(n1)]] == [3, 3, 2]
 
 
-def test_a_command_larger_than_a_batch_travels_alone() -> None:
+def test_command_larger_than_a_batch_is_sent_alone() -> None:
     """LEADER-8, limit batch_bytes_max: "a larger entry is sent on its own"."""
     n1 = steady(1, options=Options(expected_size=3, batch_bytes_max=1000))
     n1.disconnects(N2)
@@ -83,7 +83,7 @@ def test_heartbeats_leave_while_the_window_is_full() -> None:
     assert (before, sent(n1)) == ([(2, 1)], [(3, 0)])
 
 
-def test_an_entry_larger_than_the_window_travels_alone() -> None:
+def test_entry_larger_than_the_window_is_sent_alone() -> None:
     """LEADER-12: "one entry larger than that travels alone"."""
     n1 = steady(1, options=Options(expected_size=3, inflight_bytes_max=100))
     n1.proposes(b"small", bytes(500), b"small")
@@ -108,7 +108,7 @@ def test_a_lost_connection_empties_the_window() -> None:
     assert [len(r.entries) for r in n1.appends(N2)] == [1]
 
 
-def test_a_follower_that_does_not_answer_gets_only_so_much() -> None:
+def test_leader_limits_inflight_appends_to_unresponsive_follower() -> None:
     """LEADER-8: requests beyond flights_max would only queue in the kernel; one answer makes room for one."""
     n1 = steady(1, options=Options(expected_size=3, inflight_requests_max=4))
     n1.proposes(*[b"x"] * 10)
@@ -177,7 +177,7 @@ def test_a_lost_request_is_noticed_by_the_next_heartbeat(hint: tuple[int, int | 
     assert (beat.prev_log_index, sent(n1)) == (3, [(2, 1)])
 
 
-def test_a_silent_follower_is_no_leak() -> None:
+def test_silent_follower_does_not_leak_memory() -> None:
     """LEADER-1, LEADER-8: heartbeats to it go on, but the leader remembers a bounded number of them."""
     n1 = steady(1)
     leadership = n1.raft._state.leadership

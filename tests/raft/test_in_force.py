@@ -37,7 +37,7 @@ def follower() -> Server:
     return n1
 
 
-def test_it_is_in_force_before_it_is_durable() -> None:
+def test_configuration_takes_effect_before_it_is_durable() -> None:
     """MEMBERS-2, §6: "a server always uses the latest configuration in its log"; the log in memory counts."""
     n1 = member(1)
     n1.slow = True
@@ -48,7 +48,7 @@ def test_it_is_in_force_before_it_is_durable() -> None:
 @pytest.mark.parametrize(
     "entry", [command(3, 2), members_entry(2, configuration(5))], ids=["command", "members"]
 )
-def test_the_one_before_is_in_force_again_if_the_entry_is_removed(entry: Entry) -> None:
+def test_previous_configuration_is_restored_if_the_entry_is_removed(entry: Entry) -> None:
     """MEMBERS-2: "If the entry is removed, the one before it is in force again"."""
     n1 = follower()
     n1.hears(N3, append(2, entry, prev=(2, 1)))

@@ -83,7 +83,7 @@ def sized(*sizes: int) -> Log:
     return Log([Entry(Term(1), EntryKind.COMMAND, bytes(size)) for size in sizes])
 
 
-def test_a_batch_holds_what_fits_and_not_one_more() -> None:
+def test_batch_holds_exactly_the_entries_that_fit() -> None:
     """LEADER-8: "Entries of more than one in a request stay within batch_bytes_max", their overhead
     included."""
     room = 100 + 200 + 2 * ENTRY_OVERHEAD

@@ -49,7 +49,7 @@ def test_the_first_request_to_a_new_boot_asks_for_what_was_acknowledged() -> Non
     assert extent(returned(n1)) == (3, 2)
 
 
-def test_what_was_acknowledged_is_remembered_over_several_boots() -> None:
+def test_acknowledgments_are_remembered_across_several_restarts() -> None:
     """LEADER-10: the boot that came between has acknowledged nothing."""
     n1 = steady(1, 1)
     returned(n1)
@@ -88,7 +88,7 @@ def test_the_same_boot_stays_out_and_the_next_is_asked_again() -> None:
     assert len(n1.lost_data) == 1
 
 
-def test_a_late_refusal_is_no_loss() -> None:
+def test_a_late_refusal_is_not_a_loss() -> None:
     """LEADER-10, LEADER-6: it was refused before the entries came, and arrives after their acknowledgement."""
     n1 = steady(1)
     n1.proposes(b"x")
@@ -101,7 +101,7 @@ def test_a_late_refusal_is_no_loss() -> None:
 
 
 @pytest.mark.parametrize("hint", [None, (4, None)], ids=["none", "beyond what was asked"])
-def test_a_refusal_without_a_useful_hint_is_no_loss(hint: tuple[int, int | None] | None) -> None:
+def test_a_refusal_without_a_useful_hint_is_not_a_loss(hint: tuple[int, int | None] | None) -> None:
     """LEADER-10: it may be for another reason: a second leader, or what the follower knows to be committed."""
     n1 = steady(1, 1)
     n1.hears(N2, no(returned(n1), hint=hint))

@@ -85,7 +85,7 @@ def test_a_fresh_server_asks_for_the_list_it_discovered() -> None:
     assert pre_votes(n1) == PreVoteRequest(Term(0), 1, Index(0), Term(0), True, THREE)
 
 
-def test_what_is_discovered_again_does_not_put_off_the_election() -> None:
+def test_rediscovery_does_not_postpone_the_election() -> None:
     """FORM-4, ELECT-2: a hello is no leader."""
     n1 = fresh(3)
     before = n1.raft.deadline

@@ -81,7 +81,7 @@ def test_a_leader_continues_while_the_disk_reads() -> None:
     assert len(sent(n1)) >= 3
 
 
-def test_what_was_read_is_sent_in_batches() -> None:
+def test_entries_read_from_disk_are_sent_in_batches() -> None:
     """LEADER-8: the store may return more than one request can hold."""
     n1 = far_behind()
     acknowledge(n1, N2)
@@ -91,7 +91,7 @@ def test_what_was_read_is_sent_in_batches() -> None:
     assert (sent(n1), len(n1.loads)) == ([(2, 2), (4, 2), (6, 2)], 1)
 
 
-def test_what_was_read_is_sent_before_anything_else() -> None:
+def test_entries_read_from_disk_are_sent_first() -> None:
     """LEADER-5: it may reach beyond the first entry in memory, and then nothing is sent twice."""
     n1 = far_behind()
     acknowledge(n1, N2)

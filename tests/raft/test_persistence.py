@@ -72,7 +72,7 @@ def test_a_vote_survives_a_crash() -> None:
     assert (again.says(N3), again.says(N2)) == ([denied(2)], [granted(2)])
 
 
-def test_a_term_told_in_any_reply_survives_a_crash() -> None:
+def test_term_sent_in_any_reply_survives_a_crash() -> None:
     """PERSIST-1, TERM-4: a server whose term falls could vote, or lead, twice in one."""
     n1 = member(1)
     n1.hears(N2, append(50, prev=(9, 9)))

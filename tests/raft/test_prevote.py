@@ -106,7 +106,7 @@ def test_the_pre_vote_of_an_outsider_counts_for_nothing(number: int) -> None:
     assert n1.role is Role.PRE_CANDIDATE
 
 
-def test_a_vote_is_no_pre_vote() -> None:
+def test_a_vote_is_not_a_pre_vote() -> None:
     """PREVOTE-1: only the answer to the question counts, not one of another kind with its seq."""
     n1, request = pre_candidate(1)
     n1.hears(N2, yes(vote(1, seq=request.seq)))

@@ -75,7 +75,7 @@ def test_index_0_has_term_0_and_no_other() -> None:
 
 
 @pytest.mark.parametrize("prev", [(5, 2), (4, 9), (1, 1), (0, 0)])
-def test_what_the_snapshot_holds_counts_as_had(prev: tuple[int, int]) -> None:
+def test_entries_covered_by_the_snapshot_count_as_present(prev: tuple[int, int]) -> None:
     """APPEND-2, §7: "what the receiver has only in its snapshot, count[s] as had"; it is committed."""
     n1 = member(2, after=snapshot(5, 2))
     assert answer(n1, append(2, prev=prev)) == success(2, prev[0])

@@ -99,7 +99,7 @@ def test_entry_one_that_reached_one_follower_only_wins() -> None:
     assert len({n.raft.configuration for n in cluster.servers.values()}) == 1
 
 
-def test_a_cluster_whose_servers_all_restart_goes_on() -> None:
+def test_a_cluster_whose_servers_all_restart_continues() -> None:
     """FORM-2, PERSIST-1: nothing forms a second time."""
     cluster = formed_cluster()
     before = cluster[N1].raft.configuration

@@ -129,7 +129,7 @@ def test_chunks_of_different_clusters_are_never_joined() -> None:
     assert (said, n1.kept.snapshot) == ([wants(2, 9, 4), wants(2, 9, 0)], None)
 
 
-def test_a_new_leader_goes_on_with_the_same_snapshot() -> None:
+def test_a_new_leader_continues_with_the_same_snapshot() -> None:
     """SNAP-12: what has come of it is kept, from any sender and in any term."""
     n1 = member(1, term=2)
     n1.hears(N2, install(2, BIG, length=4))
@@ -144,7 +144,7 @@ def test_an_empty_chunk_asks_which_is_wanted() -> None:
     assert said == [wants(2, 9, 0), wants(2, 9, 4), wants(2, 9, 4)]
 
 
-def test_what_has_come_of_a_snapshot_is_dropped_when_its_entries_have_come() -> None:
+def test_partial_snapshot_is_dropped_once_its_entries_arrive() -> None:
     """SNAP-12, SNAP-7: it would change nothing any more, and may be large."""
     n1 = member(1, term=2)
     n1.hears(N2, install(2, snapshot(3, 1, b"0123456789"), length=4))

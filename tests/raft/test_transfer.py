@@ -133,7 +133,7 @@ def test_a_transfer_that_cannot_succeed_is_refused_at_once(how: str) -> None:
     assert (n1.results, orders(n1, N3)) == (["busy"], [])
 
 
-def test_a_leader_that_is_to_hand_over_to_itself_has_done_so() -> None:
+def test_leadership_transfer_to_self_succeeds() -> None:
     """TRANSFER-1: the caller gets what it asked for."""
     n1 = steady(1)
     n1.hands_over(N1)
@@ -196,7 +196,7 @@ def test_the_other_voters_grant_although_they_hear_a_leader() -> None:
 # -------------------------------------------------------------------------------------- a leader without a vote
 
 
-def test_a_leader_that_was_removed_hands_over() -> None:
+def test_a_leader_that_was_removed_transfers_leadership() -> None:
     """MEMBERS-10: "When the configuration is committed", and not before: the others may not have it yet."""
     n1 = steady(1)
     n1.changes(remove=[N1])
@@ -225,7 +225,7 @@ def test_a_leader_that_was_removed_steps_down_if_no_server_takes_over() -> None:
     assert n1.outbox == []
 
 
-def test_a_learner_that_had_to_lead_hands_over() -> None:
+def test_a_learner_that_had_to_lead_transfers_leadership() -> None:
     """MEMBERS-10, MEMBERS-5: it held the newest log, which is now committed."""
     n5 = elect(learner())
     acknowledge(n5, N2, N3)

@@ -105,7 +105,7 @@ async def test_a_message_from_another_node_takes_the_place_of_the_oldest() -> No
         assert [letter.message for letter in letters] == [0, 1, 2]
 
 
-async def test_what_cannot_be_delivered_is_a_dead_letter_and_never_an_error() -> None:
+async def test_undeliverable_message_becomes_a_dead_letter_and_never_raises() -> None:
     """MSG-1, MSG-12, [ACTOR-3]."""
     here: list[DeadLetter] = []
     there: list[DeadLetter] = []

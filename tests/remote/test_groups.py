@@ -86,7 +86,7 @@ async def test_a_node_that_shuts_down_has_no_members() -> None:
         await ending
 
 
-async def test_a_shutdown_is_no_problem_with_a_group(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_shutdown_is_not_a_problem_with_a_group(caplog: pytest.LogCaptureFixture) -> None:
     """GROUP-1: neither node warns of it."""
     async with pair() as (a, b):
         await b.spawn(Member)

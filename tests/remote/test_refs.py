@@ -104,7 +104,7 @@ async def test_a_node_that_has_just_connected_is_answered_through_its_ref() -> N
             assert keeper.kept == ["a message", "an ask"]
 
 
-async def test_senders_wait_a_limited_time_for_a_node_that_cannot_be_dialled(
+async def test_senders_wait_a_limited_time_for_a_node_that_cannot_be_dialed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Rule 51: then messages become dead letters, and asks fail."""

@@ -45,7 +45,7 @@ async def told(teller: ActorRef[str], *values: Any) -> tuple[Any, Any]:
     return reply
 
 
-async def test_the_variables_travel_to_other_nodes() -> None:
+async def test_context_variables_propagate_to_other_nodes() -> None:
     """MSG-13, [ACTOR-48] Also values of other types, and each with its own message."""
     async with pair(context=[request_id]) as (a, b):
         await a.spawn(Teller, name="teller")
@@ -64,7 +64,7 @@ async def test_a_node_that_does_not_use_the_variables_gets_the_messages() -> Non
         assert await told(await b.lookup("teller"), "r1", "r2") == ("unset", "unset")
 
 
-async def test_values_that_cannot_travel_are_left_out_and_logged(caplog: pytest.LogCaptureFixture) -> None:
+async def test_unserializable_context_values_are_omitted_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     """MSG-13 The messages arrive all the same."""
     other: ContextVar[object] = ContextVar("other")
     async with pair(context=[request_id, other]) as (a, b):

@@ -62,7 +62,7 @@ async def test_every_kind_of_value_comes_back_as_it_was_sent(value: object) -> N
         assert type(reply) is type(value)
 
 
-async def test_what_an_actor_accepts_needs_no_registration() -> None:
+async def test_accepted_message_types_need_no_registration() -> None:
     """VALUE-2: types of a spawned actor's messages, at any depth, are admitted."""
     async with pair(trusted_modules=()) as (a, b):
         await a.spawn(Counter, name="counter")
@@ -116,7 +116,7 @@ class Taker[T](Actor[tuple[T, ...]]):
     ],
     ids=lambda value: value.__name__ if isinstance(value, type) else "",
 )
-async def test_what_is_in_what_an_actor_accepts_needs_no_registration_either(kind: Any, message: Any) -> None:
+async def test_types_nested_in_accepted_messages_need_no_registration(kind: Any, message: Any) -> None:
     """VALUE-2: the arguments of generics are part of a message type, too."""
     async with pair(trusted_modules=()) as (a, b):
         await a.spawn(kind, name="taker")
@@ -171,7 +171,7 @@ class Undecided(Actor[str]):
         ctx.reply({math.nan: 1, float("nan"): 2} if msg == "bad" else msg)
 
 
-async def test_what_no_node_could_read_fails_where_it_is_sent() -> None:
+async def test_undecodable_value_fails_at_the_sender() -> None:
     """VALUE-8, MSG-8: send and ask raise, a reply fails its ask; nothing is lost without a word."""
     letters: list[Any] = []
     async with pair(on_dead_letter=letters.append) as (a, b):

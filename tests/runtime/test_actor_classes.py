@@ -334,7 +334,7 @@ class SyncStart(Answering):
         pass
 
 
-async def test_a_hook_that_is_not_async_is_told_so(caplog: pytest.LogCaptureFixture) -> None:
+async def test_hook_that_is_not_async_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-18] Only its result shows it: a function that is not async may return something to await."""
     async with ActorSystem() as system:
         sync: Any = Sync

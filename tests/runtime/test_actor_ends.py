@@ -112,7 +112,7 @@ def raising(error: BaseException) -> Callable[[Exception], bool]:
         (raising(GeneratorExit()), ", then GeneratorExit() in on_error"),
     ],
 )
-async def test_what_on_error_does_is_in_the_same_line(
+async def test_outcome_of_on_error_is_logged_in_the_same_line(
     decide: Callable[[Exception], bool], more: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """[ACTOR-20]"""
@@ -155,7 +155,7 @@ async def test_a_line_and_its_traceback_can_be_written_whatever_was_raised(
     assert "do_raise" in text
 
 
-async def test_a_failure_that_is_survived_is_no_end(caplog: pytest.LogCaptureFixture) -> None:
+async def test_survived_failure_is_not_logged_as_a_stop(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] It is an error all the same, and the line says that it goes on."""
     async with ActorSystem() as system:
         ref = await system.spawn(Deciding, name="a", notes=[], decide=lambda exc: True)
@@ -190,7 +190,7 @@ async def test_an_actor_that_does_not_start_says_so(caplog: pytest.LogCaptureFix
     ]
 
 
-async def test_a_failing_on_stop_is_in_the_line_of_the_end(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failing_on_stop_is_included_in_the_stop_log_line(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] [ACTOR-23] Also after another fault, and then both tracebacks are shown."""
 
     class Clumsy(Noted):
@@ -212,7 +212,7 @@ async def test_a_failing_on_stop_is_in_the_line_of_the_end(caplog: pytest.LogCap
     assert "KeyError: 'in a huff'" in text
 
 
-async def test_a_stop_that_was_asked_for_is_no_error(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_stop_that_was_asked_for_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] By `system.stop`, by `ctx.stop`, with a parent, with the system."""
     notes: list[str] = []
     async with ActorSystem() as system:
@@ -342,7 +342,7 @@ async def test_the_line_is_one_line_whatever_was_raised(caplog: pytest.LogCaptur
     )
 
 
-async def test_a_fault_is_logged_although_the_end_takes_long(
+async def test_failure_is_logged_even_if_stopping_is_slow(
     system: ActorSystem, notes: list[str], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-20] A child that is busy holds up the end, and so the line; another one says what it waits for."""
@@ -372,7 +372,7 @@ async def test_a_line_names_the_node(caplog: pytest.LogCaptureFixture) -> None:
     assert logged(caplog) == [f"{text}; {NOTHING}"]
 
 
-async def test_a_hook_of_dead_letters_that_raises_does_not_disturb_the_end() -> None:
+async def test_raising_dead_letter_hook_does_not_disrupt_stopping() -> None:
     """[ACTOR-20] [ACTOR-3] [ACTOR-9] Whatever it raises: askers behind the letter are told."""
 
     class Outcome(BaseException):

@@ -367,7 +367,7 @@ def test_a_fatal_exception_during_shutdown_leaves_no_actor_behind(fatal: type[Ba
     assert sorted(notes) == ["first starts", "first stops", "last starts", "last stops", "starts"]
 
 
-async def test_an_ask_at_the_end_of_the_stack_leaves_no_actor_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ask_near_the_recursion_limit_leaves_no_actor_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-9] Wherever in this library the stack ends: the actor can be stopped, and goes on where it can."""
     monkeypatch.setattr(
         sys, "unraisablehook", lambda _: None
@@ -391,7 +391,7 @@ async def test_an_ask_at_the_end_of_the_stack_leaves_no_actor_stuck(monkeypatch:
             await system.stop(ref, timeout=None)
 
 
-async def test_an_actor_whose_coroutine_is_closed_from_outside_is_over(system: ActorSystem) -> None:
+async def test_actor_stops_if_its_coroutine_is_closed_externally(system: ActorSystem) -> None:
     """[ACTOR-9] [ACTOR-29] Nothing in it may wait any more, so no hook runs; but its askers are told."""
     go = asyncio.Event()
     ref = await system.spawn(Noted, name="a", notes=[])

@@ -297,7 +297,7 @@ def test_a_wrong_mailbox_is_refused(arguments: dict[str, Any], text: str) -> Non
         Mailbox(**arguments)
 
 
-async def test_a_number_is_no_mailbox(system: ActorSystem) -> None:
+async def test_a_number_is_not_a_mailbox(system: ActorSystem) -> None:
     """[ACTOR-5]"""
 
     class Wrong(Recorder):

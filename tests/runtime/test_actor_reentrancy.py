@@ -72,7 +72,7 @@ class Circle(Actor[str]):
         ctx.reply(await self.next.ask(msg, timeout=self.timeout))
 
 
-async def test_a_circle_of_asks_ends_with_a_timeout_that_names_the_busy_actor(system: ActorSystem) -> None:
+async def test_ask_cycle_times_out_and_names_the_busy_actor(system: ActorSystem) -> None:
     """[ACTOR-14]"""
     first, second = Circle(timeout=None), Circle(timeout=0.001)
     second.next = await system.spawn(lambda: first, name="first")

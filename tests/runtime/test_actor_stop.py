@@ -88,7 +88,7 @@ async def test_stopping_twice_is_stopping_once(notes: list[str]) -> None:
     assert notes == ["starts", "stops"]
 
 
-async def test_a_cancelled_stop_goes_on_without_its_caller(notes: list[str]) -> None:
+async def test_a_cancelled_stop_continues_without_its_caller(notes: list[str]) -> None:
     """[ACTOR-22] And without disturbing those who wait for the same."""
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, notes=notes)

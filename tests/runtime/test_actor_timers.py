@@ -75,7 +75,7 @@ async def test_an_interval_sends_at_a_fixed_rate(virtual_time: None) -> None:
         assert probe.unread <= 1
 
 
-async def test_an_idle_actor_is_told_so_again_and_again(virtual_time: None) -> None:
+async def test_idle_actor_is_notified_repeatedly(virtual_time: None) -> None:
     """[ACTOR-28] Each message that it handles begins the time again."""
     async with ActorSystem() as system:
         probe = Probe[str]()

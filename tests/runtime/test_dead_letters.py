@@ -47,7 +47,7 @@ async def test_a_dead_letter_hook_that_raises_does_no_harm(caplog: pytest.LogCap
     assert logged(caplog) == ["on_dead_letter raised ValueError('too late') for a str to @1"]
 
 
-async def test_an_ask_to_a_stopped_actor_is_no_dead_letter(system: ActorSystem) -> None:
+async def test_an_ask_to_a_stopped_actor_is_not_a_dead_letter(system: ActorSystem) -> None:
     """[ACTOR-3] [ACTOR-9] Its asker knows."""
     recorder = await system.spawn(Recorder, name="recorder")
     await system.stop(recorder)

@@ -28,7 +28,7 @@ class Worker(Actor[str]):
             ctx.stop()
 
 
-async def test_actors_join_and_leave_and_an_end_is_a_leave(system: ActorSystem) -> None:
+async def test_actors_join_and_leave_and_stopping_leaves_the_group(system: ActorSystem) -> None:
     """[ACTOR-55]: also one that fails. One that is restarted stays."""
     workers = system.group("workers", Worker)
     assert workers is system.group("workers")
@@ -48,7 +48,7 @@ async def test_actors_join_and_leave_and_an_end_is_a_leave(system: ActorSystem) 
     assert workers.refs == (refs[4], lasting)
 
 
-async def test_an_actor_that_does_not_start_is_no_member(system: ActorSystem) -> None:
+async def test_an_actor_that_does_not_start_is_not_a_member(system: ActorSystem) -> None:
     """[ACTOR-55]."""
 
     class Broken(Worker):

@@ -113,7 +113,7 @@ async def test_too_many_failures_stop_the_actor(system: ActorSystem) -> None:
 
 @pytest.mark.parametrize("pause", [0.0, 60.0])
 @pytest.mark.usefixtures("failing_actors")
-async def test_the_end_after_restarts_is_like_any_other(
+async def test_actor_stops_normally_after_restarts(
     pause: float, virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """[ACTOR-20], [ACTOR-46]: whether it has failed too often, or is stopped in the pause before a restart."""
@@ -244,7 +244,7 @@ async def test_a_cancelled_actor_is_not_restarted(system: ActorSystem) -> None:
     assert log == ["start", "stop"]
 
 
-async def test_the_failure_of_another_actor_is_no_reason_to_stop(system: ActorSystem) -> None:
+async def test_the_failure_of_another_actor_is_not_a_reason_to_stop(system: ActorSystem) -> None:
     """[ACTOR-20]: unless `on_error` says so."""
 
     class Asker(Actor[ActorRef[str]]):

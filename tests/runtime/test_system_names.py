@@ -201,7 +201,7 @@ async def test_a_ref_of_another_kind_is_equal_too() -> None:
         assert await far.ask("hello") == ("hello", 5.0)
 
 
-async def test_what_holds_a_ref_can_be_copied(system: ActorSystem) -> None:
+async def test_values_containing_refs_can_be_copied(system: ActorSystem) -> None:
     """[ACTOR-33] The address is; the actor, its system and the event loop are not."""
 
     @dataclass

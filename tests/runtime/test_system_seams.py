@@ -49,7 +49,7 @@ class Doubler(Actor[int]):
             ctx.reply(2 * msg)
 
 
-async def test_what_comes_from_outside_is_delivered_without_waiting() -> None:
+async def test_external_messages_are_delivered_without_waiting() -> None:
     """[ACTOR-2] [ACTOR-15] By name or by number; an idle actor answers before `deliver` returns."""
     async with Node() as system:
         await system.spawn(Doubler, name="named")

@@ -149,7 +149,7 @@ def test_a_system_that_was_never_used_shuts_down_too() -> None:
     run(ActorSystem().shutdown())
 
 
-async def test_a_cancelled_shutdown_goes_on_without_its_caller(notes: list[str]) -> None:
+async def test_a_cancelled_shutdown_continues_without_its_caller(notes: list[str]) -> None:
     """[ACTOR-26]"""
     async with ActorSystem() as system:
         worker = await system.spawn(Worker, notes=notes)

@@ -123,7 +123,7 @@ async def test_a_call_with_an_invalid_timeout_does_nothing(wrong: Any) -> None:
         assert system.commit_index == index
 
 
-async def test_none_is_no_bound_wherever_a_timeout_is_given() -> None:
+async def test_timeout_of_none_is_unlimited_everywhere() -> None:
     """[ACTOR-37]."""
     fast: dict[str, Any] = {"heartbeat_interval": 0.01, "election_timeout": 0.02}
     async with (

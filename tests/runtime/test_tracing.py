@@ -70,7 +70,7 @@ async def asked(actor: ActorRef[str], msg: str, **values: str) -> Any:
     return await asyncio.create_task(actor.ask(msg), context=within(**values))
 
 
-async def test_the_variables_travel_through_sends_and_asks() -> None:
+async def test_context_variables_propagate_through_sends_and_asks() -> None:
     """[ACTOR-48] Through two actors that know nothing of them. Each message has its own."""
     async with ActorSystem(context=[request_id, tenant]) as system:
         last = await system.spawn(Relay)
@@ -86,7 +86,7 @@ async def test_the_variables_travel_through_sends_and_asks() -> None:
         }
 
 
-async def test_only_the_named_variables_travel() -> None:
+async def test_only_the_named_context_variables_propagate() -> None:
     """[ACTOR-15] The others are those of the spawner."""
     async with ActorSystem(context=[tenant]) as system:
         request_id.set("spawner")
@@ -149,7 +149,7 @@ class Dropping(Marking):
 @pytest.mark.parametrize(
     ("kind", "expected"), [(Marking, ["0 in r0", "1 in r1", "3 in r3"]), (Dropping, ["2 in r2", "3 in r3"])]
 )
-async def test_the_variables_fit_their_messages_if_others_are_withdrawn_or_dropped(
+async def test_context_stays_with_its_message_when_others_are_withdrawn_or_dropped(
     kind: type[Marking], expected: list[str]
 ) -> None:
     """[ACTOR-48], [ACTOR-5] The third sender is cancelled: if it still waits, its message is withdrawn."""

@@ -61,7 +61,7 @@ async def test_only_refs_are_watched(system: ActorSystem) -> None:
         await ref.ask(name)
 
 
-async def test_a_restart_is_no_end(system: ActorSystem) -> None:
+async def test_restart_is_not_a_termination(system: ActorSystem) -> None:
     """[ACTOR-47]."""
     fragile = await system.spawn(Fragile, supervision=Restart())
     end = asyncio.create_task(fragile.terminated())

@@ -219,7 +219,7 @@ def fail(disk: SimulatedDisk, call: str) -> None:
 
 @pytest.mark.parametrize("history", [TRUNCATIONS, ROLLS, SNAPSHOTS, PURGES, FRESH])
 @pytest.mark.parametrize("fault", [kill, fail])
-def test_what_is_found_after_a_fault_is_durable(
+def test_data_recovered_after_a_fault_is_durable(
     history: History, fault: Callable[[SimulatedDisk, str], None]
 ) -> None:
     """STORE-12: whichever call fails, or is its process's last, what `load` then returns survives a power cut.
@@ -261,7 +261,7 @@ def test_a_start_that_fails_closes_each_file_once(history: History) -> None:
         moment += 1
 
 
-def test_what_a_crash_has_left_to_remove_is_removed_at_the_start() -> None:
+def test_removal_interrupted_by_a_crash_finishes_at_startup() -> None:
     """STORE-13: the segments that a snapshot covers, although the process that took it came to nothing more."""
     disk = SimulatedDisk()
     disk.before_call = lambda call: kill(disk, call) if call == "unlink" else None

@@ -250,7 +250,7 @@ def test_a_segment_larger_than_the_limit_holds_one_record(tmp_path: Path) -> Non
     assert sorted(contents_of(path)) == [*(f"000000000{n}.log" for n in (1, 2, 3)), "0000000004.open"]
 
 
-def test_what_crashes_have_left_is_removed(tmp_path: Path) -> None:
+def test_crash_leftovers_are_removed(tmp_path: Path) -> None:
     """STORE-13: unfinished files, and snapshots the log does not refer to."""
     path = store_with(tmp_path / "store", append(1, *commands(5)), compact(3))
     with opened(path) as store:
@@ -261,7 +261,7 @@ def test_what_crashes_have_left_is_removed(tmp_path: Path) -> None:
     assert len(contents_of(path)) == 2
 
 
-def test_what_a_crash_has_left_of_a_new_store_is_removed(tmp_path: Path) -> None:
+def test_partially_created_storage_is_removed_after_a_crash(tmp_path: Path) -> None:
     """STORE-1: it had not been made."""
     path = tmp_path / "store"
     path.mkdir()
@@ -316,7 +316,7 @@ def test_the_default_sizes_work(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_term_that_is_no_number_never_reaches_the_disk(tmp_path: Path) -> None:
+def test_a_term_that_is_not_a_number_never_reaches_the_disk(tmp_path: Path) -> None:
     """STORE-11: a write that fails ends the store, because its effect is unknown."""
     path = tmp_path / "store"
     with opened(path) as store:

@@ -22,7 +22,7 @@ def memory_store() -> MemoryStorage:
 STAGED = [append(1, *commands(2)), hard_state(3), append(2)]
 
 
-def test_the_end_of_the_process_loses_nothing_that_was_staged() -> None:
+def test_process_exit_loses_no_staged_data() -> None:
     """STORE-15: the next process finds it, and then it is durable."""
     store = memory_store()
     store.stage(STAGED)

@@ -65,7 +65,7 @@ def test_a_record_is_laid_out_as_the_specification_says() -> None:
     assert unpack_from("!I", second, 12) == (crc32(first[16:] + second[:12] + pack("!Q", 32)),)
 
 
-def test_what_was_written_is_read() -> None:
+def test_records_round_trip() -> None:
     """STORE-3: of every length, so with every padding."""
     payloads = [bytes([n]) * n for n in range(50)]
     data = written(*payloads)
@@ -108,7 +108,7 @@ def test_any_flipped_bit_is_corruption(data: bytes, room: int) -> None:
                 assert (damage.offset, damage.torn) == (start, False)
 
 
-def test_zeros_after_the_last_record_are_room() -> None:
+def test_zeros_after_the_last_record_are_free_space() -> None:
     """STORE-5: any number of them, for a file grows by zeros ahead of its records."""
     for count in (1, 15, 16, 17, 511, 512, 5000):
         assert scan(SMALL + bytes(count)).damage is None
@@ -182,7 +182,7 @@ def test_a_record_that_was_lost_repeated_or_moved_is_corruption() -> None:
         assert not damage_in(data).torn
 
 
-def test_a_record_of_another_file_does_not_fit() -> None:
+def test_record_from_another_file_is_rejected() -> None:
     """STORE-3: the checksum of a file's first record goes into all others."""
     mine, other = written(b"header of a", b"payload"), written(b"header of b", b"payload")
     damage = damage_in(mine[:32] + other[32:])

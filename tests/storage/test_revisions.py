@@ -52,7 +52,7 @@ def test_a_revision_outlives_the_segments_it_was_counted_in(tmp_path: Path) -> N
         assert store.revision == len(ROLLED) + 4
 
 
-def test_an_older_copy_has_a_lower_revision(tmp_path: Path) -> None:
+def test_a_stale_copy_has_a_lower_revision(tmp_path: Path) -> None:
     """STORE-18: whenever it was made, and even where the process that went on was never started again."""
     path, copy = tmp_path / "store", tmp_path / "copy"
     with opened(path) as store:
@@ -82,7 +82,7 @@ def test_a_store_remembers_its_latest_boots(machine: Machine) -> None:
     assert BOOTS_MAX == _protocol.BOOTS_MAX
 
 
-def test_what_is_known_of_others_is_remembered(machine: Machine) -> None:
+def test_peer_revisions_are_remembered(machine: Machine) -> None:
     """STORE-19: the newest of it, whole, beside whatever else is written."""
     with closing(loaded(machine)) as store:
         store.write([Write(0, peers=KNOWN[:1])])
@@ -91,7 +91,7 @@ def test_what_is_known_of_others_is_remembered(machine: Machine) -> None:
     assert found(machine).peers == KNOWN
 
 
-def test_what_is_known_of_others_outlives_the_segment_it_was_written_in(tmp_path: Path) -> None:
+def test_peer_revisions_outlive_their_segment(tmp_path: Path) -> None:
     """STORE-19: each segment begins with it."""
     path = store_with(tmp_path / "store", Write(0, peers=KNOWN), *ROLLED, compact(3))
     with opened(path) as store:

@@ -87,7 +87,7 @@ def unexpected(snapshot: Snapshot, why: str) -> None:
     raise AssertionError(f"{snapshot} is not damaged: {why}")
 
 
-def test_what_is_whole_is_passed_over(
+def test_intact_data_passes_the_scrub(
     store: FileStorage, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """STORE-17: files that are removed meanwhile, and the segment that is written, are no damage."""

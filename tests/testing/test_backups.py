@@ -280,7 +280,7 @@ async def test_an_idempotency_key_lasts_its_time_after_its_name_was_retired(clus
         assert await tickets.ask("buy", idempotency_key="once") == 1
 
 
-def test_a_damaged_file_is_no_backup(backup: Path, tmp_path: Path) -> None:
+def test_a_damaged_file_is_not_a_backup(backup: Path, tmp_path: Path) -> None:
     (tmp_path / "cut").write_bytes(backup.read_bytes()[:-1])
     with pytest.raises(OSError, match="damaged"):
         check_backup(tmp_path / "cut", version())

@@ -90,7 +90,7 @@ async def test_the_test_can_use_actors_on_all_nodes(cluster: Cluster) -> None:
     assert (await probe.expect_terminated(greeter, timeout=30)).reason == "unreachable"
 
 
-async def test_a_light_client_follows_the_leader(cluster: Cluster) -> None:
+async def test_a_client_follows_the_leader(cluster: Cluster) -> None:
     """It has the name of the cluster by default. The test need not close it."""
     await cluster.start(3, prepare, cluster="shop")
     async with cluster.connect(cluster="another") as stranger:

@@ -110,7 +110,7 @@ def test_delayed_data_arrives_in_order_after_a_cut_heals() -> None:
     assert pair.there.got == b"0 1 2 3 4 5 6 7 8 9 "
 
 
-def test_who_does_not_read_stops_the_writer() -> None:
+def test_peer_that_does_not_read_blocks_the_writer() -> None:
     pair = Pair()
     pair.here.transport.set_write_buffer_limits(high=WINDOW)
     pair.there.transport.pause_reading()
@@ -165,7 +165,7 @@ def test_a_killed_process_closes_its_connections_and_a_power_cut_is_silent() -> 
     assert [type(error) for error in cut.here.lost] == [ConnectionResetError]
 
 
-def test_a_thread_waits_for_the_disk_while_the_loop_goes_on() -> None:
+def test_a_thread_waits_for_the_disk_while_the_loop_continues() -> None:
     seen: list[str] = []
 
     async def main(process: Process) -> None:

@@ -207,7 +207,7 @@ def make_class(monkeypatch: pytest.MonkeyPatch, module: str) -> Any:
     return made
 
 
-def test_what_only_an_actor_of_this_node_takes_is_no_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_type_accepted_only_by_a_local_actor_is_not_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
     """COMMIT-6: other members may have no such actor, nor this node when it reads its log again."""
     put = make_class(monkeypatch, "shop.orders")
     registry, codec = member()
@@ -219,7 +219,7 @@ def test_what_only_an_actor_of_this_node_takes_is_no_command(monkeypatch: pytest
     assert codec.decode(codec.encode(put(1))) == put(1)
 
 
-def test_what_was_loaded_after_the_callback_was_set_is_no_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_type_loaded_after_the_callback_was_set_is_not_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
     """COMMIT-6: after a restart it would not be loaded yet when the log is read."""
     late = make_class(monkeypatch, "tests.late")
     monkeypatch.delitem(sys.modules, "tests.late")

@@ -98,7 +98,7 @@ def test_a_renamed_field_that_had_its_default_gets_no_other_one() -> None:
             carried(old(), old, new)
 
 
-def test_migrate_gets_the_marked_fields_that_can_be_decoded() -> None:
+def test_migrate_receives_decodable_fields_stored_at_their_default() -> None:
     seen: list[dict[str, Any]] = []
 
     def migrate(stored: dict[str, Any]) -> dict[str, Any]:

@@ -269,7 +269,7 @@ def test_the_sender_is_refused_nothing_else(value: Any) -> None:
     assert codec.encode(codec.decode(data)) == data
 
 
-def test_what_is_evident_is_not_tried(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_obviously_readable_values_skip_trial_decoding(monkeypatch: pytest.MonkeyPatch) -> None:
     """VALUE-8: most messages cost no second look: their kinds alone say that they can be read."""
 
     def refuse(*_: object) -> None:
@@ -390,7 +390,7 @@ def outcome(work: Callable[[], bytes]) -> bytes | None:
 @pytest.mark.extended
 @settings(max_examples=200 if SEEDS_FACTOR > 1 else 60, deadline=None, database=None, derandomize=True)
 @given(VALUES)
-def test_what_is_sent_is_read_under_any_settings_for_numbers(value: Any) -> None:
+def test_sent_values_decode_under_any_numeric_settings(value: Any) -> None:
     """VALUE-8: and gives the same bytes again; or it is refused, and that everywhere."""
     codec = value_codec()
     data = outcome(lambda: codec.encode(value))

@@ -217,7 +217,7 @@ def test_only_dataclasses_and_enums_can_be_registered(thing: Any) -> None:
         TypeRegistry().register(thing)
 
 
-def test_a_local_class_needs_a_name_and_then_travels() -> None:
+def test_local_class_can_be_sent_once_it_has_a_name() -> None:
     """VALUE-2: a receiver cannot find it by its qualified name."""
 
     @dataclass
@@ -246,7 +246,7 @@ def test_a_class_defined_again_takes_the_place_of_the_first() -> None:
     assert type(value_codec(registry).decode(named(wire_name(Add), content={"amount": 1}))) is again
 
 
-def test_what_is_unknown_is_told_how_to_become_known() -> None:
+def test_unknown_type_error_explains_how_to_register_it() -> None:
     """VALUE-2: UNKNOWN_TYPE says what to do about it, and repeats little of the name."""
     with pytest.raises(
         UnknownTypeError, match=r"type 'shop:Refund' is not admitted here: .*register_type.*trusted_modules"

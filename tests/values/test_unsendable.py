@@ -145,7 +145,7 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, str) else "",
 )
-def test_the_sender_is_told_the_path_to_what_cannot_be_sent(value: object, text: str) -> None:
+def test_error_gives_the_path_to_the_unsendable_value(value: object, text: str) -> None:
     """VALUE-1: nothing is sent, and the text names value, place and remedy."""
     said = trouble(value)
     assert text in said
@@ -229,7 +229,7 @@ def test_a_field_that_is_gone_is_named() -> None:
     assert trouble([half]) == "list[0]: tests.values.test_unsendable:Half has no value for its field 'right'"
 
 
-def test_at_the_end_of_the_stack_a_value_is_too_deep_and_the_codec_unharmed() -> None:
+def test_value_near_the_recursion_limit_is_too_deep_and_codec_stays_usable() -> None:
     """PAYLOAD-6: what would fit elsewhere may not fit there; nothing is sent, and nothing is left behind."""
     codec = value_codec()
     value: Any = None

@@ -128,7 +128,7 @@ SENT: list[Any] = [
 
 
 @pytest.mark.parametrize("value", SENT, ids=lambda value: type(value).__name__)
-def test_what_is_sent_is_what_arrives_in_value_and_in_kind(value: object) -> None:
+def test_values_arrive_with_the_same_value_and_type(value: object) -> None:
     """VALUE-1, VALUE-5: exactly, at any depth."""
     again = round_trip(value)
     assert type(again) is type(value)
@@ -239,7 +239,7 @@ def test_a_field_that_is_not_set_and_need_not_be_is_left_out() -> None:
     assert vars(round_trip(Account([1]))) == {"deposits": [1], "balance": 1}
 
 
-def test_what_a_constructor_takes_and_does_not_keep_may_have_a_default() -> None:
+def test_init_only_argument_may_have_a_default() -> None:
     """VALUE-1: the default stands in; what was made of the value is restored."""
     assert round_trip(Priced(100.0, rate=0.5)).gross == 150.0
 

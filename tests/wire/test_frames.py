@@ -150,13 +150,13 @@ def test_a_bad_name_is_reported_before_its_payload_comes() -> None:
         (12, None),
     ],
 )
-def test_the_end_of_the_stream_says_what_it_cut_off(arrived: int, text: str | None) -> None:
+def test_truncated_stream_reports_what_was_cut_off(arrived: int, text: str | None) -> None:
     """FRAME-8: an end inside a frame is an end, and what arrived of the frame has no effect."""
     decoder, _ = decoder_after(ASK[:arrived])
     assert decoder.receive_eof() == text
 
 
-def test_what_the_lengths_cannot_say_is_not_encoded() -> None:
+def test_frame_that_overflows_its_length_fields_is_not_encoded() -> None:
     """FRAME-1: the name length has two bytes."""
     assert len(encode_frame(1, "n" * 65_535, b"")) == 65_542
     with pytest.raises(MessageTooLargeError, match=r"a name of 65,536 bytes"):

@@ -48,7 +48,7 @@ def peak_of(work: Callable[[], object]) -> int:
 
 
 @pytest.mark.parametrize("bomb", BOMBS.values(), ids=BOMBS.keys())
-def test_no_payload_makes_room_for_more_than_it_holds(bomb: bytes) -> None:
+def test_payload_cannot_allocate_more_than_it_contains(bomb: bytes) -> None:
     """PAYLOAD-6: refused, for every type of frame, at the price of a few times its own bytes."""
     node = new_node()
 
@@ -150,7 +150,7 @@ def test_the_walk_through_the_bytes_counts_levels_as_the_specification_does() ->
                 check_value(nested)
 
 
-def test_what_ends_too_early_is_left_to_the_decoder() -> None:
+def test_truncated_payload_is_left_to_the_decoder() -> None:
     """PAYLOAD-6: the walk raises nothing of its own."""
     for data in (b"\x91" * 200 + b"\x92" * 200, b"\x90" * 300, b"\xd6\xff" * 200 + b"\xdc"):
         try:

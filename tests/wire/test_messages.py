@@ -127,7 +127,7 @@ def test_only_a_hello_may_come_first() -> None:
         codec.decode_hello(Frame(99, "", b"\xc0"))
 
 
-def test_another_version_is_told_whatever_else_its_hello_holds() -> None:
+def test_version_mismatch_is_reported_whatever_else_the_hello_holds() -> None:
     """HELLO-4: another version may have other fields."""
     for payload in ({"version": 3}, hello_fields(version=1), {"version": 0, "store_id": None}):
         assert hello_fault(payload).code == "VERSION_MISMATCH"
@@ -143,13 +143,13 @@ def test_a_hello_needs_a_node_id(name: str) -> None:
     assert (error.code, error.rule) == ("BAD_PAYLOAD", "HELLO-5")
 
 
-def test_a_leader_that_is_no_node_id_is_not_known() -> None:
+def test_a_leader_that_is_not_a_node_id_is_not_known() -> None:
     """PEER-15, PEER-5: it is ignored, as invalid peers are."""
     payload = msgpack.packb({"peers": [], "leader": "../n2"})
     assert new_node().messages.decode(Frame(p.PEER_LIST, "n1", payload)) == Peers(NodeId("n1"), ())
 
 
-def test_a_second_hello_is_no_peer_list() -> None:
+def test_a_second_hello_is_not_a_peer_list() -> None:
     """PEER-1: after the hello, a PEER_LIST holds peers."""
     error = fault(p.PEER_LIST, hello_fields())
     assert (error.code, str(error)) == (
@@ -225,7 +225,7 @@ def test_a_fault_names_the_field_its_value_and_what_was_expected(kind: int, payl
         (b"\x81\x90\xc0", "PAYLOAD-1", "PING payload of 3 bytes: a map has an array or a map as a key"),
     ],
 )
-def test_bytes_that_are_no_payload_are_told_why(data: bytes, rule: str, text: str) -> None:
+def test_invalid_payload_is_rejected_with_a_reason(data: bytes, rule: str, text: str) -> None:
     """FRAME-5, PAYLOAD-4, PAYLOAD-6: each with the rule that they break."""
     with pytest.raises(ProtocolError) as caught:
         new_node().messages.decode(Frame(p.PING, "", data))
@@ -325,7 +325,7 @@ class Box:
     content: object
 
 
-def test_what_cannot_be_sent_is_named_by_its_path_within_the_message() -> None:
+def test_unsendable_value_is_identified_by_its_path_in_the_message() -> None:
     """VALUE-1: not by that within the frame."""
     codec = new_node().messages
     for message in (
@@ -339,7 +339,7 @@ def test_what_cannot_be_sent_is_named_by_its_path_within_the_message() -> None:
             codec.encode(message)
 
 
-def test_what_only_an_ask_makes_too_deep_is_refused() -> None:
+def test_value_too_deep_only_inside_an_ask_is_refused() -> None:
     """PAYLOAD-6: the ask's own map is a level, too."""
     deep: Any = []
     for _ in range(255):

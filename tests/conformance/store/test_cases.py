@@ -140,7 +140,7 @@ def test_a_store_with_one_copy_does_not_pass_mixed(tmp_path: Path) -> None:
     assert "without n2" not in outcome.reason
 
 
-def test_a_long_log_keeps_its_end(tmp_path: Path) -> None:
+def test_long_log_is_truncated_to_its_tail(tmp_path: Path) -> None:
     outcome = run_case(load()["V-01"], replace(settings_for("talkative", tmp_path), keep=True))
     log = Path(outcome.artifacts, "nodes", "n1", "stderr.txt").read_text()
     assert len(log) <= LOG_BYTES_MAX and log.startswith("[the suite") and log.endswith("of the log\n")

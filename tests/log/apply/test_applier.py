@@ -197,7 +197,7 @@ async def test_a_command_that_cannot_be_read_is_fatal_and_nothing_later_is_appli
         assert (seen, b.applier.last_applied) == (["a"], 1)
 
 
-async def test_the_end_fails_all_waiting_callers() -> None:
+async def test_shutdown_fails_all_waiting_callers() -> None:
     """Rule 24: for a snapshot that has not begun, and for one that is being saved."""
     async with bench() as b:
         await b.ready_for_snapshots()
@@ -212,7 +212,7 @@ async def test_the_end_fails_all_waiting_callers() -> None:
                 await within(future)
 
 
-async def test_the_end_fails_the_caller_of_a_snapshot_while_a_command_is_applied() -> None:
+async def test_shutdown_fails_a_snapshot_call_while_a_command_is_applied() -> None:
     """Rule 24: the callback may wait for something that never comes."""
     is_applying = asyncio.Event()
 
@@ -233,7 +233,7 @@ async def test_the_end_fails_the_caller_of_a_snapshot_while_a_command_is_applied
             await within(saving)
 
 
-async def test_the_end_during_an_automatic_snapshot_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
+async def test_shutdown_during_an_automatic_snapshot_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
     """Rule 24: no caller waits for it, and the next start does not need it."""
     async with bench(snapshot_every=1) as b:
         b.may_save.clear()

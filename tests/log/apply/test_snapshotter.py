@@ -120,7 +120,7 @@ async def test_commands_continue_while_a_thread_makes_the_bytes_of_a_copy(is_asy
         assert threading.get_ident() not in threads
 
 
-async def test_snapshot_every_takes_a_snapshot_after_so_many_entries() -> None:
+async def test_snapshot_every_sets_the_number_of_entries_between_snapshots() -> None:
     """Also if they came while the last one was saved. A failure is logged and tried again."""
     async with bench(snapshot_every=10) as b:
         b.applier.set_apply_callback(lambda command: None)

@@ -25,7 +25,7 @@ async def test_only_the_leader_gives_the_index_of_what_is_committed() -> None:
         assert [machine.commands for machine in machines] == [[1]] * 3
 
 
-async def test_an_open_read_ends_with_raft() -> None:
+async def test_in_flight_read_ends_when_raft_stops() -> None:
     """READ-2: the answers of the others cannot have come yet."""
     async with cluster() as nodes:
         host = raft_host_of(await append(nodes, 1))

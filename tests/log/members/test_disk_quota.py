@@ -260,7 +260,7 @@ async def test_the_entries_behind_the_last_snapshot_are_freed(cluster: Cluster) 
     await commit(cluster, [20])
 
 
-async def test_a_disk_that_stops_telling_its_space_has_room(
+async def test_disk_that_stops_reporting_free_space_is_not_considered_full(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """REQUEST-9: the last measurement must not stay in force, neither here nor on the other members."""
@@ -320,7 +320,9 @@ def test_a_store_works_without_statvfs(tmp_path: Path, monkeypatch: pytest.Monke
 @pytest.mark.parametrize(
     ("shortfall", "shares"), [(-0.25, [0.0, 0.5, 1.0]), (0.25, [0.5, 1.0]), (0.75, [1.0]), (1.1, [])]
 )
-async def test_a_share_of_the_margin_is_room(cluster: Cluster, shortfall: float, shares: list[float]) -> None:
+async def test_part_of_the_reserve_counts_as_free_space(
+    cluster: Cluster, shortfall: float, shares: list[float]
+) -> None:
     """REQUEST-9, PEER-21: the leader has room itself, and the others report their margins."""
     await cluster.start(3, Machines(), snapshot_every=None)
     await commit(cluster, [0, bytes(100_000)])
@@ -346,7 +348,7 @@ async def fall_short(cluster: Cluster, name: str, share: float) -> None:
         await asyncio.sleep(3)
 
 
-async def test_a_leader_without_margin_hands_over_to_a_full_disk_that_has_some(cluster: Cluster) -> None:
+async def test_leader_without_reserve_transfers_leadership_to_a_full_member_with_one(cluster: Cluster) -> None:
     """REQUEST-9: a lease needs only the margin, which the majority has."""
     system = await cluster.start(3, Machines(), snapshot_every=None)
     await commit(cluster, [0, bytes(100_000)])

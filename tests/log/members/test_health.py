@@ -72,7 +72,7 @@ async def test_the_clock_of_the_leader_alone_does_not_move_the_log(
 
 
 @pytest.mark.extended
-async def test_a_log_that_is_ahead_of_all_clocks_goes_on(cluster: Cluster) -> None:
+async def test_a_log_that_is_ahead_of_all_clocks_continues(cluster: Cluster) -> None:
     """REQUEST-3: also under the next leader."""
     system = await with_clocks(cluster)
     seen = await times(system, 1)
@@ -84,7 +84,7 @@ async def test_a_log_that_is_ahead_of_all_clocks_goes_on(cluster: Cluster) -> No
     assert [later - earlier for earlier, later in pairwise(seen)] == pytest.approx([1] * 10, abs=0.1)
 
 
-async def test_open_messages_keep_their_order_when_their_session_ends(cluster: Cluster) -> None:
+async def test_in_flight_messages_keep_their_order_when_their_session_ends(cluster: Cluster) -> None:
     """SESSION-4."""
     notes = (await cluster.start(1, with_notes)).ref("notes", Notes)
     set_clock(cluster, "n1", YEAR * 30)
@@ -168,7 +168,9 @@ async def test_an_unused_callback_does_not_prevent_a_rollback(cluster: Cluster) 
 
 
 @pytest.mark.extended
-async def test_a_member_without_the_callback_serves_its_store_and_hands_over(cluster: Cluster) -> None:
+async def test_a_member_without_the_callback_serves_its_store_and_transfers_leadership(
+    cluster: Cluster,
+) -> None:
     """REQUEST-8, ACTOR-74: it alone has the newest entries, so it must be elected."""
     members = Members()
     system = await cluster.start(3, members)

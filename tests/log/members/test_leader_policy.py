@@ -63,7 +63,7 @@ def term(cluster: Cluster) -> int:
     return max(raft.term for node in cluster.systems.values() if (raft := raft_host_of(node).raft))
 
 
-async def test_a_message_moves_the_leadership_to_code_that_can_run_it(cluster: Cluster) -> None:
+async def test_message_moves_leadership_to_a_version_that_can_run_it(cluster: Cluster) -> None:
     """[ACTOR-62], REPLICA-10: the messages keep their order, and a voter that is away is not chosen."""
     system = await mixed(cluster, {"n3"}, "n1")
     await cluster.kill("n3")
@@ -87,7 +87,9 @@ async def test_an_obsolete_message_fails_while_newer_ones_are_sent(cluster: Clus
 
 
 @pytest.mark.parametrize(("share_of_added", "winner"), [(0.1, "old"), (0.9, "new"), (0.5, None)])
-async def test_the_code_leads_that_can_run_most(cluster: Cluster, share_of_added: float, winner: str) -> None:
+async def test_most_capable_application_version_leads(
+    cluster: Cluster, share_of_added: float, winner: str
+) -> None:
     """[ACTOR-62], REQUEST-11: and if both can run as much, the leadership moves rarely."""
     system = await mixed(cluster, {"n1", "n2"}, "n3" if winner == "new" else "n1")
     first_term, random, answers = term(cluster), Random(1), Counter[str]()
@@ -98,7 +100,7 @@ async def test_the_code_leads_that_can_run_most(cluster: Cluster, share_of_added
     assert not winner or answers[winner] > 240, answers
 
 
-async def test_no_member_hands_over_again_at_once(cluster: Cluster) -> None:
+async def test_leadership_is_not_transferred_again_immediately(cluster: Cluster) -> None:
     """REQUEST-11: its pause doubles."""
     system = await mixed(cluster, {"n3"}, "n1")
     for pause in (2, 4, 8):
@@ -121,7 +123,7 @@ async def test_a_full_disk_counts_more_than_a_message(cluster: Cluster) -> None:
     assert await cluster.leader() == "n2"
 
 
-async def test_a_leader_that_ends_chooses_the_code_that_can_run_most(cluster: Cluster) -> None:
+async def test_stopping_leader_chooses_the_most_capable_application_version(cluster: Cluster) -> None:
     """REQUEST-11, TRANSFER-3."""
     system = await mixed(cluster, {"n1", "n3"}, "n1")
     await answer(system, Added())

@@ -81,7 +81,7 @@ async def test_a_new_node_is_added_although_it_knows_another_process_with_the_le
         await within(new.wait_ready())
 
 
-async def test_an_older_copy_of_the_listed_directory_replaces_no_incumbent(tmp_path: Path) -> None:
+async def test_a_stale_copy_of_the_listed_directory_replaces_no_incumbent(tmp_path: Path) -> None:
     """HELLO-12, HELLO-11: otherwise it and the learner would displace each other again and again."""
     async with cluster(each=durable(tmp_path)) as (n1, _, n3):
         store_id, boot_id = identity_of(n3).store_id, os.urandom(16)

@@ -54,7 +54,7 @@ async def refused(n1: Any, store_id: bytes, **hello: Any) -> tuple[str, str] | N
 
 
 @pytest.mark.parametrize("keeps", [True, False], ids=["a directory", "in memory"])
-async def test_an_older_copy_is_refused_by_members_that_know_a_higher_revision(
+async def test_a_stale_copy_is_refused_by_members_that_know_a_higher_revision(
     keeps: bool, tmp_path: Path
 ) -> None:
     """HELLO-11: also by a member without a directory, while it runs."""
@@ -83,7 +83,7 @@ async def test_the_revisions_of_clients_are_not_compared(tmp_path: Path) -> None
             await peer.greet(member=False, revision=1)
 
 
-async def test_a_node_with_an_older_copy_continues_and_logs_it(
+async def test_a_node_with_a_stale_copy_continues_and_logs_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """HELLO-11, ERROR-3: one error for each peer that reports it; `wait_ready` raises it."""

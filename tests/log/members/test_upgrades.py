@@ -176,7 +176,7 @@ async def test_a_new_field_is_left_out_for_old_members_while_it_has_its_default(
         assert ledgers[0].seen == [[Pay2(1), {Kind2.CARD: (Pay2(2),)}]] * 3
 
 
-async def test_a_member_that_is_away_counts_with_what_it_told_last(tmp_path: Path) -> None:
+async def test_absent_member_counts_with_what_it_last_advertised(tmp_path: Path) -> None:
     """REQUEST-6: it will come back. After it has come back with the new version, the command is appended."""
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await leader_of(nodes)

@@ -87,7 +87,7 @@ async def member_and_client(
 
 
 @pytest.mark.extended
-async def test_no_deposit_is_lost_or_made_twice_when_the_leader_ends() -> None:
+async def test_no_deposit_is_lost_or_duplicated_when_the_leader_stops() -> None:
     """[ACTOR-40], REPLICA-8: the asks go on while the leader shuts down."""
     async with cluster(3) as nodes, client(*nodes) as outside:
         await meshed(outside, *nodes)
@@ -123,7 +123,7 @@ async def test_lookup_finds_replicated_actors() -> None:
                 await each.lookup("account/" + "x" * 255)
 
 
-async def test_refs_to_replicated_actors_travel() -> None:
+async def test_refs_to_replicated_actors_can_be_sent() -> None:
     """[ACTOR-45]: in messages, replies, and the state of others."""
     async with member_and_client() as (member, outside):
         account = await outside.lookup("account/1", Account)

@@ -208,7 +208,7 @@ async def test_a_cluster_without_classes_refuses_a_message_at_once(cluster: Clus
         await system.ref("nowhere").ask(1, timeout=0.5)
 
 
-async def test_what_is_too_large_for_the_leader_ends_no_connection(cluster: Cluster) -> None:
+async def test_request_too_large_for_the_leader_does_not_close_the_connection(cluster: Cluster) -> None:
     """SESSION-8: each attempt would fail all other calls. A reply that fits no frame has its own error."""
     system = await cluster.start(3, setup, max_frame_size=1 << 20)
     async with cluster.connect() as client:

@@ -362,7 +362,7 @@ async def test_a_slow_message_may_end_without_a_limit_or_after_a_pause(tmp_path:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(("is_told", "status"), [(True, 0), (False, 70)])
-async def test_a_node_whose_loop_stays_blocked_ends(tmp_path: Path, is_told: bool, status: int) -> None:
+async def test_node_exits_if_its_event_loop_stays_blocked(tmp_path: Path, is_told: bool, status: int) -> None:
     """[ACTOR-86]: here an ordinary actor blocks it."""
     async with alone(tmp_path) as (member, _):
         asking = asyncio.create_task(operate(member.listen, "blocker", "sleep"))
@@ -382,7 +382,7 @@ async def test_a_node_whose_loop_stays_blocked_ends(tmp_path: Path, is_told: boo
     ("what", "how"),
     [("crash", "every"), ("crash", "ask"), ("deadlock", "send"), ("compute", "every"), ("crash", "timer")],
 )
-async def test_a_message_that_ends_or_hangs_each_leader_is_set_aside(
+async def test_message_that_crashes_or_hangs_every_leader_is_quarantined(
     tmp_path: Path, what: str, how: str
 ) -> None:
     """[ACTOR-86], REPLICA-17: a supervisor starts the nodes again."""

@@ -191,7 +191,7 @@ class Shop(Actor[str]):
         raise SoldOutError(msg, left=self.asked)
 
 
-async def test_an_application_error_travels_like_a_reply(
+async def test_application_error_is_delivered_like_a_reply(
     cluster: Cluster, system: DistributedActorSystem, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     """[ACTOR-77], VALUE-9: through other actors, and from an ordinary actor, which keeps its state."""

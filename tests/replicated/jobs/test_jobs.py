@@ -356,7 +356,7 @@ async def test_a_failure_that_no_actor_takes_can_be_sent_again(world: World) -> 
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_a_cancelled_job_is_no_dead_letter(world: World) -> None:
+async def test_a_cancelled_job_is_not_a_dead_letter(world: World) -> None:
     """[ACTOR-81], JOB-3: an operator could send it again."""
 
     def refuse(job: Mail, ctx: JobContext) -> None:
@@ -417,7 +417,7 @@ async def test_no_attempt_begins_late_or_counts_as_not_begun(world: World) -> No
     assert (began[1:], await world.ends()) == ([("waits", 1)], ["blocks", "waits"])
 
 
-async def test_the_threads_of_one_job_leave_places_for_others(world: World) -> None:
+async def test_threads_of_one_job_leave_slots_for_others(world: World) -> None:
     """[ACTOR-80]."""
     never = platform.current().event()
 
@@ -463,7 +463,7 @@ async def test_a_backlog_refuses_no_message(world: World) -> None:
     assert await world.ends() == [7]
 
 
-async def test_whatever_was_enqueued_fits_each_later_step(cluster: Cluster) -> None:
+async def test_enqueued_job_stays_within_the_limits_of_every_later_step(cluster: Cluster) -> None:
     """JOB-3: with the smallest frames, a long name, and the largest jobs and errors."""
 
     def fail(job: Once | Pay, ctx: JobContext) -> int:

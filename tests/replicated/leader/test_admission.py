@@ -73,7 +73,7 @@ async def test_timers_that_delete_end_the_shortage(cluster: Cluster, client: Cli
     await client.ref("it/new", Scripted).ask(put())
 
 
-async def test_a_stored_message_that_adds_bytes_waits_for_room(cluster: Cluster, client: Client) -> None:
+async def test_stored_message_that_adds_bytes_waits_for_free_space(cluster: Cluster, client: Client) -> None:
     """[ACTOR-72], REPLICA-14: it is no dead letter, and holds up no timer that adds nothing."""
 
     @do

@@ -83,7 +83,7 @@ async def test_to_wait_for_a_lease_costs_no_entry_in_the_log(cluster: Cluster, c
 
 
 @pytest.mark.extended
-async def test_the_block_is_cancelled_before_the_lease_ends(cluster: Cluster, client: Client) -> None:
+async def test_block_is_cancelled_before_the_lease_expires(cluster: Cluster, client: Client) -> None:
     """[ACTOR-51]: the majority is gone, so nothing renews the lease."""
     seen = list[object]()
 
@@ -275,7 +275,7 @@ async def test_a_node_that_shuts_down_gives_its_leases_back(
 
 
 @pytest.mark.extended
-async def test_a_node_that_has_ended_holds_no_lease(system: DistributedActorSystem) -> None:
+async def test_stopped_node_holds_no_lease(system: DistributedActorSystem) -> None:
     """[ACTOR-51]: although the block still cleans up. The node may have started again meanwhile."""
     seen = list[Lease]()
 

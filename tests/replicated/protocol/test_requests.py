@@ -167,7 +167,7 @@ async def test_a_malformed_frame_ends_its_connection_and_reaches_no_log(
 
 
 @pytest.mark.extended
-async def test_only_so_many_requests_of_one_client_wait(cluster: Cluster, raw: RawClient) -> None:
+async def test_waiting_requests_are_limited_per_client(cluster: Cluster, raw: RawClient) -> None:
     """MSG-10, SESSION-3: the others are refused at once, and may be repeated. Another client is not refused."""
     session, calls = await raw.open(), list[asyncio.Task[Any]]()
     for system in cluster.systems.values():

@@ -231,7 +231,7 @@ class Hall(ReplicatedActor[int]):
         self.sold[Seat(msg)] = None
 
 
-async def test_a_leader_notes_the_samples_of_keys(cluster: Cluster) -> None:
+async def test_leader_records_key_samples(cluster: Cluster) -> None:
     """REPLICA-6."""
 
     def setup(system: DistributedActorSystem) -> None:

@@ -153,7 +153,7 @@ async def test_a_leader_keeps_its_place_during_a_short_check(cluster: Cluster) -
         assert (await cluster.leader() == leader) == stays
 
 
-async def test_what_no_member_can_read_stops_no_deploy(cluster: Cluster) -> None:
+async def test_records_that_no_member_can_read_do_not_block_a_deploy(cluster: Cluster) -> None:
     deploy = await Deploy(cluster, Renamed).start(carts=1)
     await deploy.roll(Cart)
     await deploy.roll(Commented, "n1")
@@ -161,7 +161,7 @@ async def test_what_no_member_can_read_stops_no_deploy(cluster: Cluster) -> None
     assert await deploy.exit_status() == 1
 
 
-async def test_an_option_accepts_the_findings(cluster: Cluster) -> None:
+async def test_option_accepts_unreadable_records(cluster: Cluster) -> None:
     deploy = await Deploy(cluster, Cart).start(carts=1, accept_unreadable=True)
     await deploy.roll(Renamed, "n1")
     assert deploy.is_ready("n1")
@@ -283,7 +283,7 @@ async def test_accepted_class_counts_as_changed_until_it_passes(
 
 
 @pytest.mark.parametrize("way", ["log", "snapshot"])
-async def test_later_writes_of_other_code_change_only_the_status(cluster: Cluster, way: str) -> None:
+async def test_later_writes_by_another_version_change_only_the_status(cluster: Cluster, way: str) -> None:
     """[ACTOR-96], CHECK-1"""
     deploy = await Deploy(cluster, Cart).start(kept_entries=0)
     node, other = await followers(cluster)
@@ -303,7 +303,7 @@ async def test_later_writes_of_other_code_change_only_the_status(cluster: Cluste
     assert (report.exit_status, *map(report.can_continue_deploy, NODES)) == (1, True, True, True)
 
 
-async def test_members_with_the_same_code_read_nothing_again(
+async def test_members_with_the_same_version_do_not_reread_records(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """CHECK-1. With other code, a new row does not make a member read the whole table."""
@@ -356,7 +356,7 @@ def setup(system: DistributedActorSystem) -> None:
 @pytest.mark.parametrize(
     ("strike", "why"), [("hang", "has taken more than"), ("end", "has crashed this process")]
 )
-async def test_code_that_hangs_or_ends_the_process_strikes_only_twice(
+async def test_code_that_hangs_or_crashes_the_process_is_tried_only_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, strike: str, why: str
 ) -> None:
     """[ACTOR-96]"""
@@ -539,7 +539,7 @@ class Padded(Cart):
         self.padding = "x" * 1000
 
 
-async def test_a_migration_waits_for_room_and_skips_what_it_cannot_read(cluster: Cluster) -> None:
+async def test_migration_waits_for_free_space_and_skips_unreadable_records(cluster: Cluster) -> None:
     """[ACTOR-97], REPAIR-6"""
     deploy = await Deploy(cluster, Renamed).start(size=1, max_store_size=20_000, trusted_modules=[])
     await deploy.ask("cart/unreadable")

@@ -109,7 +109,7 @@ async def test_a_moved_class_is_read_by_all_versions(world: World) -> None:
 
 
 @pytest.mark.extended
-async def test_namesakes_never_mean_each_other(world: World) -> None:
+async def test_classes_with_colliding_names_are_never_confused(world: World) -> None:
     """[ACTOR-94], [VALUE-11]: not for a client that has one of them, and not after one was removed."""
     await start(world, version("a:Parcel"))
     first, other = version("a:Parcel"), version("b:Parcel")
@@ -124,7 +124,7 @@ async def test_namesakes_never_mean_each_other(world: World) -> None:
     assert await ask(client, 2) == [first["a:Parcel"](1), 2], "one of them may still move"
 
 
-async def test_a_leader_that_gets_its_first_class_stores_its_namesakes_at_once(world: World) -> None:
+async def test_leader_stores_name_collisions_when_its_first_class_is_registered(world: World) -> None:
     """[VALUE-11]: so they are not younger than its first transaction."""
     await world.start(lambda system: register(system, version("a:Parcel", "b:Parcel")), trusted_modules=[])
     await asyncio.sleep(5)
@@ -137,7 +137,7 @@ async def test_a_leader_that_gets_its_first_class_stores_its_namesakes_at_once(w
     assert NAME_COLLISIONS + b"Parcel" in stored(world.cluster.systems[leader], NAME_COLLISIONS)
 
 
-async def test_a_leader_stores_namesakes_that_it_gets_later(world: World) -> None:
+async def test_leader_stores_name_collisions_that_appear_later(world: World) -> None:
     """[VALUE-11]"""
     await start(world, version("a:Parcel"))
     system = world.cluster.systems[leader := await world.cluster.leader()]

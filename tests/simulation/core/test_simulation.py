@@ -52,7 +52,7 @@ def test_every_seed_keeps_every_rule(chunk: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)  # ten times what it takes: a loaded machine is no failure
-def test_the_seeds_meet_every_kind_of_fault() -> None:
+def test_seeds_cover_every_kind_of_fault() -> None:
     """A simulation that stopped producing something would stop finding what depends on it."""
     counts = run_or_fail(SEEDS)
     missing = [kind for kind in (*FAULTS, *MORE_FAULTS, *READ_FAULTS) if not counts[f"fault: {kind}"]]
@@ -70,7 +70,7 @@ def test_the_seeds_meet_every_kind_of_fault() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_older_copies_of_disks_are_told_apart() -> None:
+def test_stale_copies_of_disks_are_detected() -> None:
     """HELLO-11, LEADER-10: by what was said of them, and by a leader that was told nothing."""
     chosen = (436, 506)
     assert all(set(FORGETFUL) & set(draw_plan(seed).faults) for seed in chosen)

@@ -291,7 +291,7 @@ def test_the_tool_ends_quietly_when_its_reader_ends() -> None:
         assert process.wait(timeout=200) == 0
 
 
-def test_it_runs_without_casty_and_pytest() -> None:
+def test_tool_runs_without_casty_and_pytest() -> None:
     """The tool needs msgpack at most, and nothing of casty."""
     code = (
         "import sys, runpy; sys.argv = ['wire-dump', sys.argv[1], '-c', '1']\n"

@@ -63,7 +63,7 @@ def test_both_directions_are_separate_and_in_the_order_of_time() -> None:
     ]
 
 
-def test_a_light_client_differs_from_the_member_with_its_node_id() -> None:
+def test_client_is_distinguished_from_a_member_with_the_same_node_id() -> None:
     """CLIENT-3."""
     light = golden("HELLO-LIGHT")
     talk = Talk().open().say(light).say(hello("web"), back=True).say(heartbeat("web", 0))

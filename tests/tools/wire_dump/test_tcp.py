@@ -142,7 +142,7 @@ def test_a_stream_captured_on_two_interfaces_counts_once() -> None:
 
 
 @pytest.mark.parametrize("flags", [FIN | ACK, RST, RST | ACK])
-def test_a_retransmission_after_the_end_is_not_a_new_connection(flags: int) -> None:
+def test_retransmission_after_close_is_not_a_new_connection(flags: int) -> None:
     """Data and FIN, in both directions."""
     talk = Talk().greet().say(BEATS[0])
     data = talk.packets[2:]

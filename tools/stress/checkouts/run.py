@@ -3,13 +3,13 @@
 Three nodes run the shop's actors. Two processes of `casty worker` run its handlers, and one keeps its copy in
 SQLite. Each round kills some of them with SIGKILL, and starts them again.
 
-Customers repeat their checkouts, and cancel some. The providers are slow, fail, hang, refuse, or act and lose
+Customers retry their checkouts, and cancel some. The providers are slow, fail, hang, refuse, or act and lose
 their answer. An early refund does not prevent a later payment. Parcels and webhooks get lost. The test fails if
 
-- a repeated checkout gets another answer, or no checkout succeeds after a round;
+- a retried checkout gets a different answer, or no checkout succeeds after a round;
 - an order does not end, or stays among the open orders of its customer;
-- a delivered order has not exactly one charge and one parcel, or another order keeps one of these;
-- a stock or a wallet has another amount than the supplies, the parcels and the charges give;
+- a delivered order does not have exactly one charge and one parcel, or another order keeps one of these;
+- a stock or a wallet does not match the supplies, parcels and charges;
 - the copy in SQLite differs from the orders.
 """
 

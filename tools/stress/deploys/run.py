@@ -9,7 +9,7 @@ A change is first deployed alone, and then with what the table says, if it was r
 fails if
 
 - the result of a deploy or a rollback is not the one in the table;
-- a call of a client fails, or an order has another end than it should;
+- a call of a client fails, or an order has the wrong outcome;
 - no order ends between two restarts, unless the row lets jobs wait for a new worker;
 - an order changes after its end, or a repeated checkout has an effect;
 - the stock, the wallet, the charges and the parcels do not agree after a deploy.

@@ -1,5 +1,4 @@
-"""What runs in each node: the replicated actors, a worker, an apply callback that writes a journal, and clients
-that record their operations."""
+"""The node program: replicated actors, a worker, a journaling apply callback and recording clients."""
 
 from __future__ import annotations
 

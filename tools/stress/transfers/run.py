@@ -1,7 +1,7 @@
 """Replicated actors move money between 1,000 accounts, while the members change and nodes fail.
 
 A transfer comes from a client. It sends the money to another account, starts a timer, and enqueues a
-job that charges. More clients run on each member, and on a node that is no member: they use registers,
+job that charges. More clients run on each member, and on a non-member node: they use registers,
 counters and texts. The leader also appends commands for the apply callback.
 
 Each node is a process with a disk, or with `--memory` without one. A round adds, removes and replaces voters
@@ -9,7 +9,7 @@ and learners, deletes disks, and transfers the leadership. Meanwhile some nodes 
 suspended or cut off, frames from them or to them are late, or their disks are slow. Some rounds then deploy a
 version that renames an attribute. The test fails if
 
-- the total of the accounts changes, or a member has other balances than the transfers give;
+- the total of the accounts changes, or a member has balances that do not match the transfers;
 - an acknowledged transfer is lost, or a refused one takes effect;
 - money arrives twice, or a timer fires twice, early or never;
 - a job never runs, its attempts have different ids, or its account does not get exactly one `Done`;

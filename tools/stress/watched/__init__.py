@@ -1,1 +1,1 @@
-"""The nodes that `tools/dev deploy-check` lets Prometheus watch."""
+"""The nodes that Prometheus monitors during `tools/dev deploy-check`."""
