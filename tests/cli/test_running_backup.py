@@ -34,7 +34,7 @@ class Large(Values):
 async def states_in_backup(system: DistributedActorSystem, path: Path) -> tuple[bytes, object]:
     """Makes a backup. Returns the keys and values of its store, and the values of its callback.
 
-    It leaves out the namesakes, which depend on the modules that other tests have loaded.
+    It omits the name collisions, which depend on the modules that other tests have loaded.
     """
     assert await back_up(system, Namespace(file=str(path))) == 0
     store, state = states_in(b"".join(snapshots.read_file(path)[1]))

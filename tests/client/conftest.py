@@ -14,7 +14,7 @@ from tests.client.actors import request_id, seeds_of, setup
 
 @pytest.fixture
 async def system(cluster: Cluster) -> casty.DistributedActorSystem:
-    """The test's own node. It is no member."""
+    """The test's own node. It is not a member."""
     return await cluster.start(3, setup, context=[request_id])
 
 

@@ -31,7 +31,7 @@ def test_the_events_lead_from_one_view_to_the_next() -> None:
 
 @pytest.mark.extended
 async def test_a_node_reports_its_view_and_then_each_change() -> None:
-    """Also a node that is no member. The iterator ends with its node."""
+    """Also a node that is not a member. The iterator ends with its node."""
     async with cluster() as nodes, client(nodes[0], node_id="c") as outside:
         leader = await leader_of(nodes)
         follower = others(nodes, leader)[0]

@@ -25,7 +25,7 @@ from tests.support import SEEDS_FACTOR
 
 
 def examples(many: int = 100) -> settings:
-    """Tries so many examples where more seeds are wanted, as in CI, and else a third of them."""
+    """Use the full number of examples when extra seeds are requested, as in CI, or else a third."""
     return settings(max_examples=many if SEEDS_FACTOR > 1 else many // 3)
 
 

@@ -33,7 +33,7 @@ from tests.support import settle
 
 
 async def filled(directory: Path, commands: int) -> None:
-    """Leaves the disks of three nodes that have applied so many commands, half of them in a snapshot."""
+    """Prepare three nodes' disks with applied commands, half of them in a snapshot."""
     async with cluster(each=durable(directory)) as nodes:
         carts = [Cart(each) for each in nodes]
         leader = await leader_of(nodes)

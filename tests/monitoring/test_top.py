@@ -16,7 +16,7 @@ from tests.replicated.scripts import ADD, COUNT, Do, Scripted, do, setup
 
 
 def store(rows: int, attribute: int) -> Do:
-    """A message that stores so many kilobytes in rows, and so many in an attribute."""
+    """A message that stores the given numbers of kilobytes in rows and in an attribute."""
 
     def script(self: Scripted, _: object) -> None:
         self.rows.update(dict.fromkeys(range(rows), bytes(1000)))

@@ -109,7 +109,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="*", help="those whose name fits this pattern")
     parser.add_argument("--benign", action="store_true")
-    parser.add_argument("--sample", type=int, metavar="N", help="only so many of them, spread over the table")
+    parser.add_argument("--sample", type=int, metavar="N", help="run N mutants, spread over the table")
     parser.add_argument(
         "--rotation", type=int, metavar="N", help="which sample; by default, that of the commit"
     )

@@ -81,16 +81,16 @@ async def request(peer: Peer, kind: str, *items: object) -> list[str]:
 
 def test_a_host_is_an_address_or_an_ipv6_network() -> None:
     hosts = ["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.2", "2001:db8::1", "2001:db8::2%eth0", "2001:db8:0:1::1"]
-    parties = [identity_of_host(host) for host in hosts]
-    assert [parties.index(party) for party in parties] == [0, 0, 2, 3, 3, 5]
+    identities = [identity_of_host(host) for host in hosts]
+    assert [identities.index(owner) for owner in identities] == [0, 0, 2, 3, 3, 5]
 
 
 @pytest.mark.extended
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(1, 1000)), min_size=20))
 def test_pool_is_bounded_but_admits_a_client_with_low_usage(takes: list[tuple[int, int]]) -> None:
-    """CLIENT-5: also if a party opens a new connection for each request."""
+    """CLIENT-5: also if a client opens a new connection for each request."""
     pool = Pool("overloaded", 1000)
-    accounts, modest = [pool.open(party) for party in "aaabb"], pool.open("c")
+    accounts, modest = [pool.open(owner) for owner in "aaabb"], pool.open("c")
     for at, size in takes:
         account = accounts[at] if at < len(accounts) else pool.open("a")
         assert account.has_room(size) or pool.used + size > pool.limit
@@ -219,7 +219,7 @@ async def test_observers_do_not_use_the_request_quota(monkeypatch: pytest.Monkey
 async def test_client_identity_with_the_largest_buffers_loses_a_connection(
     is_reply: bool, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """CLIENT-5, [ACTOR-87]: incomplete frames and unread replies. Another party keeps the largest one."""
+    """CLIENT-5, [ACTOR-87]: incomplete frames and unread replies. Another client keeps the largest one."""
     monkeypatch.setattr(admission, "BUFFER_BYTES", 24 << 20)
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     largest, large = (frame(p.ASK_REQ, "echo", {"id": 1, "message": bytes(size << 20)}) for size in (11, 10))
@@ -376,7 +376,7 @@ async def test_expensive_frames_on_many_connections_do_not_starve_others(
 async def test_small_frames_of_many_connections_share_the_time_of_an_iteration(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-87]: the parties take turns, and each connection keeps its order."""
+    """[ACTOR-87]: the identities take turns, and each connection keeps its order."""
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     async with leader(ca) as n1, AsyncExitStack() as stack:
         loop, events = asyncio.get_running_loop(), list[object]()

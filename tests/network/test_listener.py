@@ -27,7 +27,7 @@ pytestmark = pytest.mark.event_loops
 
 @contextlib.asynccontextmanager
 async def dialled_by(address: tuple[str, int], count: int) -> AsyncIterator[list[asyncio.StreamReader]]:
-    """So many connections that say nothing."""
+    """Open connections that never send anything."""
     pairs = [await asyncio.open_connection(*address) for _ in range(count)]
     try:
         yield [reader for reader, _ in pairs]

@@ -13,7 +13,7 @@ from casty.cli.node.run import run_node
 
 
 def hang(name: str, after: int) -> None:
-    """Lets so many calls through, says HANGS on standard output at the next, and never comes back from it."""
+    """Let the given number of calls succeed, then print HANGS and block forever."""
     call = getattr(Disk, name)
     count = 0
 

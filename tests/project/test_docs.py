@@ -225,7 +225,7 @@ async def guide_disk() -> None:
 
 
 async def guide_outside() -> None:
-    """A node that is no member reaches the singleton of the other guide."""
+    """A node that is not a member reaches the singleton of the other guide."""
 
     def outside(_: str, port: int, seeds: list[str], **options: Any) -> DistributedActorSystem:
         return DistributedActorSystem("127.0.0.1", port, seeds, **options)

@@ -83,7 +83,7 @@ def test_a_change_without_new_voters_needs_fewer_steps(
 
 
 def test_a_learner_that_becomes_a_voter_has_the_log_already() -> None:
-    """MEMBERS-9: it is no newcomer, but must have caught up, too."""
+    """MEMBERS-9: it is not a newcomer, but must have caught up, too."""
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))
     acknowledge(n1, N2, N3)
     n1.changes(add=[N4])

@@ -86,7 +86,7 @@ def test_a_fresh_server_asks_for_the_list_it_discovered() -> None:
 
 
 def test_rediscovery_does_not_postpone_the_election() -> None:
-    """FORM-4, ELECT-2: a hello is no leader."""
+    """FORM-4, ELECT-2: a hello is not a leader."""
     n1 = fresh(3)
     before = n1.raft.deadline
     n1.later(900)

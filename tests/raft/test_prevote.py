@@ -143,7 +143,7 @@ def test_a_pre_vote_changes_nothing_at_the_receiver() -> None:
 
 
 def test_any_number_of_pre_votes_may_be_granted() -> None:
-    """PREVOTE-1: a pre-vote is no promise, so nothing is given away."""
+    """PREVOTE-1: a pre-vote is not a promise, so nothing is given away."""
     n1 = member(1)
     n1.hears(N2, pre_vote(1, last=(1, 1)))
     n1.hears(N3, pre_vote(1, last=(1, 1)))

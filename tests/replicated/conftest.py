@@ -14,7 +14,7 @@ from tests.replicated.scripts import World, setup
 
 @pytest.fixture
 async def system(cluster: Cluster) -> DistributedActorSystem:
-    """The test's own node. It is no member."""
+    """The test's own node. It is not a member."""
     return await cluster.start(3, setup)
 
 

@@ -36,7 +36,7 @@ NO_TIMES: dict[str, Any] = {
 
 
 def kind_of(wrong: object) -> type[Exception]:
-    """ValueError for numbers out of bounds, TypeError for what is no number."""
+    """ValueError for numbers out of bounds, TypeError for what is not a number."""
     is_number = isinstance(wrong, (int, float)) and not isinstance(wrong, bool)
     return ValueError if is_number else TypeError
 
@@ -163,7 +163,7 @@ async def test_an_actor_has_no_such_times(system: ActorSystem, wrong: Any) -> No
 
 
 async def test_an_actor_may_take_its_time_to_stop() -> None:
-    """[ACTOR-23]: None is no bound."""
+    """[ACTOR-23]: None means no timeout."""
 
     class Patient(Counting):
         stop_timeout = None

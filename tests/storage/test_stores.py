@@ -256,7 +256,7 @@ def test_a_failed_sync_is_final(machine: Machine) -> None:
 
 
 def test_a_closed_store_does_nothing(machine: Machine) -> None:
-    """STORE-11: to close it again is no mistake."""
+    """STORE-11: to close it again is not a mistake."""
     store = loaded(machine)
     store.close()
     store.close()

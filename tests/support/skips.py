@@ -19,7 +19,7 @@ from tests.support import needs
 FILE: Final = Path(__file__).with_suffix(".toml")
 OPTION: Final = "--no-unexpected-skips"
 TESTS_NAMED_MAX: Final = 3
-"""The summary names so many tests for each reason, and counts the others."""
+"""The maximum number of tests that the summary lists for each reason."""
 
 _EXPECTED: Final = pytest.StashKey["Mapping[str, str]"]()
 

@@ -17,7 +17,7 @@ KEYS: Final = 1000
 IN_FLIGHT: Final = 64
 """At most this many calls are open at a time."""
 CLIENTS: Final = 32
-"""So many clients have one call each in `add_by_clients`."""
+"""The number of clients in `add_by_clients`, each with one call in flight."""
 OBSERVERS: Final = 1000
 
 

@@ -69,7 +69,7 @@ class Device(ReplicatedActor[float]):
 
 
 class Factory(ReplicatedActor[tuple[int, float]]):
-    """Sends one message to each of so many new devices. Their keys begin with its own."""
+    """Send one message to each of several new devices, whose keys start with this actor's key."""
 
     async def receive(self, msg: tuple[int, float], ctx: ReplicatedContext[tuple[int, float]]) -> None:
         count, message = msg
@@ -90,7 +90,7 @@ class Ledger(ReplicatedActor[tuple[int, ...]]):
 
 @dataclass(frozen=True)
 class Call(Job[None]):
-    """A call of a provider that takes so many seconds."""
+    """A simulated provider call of the given duration."""
 
     seconds: float
 
@@ -104,7 +104,7 @@ type CallerMessage = tuple[int, float] | Done[Call] | Finished
 
 
 class Caller(ReplicatedActor[CallerMessage]):
-    """Enqueues so many calls of so many seconds."""
+    """Enqueue a number of provider calls of the given duration."""
 
     def __init__(self) -> None:
         self.finished = 0
@@ -121,7 +121,7 @@ class Caller(ReplicatedActor[CallerMessage]):
 
 
 class Cluster(NamedTuple):
-    """Members in processes of their own, and a node in this process that is no member."""
+    """Members in processes of their own, and a node in this process that is not a member."""
 
     members: list[Child]
     client: DistributedActorSystem

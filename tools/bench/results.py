@@ -68,7 +68,7 @@ class Result:
         return statistics.median(sample["median"] for sample in self.samples[name])
 
     def percentile(self, name: str, percent: float) -> float:
-        """So many percent of the operations of all rounds took at most these seconds."""
+        """Return a latency percentile over all rounds, in seconds."""
         counts = sum((Counter(sample["durations"]) for sample in self.samples[name]), Counter[str]())
         durations = sorted(counts, key=float)
         ranks = zip(durations, accumulate(counts[each] for each in durations), strict=True)

@@ -80,7 +80,7 @@ class Measured(Protocol):
     """The line that the process prints when it is ready, such as its address."""
 
     async def measure(self, request: Request) -> Sample | None:
-        """None if this process is no leader."""
+        """Return None if this process is not the leader."""
 
 
 @dataclass

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.extended
 
 LIMIT = 64 << 10
 HEADER = 3
-"""Bytes that msgpack adds to so many."""
+"""The msgpack encoding overhead, in bytes."""
 
 
 async def test_a_command_too_large_for_a_frame_is_not_appended() -> None:

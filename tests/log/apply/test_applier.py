@@ -145,7 +145,7 @@ def test_a_callback_that_ends_the_program_leaves_no_appender_waiting(
 
 
 COUNT = 11 * YIELD_EVERY
-"""So many commands that other tasks must run more than ten times meanwhile, however fast each is."""
+"""Enough commands that other tasks must run more than ten times, however fast each command is."""
 
 
 async def iterations_until(b: Bench, index: int) -> int:

@@ -118,7 +118,7 @@ def test_only_members_count() -> None:
 
 
 def test_a_member_with_replicated_actors_and_no_callback_stops_values() -> None:
-    """REQUEST-6: it would be impaired by the first one."""
+    """REQUEST-6: the first command would stop the member from applying the log."""
     classes = {"a": ClassSchema("A", None, frozenset(), migrates=False)}
     _, check = compatibility(
         n2=Schema(frozenset({STORE}), None, classes), n3=Schema(frozenset({STORE, CALLBACK}), None, classes)

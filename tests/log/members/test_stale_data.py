@@ -128,7 +128,7 @@ def test_a_boot_that_lost_acknowledged_entries_stays_refused() -> None:
 
 
 def test_the_right_directory_is_accepted_after_a_wrong_one_was() -> None:
-    """LEADER-10, HELLO-11: the reports of the older copy do not count."""
+    """LEADER-10, HELLO-11: the reports of the stale copy do not count."""
     rollbacks = told(100, "y")
     rollbacks.record_loss(LostData(N2, boot("y"), Index(7), Term(3)))
     right = boot_list(("z", 80), ("x", 7))

@@ -48,7 +48,7 @@ class Copy:
     async def read(
         self, source: Client | DistributedActorSystem, query: Query[Any] = COUNT, most: int = 10_000
     ) -> bool:
-        """Reads at most so many items. Returns whether it is up to date."""
+        """Reads at most the given number of items. Returns whether it is up to date."""
         async with aclosing(source.changes("it", query, after=self.cursor)) as items:
             for _ in range(most):
                 item = await anext(items)

@@ -63,7 +63,7 @@ class Order:
     interval: float = 0.0
     """Between the ticks of a hold; 0 for none."""
     padding: int = 0
-    """So many bytes make the reply large."""
+    """Bytes of padding that make the reply large."""
     wants_receipt: bool = False
     asks: tuple[Ask, ...] = ()
     """The run makes them after its own work. So do its credit and the end of its hold."""

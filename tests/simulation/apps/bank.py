@@ -141,7 +141,7 @@ async def _write(node: Node) -> None:
 
 
 async def _order_many(node: Node, kind: str, jobs: int) -> None:
-    """In one transaction. The workers have no room for so many jobs."""
+    """Enqueue, in one transaction, more jobs than the workers can run at once."""
     ask = Ask(BUSY[1], Order(kind, "ask", jobs=jobs), catches=False)
     await tellers.order(node, BUSY[0], "look", 5.0, asks=(ask,) * 5 * CONCURRENCY)
 

@@ -168,7 +168,7 @@ class Engine(PipelineObserver):
         await self._pipeline.change(end)
 
     async def evict_sessions(self) -> None:
-        """So many other clients come and go that all sessions end."""
+        """Evict every session by opening sessions for many other clients."""
 
         def evict(pending: PendingState) -> None:
             sessions = self._pipeline.sessions

@@ -26,7 +26,7 @@ NOTICE_SECONDS = 8.0
 """After the last fault, until all nodes have replaced the connections that it broke (spec PEER-9)."""
 
 SLACK = 4
-"""So many more tasks, or rows of a table, are no leak. For example, the singleton may have moved here."""
+"""Growth in tasks or table rows that does not count as a leak. The singleton may have moved here."""
 
 TABLES = (dict, list, set, deque, PendingRequests, OrderedSet, WeakValueDictionary)
 

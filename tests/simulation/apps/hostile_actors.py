@@ -24,10 +24,10 @@ WAYS = (*ASKED, "timer", "repeating timer", "sent message")
 """How a message gets to the actor."""
 
 FLOOD = 16
-"""So many messages that loop take twice as long as the longest bound."""
+"""The number of looping messages that takes twice as long as the longest bound."""
 
 STEP_LIMITS = 3
-"""Each step of the others may wait so many time limits longer: for its turn, its batch, and its commit."""
+"""Extra time limits that each step of other clients may wait, for its turn, batch and commit."""
 
 RECOVERY_SECONDS = 30.0
 CRASHES_OF_MEMBER = 2
@@ -82,7 +82,7 @@ def _attack(world: World, act: str, way: str, times: int, failure: str | None) -
 def _require_outcome(
     world: World, names: list[str], effects: int, letters: list[str | None], *, repeats: bool
 ) -> None:
-    """Waits for so many effects, and for dead letters of these types. Then it stops the actors."""
+    """Waits for the given number of effects, and for dead letters of these types. Then it stops the actors."""
 
     async def check(client: Client) -> None:
         deadline = world.clock.now + PATIENCE_SECONDS - 5.0

@@ -33,7 +33,7 @@ FLOOD = 600
 
 STEP_SECONDS = 0.1
 STEP_COMMITS = 6
-"""The bound of one step: so many seconds for turns, and so many commits for the open batches and its own."""
+"""The time limit for one step: seconds for scheduling, plus commits for in-flight batches and its own."""
 
 LARGE_BYTES = 100_000
 ROW_BYTES = 20_000

@@ -137,7 +137,7 @@ class Host:
         world.network.joined(process)
 
     def crash(self, *, power: bool) -> None:
-        """Ends the process; with the power goes what the disk had not synced, or some of it."""
+        """Kill the process; with the power goes what the disk had not synced, or some of it."""
         process = self.up
         if process is None:
             return

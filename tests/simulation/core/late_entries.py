@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tests.simulation.core.world import World
 
 COMMANDS = 3
-"""The old leader proposes so many that reach no other server in time."""
+"""The number of entries that the old leader proposes but fails to replicate in time."""
 TIMEOUT_MS = 4500
 """The old leader's connection would not live longer than this without an answer (spec PEER-9)."""
 

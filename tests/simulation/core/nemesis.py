@@ -463,7 +463,7 @@ class Nemesis:
         return self.world.copies.take(process.host, process.server, memory, verdict)
 
     def _put_back(self, host: Host, server: ServerId, copy: OldCopy) -> None:
-        """Unless nothing was written since: that is no older copy, and neither is it one of another disk."""
+        """Unless nothing was written since: that is no stale copy, and neither is it one of another disk."""
         process = host.process
         if process is None or process.server != server or host.stopped:
             return

@@ -257,7 +257,7 @@ class Network:
         return not self._is_stale(process, newcomer)
 
     def _is_stale(self, process: Process, newcomer: Process) -> bool:
-        """Whether the newcomer's disk is an older copy, for all that this process was told (spec HELLO-11)."""
+        """Whether the newcomer's disk is a stale copy, for all that this process was told (spec HELLO-11)."""
         said = newcomer.server, newcomer.boot_id, newcomer.revision, newcomer.boots
         if process.revisions.rejection(*said) is None:
             return False

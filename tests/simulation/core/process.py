@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from tests.simulation.core.world import World
 
 DAMAGED = 5
-"""One of so many snapshots is damaged, by its checksum."""
+"""One in this many snapshots fails its checksum."""
 
 READIES_MAX = 100
 """More in a row, without an event in between, is a loop: a leader fills 64 flights with one request each."""

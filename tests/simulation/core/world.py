@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from tests.simulation.core.process import Process
 
 COMMANDS_ENOUGH = 300
-"""After so many the clients slow down: more of the same finds nothing new."""
+"""Clients slow down after this many commands, because more of the same finds nothing new."""
 NAMES = [*ascii_lowercase, *(first + second for first in ascii_lowercase for second in ascii_lowercase)]
 
 

@@ -216,7 +216,7 @@ def test_tshark_finds_the_same_bytes_in_every_link_and_tunnel(tmp_path: Path) ->
 
 
 def fragmented(packet: bytes, size: int) -> list[bytes]:
-    """The IPv4 packet in fragments of so many bytes."""
+    """The IPv4 packet in fragments of the given number of bytes."""
     content, identity = packet[20:], int.from_bytes(packet[26:28])
     return [
         ipv4(content[at : at + size], identity=identity, fragment=at // 8 | 0x2000 * (at + size < len(content)))

@@ -19,7 +19,7 @@ LANES: Final = 20
 """Each has one transfer in flight."""
 
 DELAY_SECONDS_MAX: Final = 4.0
-"""Of a timer. It is longer than most faults, so many timers wait during each."""
+"""The timer delay. It outlasts most faults, so that many timers are pending during each."""
 
 ASK_SECONDS: Final = 30.0
 SETTLE_SECONDS: Final = 120.0
