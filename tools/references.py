@@ -30,7 +30,7 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> Iterator[str]
 
 def metrics() -> Iterator[str]:
     yield "# Metrics\n"
-    yield "[Watch a node](../operations/monitoring.md) says how to get them. A node leaves out those that do"
+    yield "[Monitoring](../operations/monitoring.md) says how to get them. A node leaves out those that do"
     yield "not apply to it, such as the disk of a node in memory. Counters begin at 0 in each process.\n"
     yield from table(
         ("name", "type", "labels", "meaning"),
