@@ -496,7 +496,7 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
     if states.count(State.UNREACHABLE) >= needed:
         yield "\nIf those nodes are running, check the network: they may be accepting commands in a partition."
     if sum(state not in GONE for state in states) < needed:
-        yield "\nIf a majority of the disks is lost for good: casty recover --help"
+        yield "\nIf a majority of the disks is permanently lost, see: casty recover --help"
 
 
 def _notes(report: Report) -> Iterator[str]:
@@ -513,7 +513,7 @@ def _notes(report: Report) -> Iterator[str]:
 def pause_warnings(paused: Mapping[str, str], options: str) -> Iterator[str]:
     """Describe each paused actor type and the command that resumes it."""
     for name, cause in paused.items():
-        what = f"The actors {name!r} are" if name else "All replicated actors are"
+        what = f"Actors of type {name!r} are" if name else "All replicated actors are"
         why = ", because the cluster was restored from a backup" if cause == BY_RESTORE else ""
         command = f"casty actors resume {shlex.quote(name)}" if name else "casty actors resume"
         effect = "Their timers, outgoing messages and jobs wait until you run"
@@ -539,7 +539,7 @@ def job_warnings(name: str, statistics: Mapping[str, Any]) -> Iterator[str]:
     if statistics["failing"] >= FAILING_SECONDS:
         yield f"A job of {name} is still failing after {duration(statistics['failing'])}."
     if statistics["dead"]:
-        yield f"{name} has {counted(statistics['dead'], 'failed job')} among the dead letters."
+        yield f"{name} has {counted(statistics['dead'], 'failed job')} in the dead-letter queue."
 
 
 def duration(seconds: float) -> str:

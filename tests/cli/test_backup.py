@@ -53,7 +53,7 @@ def test_a_backup_begins_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFix
     began = time.time()
     backup_of(tmp_path / "backup", None, b"state")
     assert main(["restore", str(tmp_path / "backup"), str(tmp_path / "new"), "--node-id", "m1"]) == 0
-    assert "node m1 has the state after entry 7" in capsys.readouterr().out
+    assert "node m1 restored through entry 7" in capsys.readouterr().out
     found, data = in_store(tmp_path / "new")
     assert data == b"state"
     assert found.last_included_index >= began * 1e6 - 1

@@ -234,7 +234,7 @@ async def test_a_failed_job_is_sent_again_with_its_id_or_dropped(cluster: Cluste
     system.worker(Mail, flaky)
     await enqueue(system, "\u202e", Mail(EVIL), Mail("bob"))
     await asyncio.sleep(1)
-    assert await findings(system) == ["shop:Mail has 2 failed jobs among the dead letters."]
+    assert await findings(system) == ["shop:Mail has 2 failed jobs in the dead-letter queue."]
     for command in ("jobs shop:Mail", "outbox"):
         output = await casty(system, f"casty actors {command}")
         assert "Mail(to='bob')" in output

@@ -77,7 +77,7 @@ async def test_a_node_without_operations_can_take_over(tmp_path: Path) -> None:
             while "n1    leader" not in (await casty("status", n1.listen)).out:
                 pass
             done = await casty("transfer-leadership", "n2", "--seeds", n1.listen)
-            assert (done.status, done.out, done.err) == (0, "n2 leads\n", "")
+            assert (done.status, done.out, done.err) == (0, "n2 is now the leader\n", "")
 
 
 @pytest.mark.extended

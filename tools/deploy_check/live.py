@@ -92,7 +92,7 @@ class Cluster:
 
         await expect(ready, f"^{len(NAMES)}$")
         await expect(self.alerts, r"\A\Z")
-        await expect(lambda: self.casty("transfer-leadership", "n1"), "n1 leads")
+        await expect(lambda: self.casty("transfer-leadership", "n1"), "n1 is now the leader")
         await expect(lambda: self.casty("status"), r"(?s)n1 +leader.*: 1 may fail\.\n\Z")
 
 

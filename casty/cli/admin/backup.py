@@ -55,7 +55,7 @@ async def back_up(system: DistributedActorSystem, arguments: argparse.Namespace)
             complain(f"casty backup: {path}: {error}")
             return EXIT_DISK
         else:
-            print(f"{arguments.file}: the state after entry {snapshot.last_included_index:,}")
+            print(f"{arguments.file}: backed up through entry {snapshot.last_included_index:,}")
             return 0
     if report.leader is None:
         why = "the cluster has no leader now"
@@ -155,7 +155,7 @@ def _restore(arguments: argparse.Namespace) -> int:
     is_paused, log = log_of_restore(snapshot, snapshots.data_reader(file))
     begin_new_cluster(data_dir, node_id, snapshot.last_included_term, snapshot, chunks, [log] if log else ())
     _chown(_files(data_dir), data_dir.stat())
-    print(f"{arguments.directory}: node {node_id} has the state after entry {snapshot.last_included_index:,}.")
+    print(f"{arguments.directory}: node {node_id} restored through entry {snapshot.last_included_index:,}.")
     print(f"{_NEXT}\n{_PAUSED}" if is_paused else _NEXT)
     return 0
 
@@ -234,7 +234,7 @@ Start this node as a one-member cluster. Then start the others with empty direct
 
 
 _PAUSED = """\
-The cluster starts paused: no timer, sent message or job runs. Check its state, and then:
+The cluster starts paused: timers, outbox messages and jobs will wait. Check its state, then run:
   casty actors resume --seeds HOST:PORT"""
 
 

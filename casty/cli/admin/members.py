@@ -117,5 +117,5 @@ async def transfer(system: DistributedActorSystem, arguments: argparse.Namespace
         if time.monotonic() > end:
             raise CommitUncertainError("no new leader has been elected yet; check `casty status`")
         await asyncio.sleep(PAUSE_SECONDS)  # the next leader has been asked to campaign
-    print(f"{leader} leads")
+    print(f"{leader} is now the leader")
     return 0
