@@ -32,7 +32,7 @@ def test_a_state_is_logged_once_and_again_after_some_minutes() -> None:
     assert log_limiter.allow(key, "refused", REPEAT_SECONDS + 1) is None
 
 
-def test_a_new_state_and_one_that_had_ended_are_logged() -> None:
+def test_new_and_recurring_conditions_are_logged() -> None:
     """So are those of other subjects."""
     log_limiter = LogLimiter()
     assert log_limiter.allow(("dial", "a:1"), "refused", 0.0) == ""

@@ -51,7 +51,7 @@ def test_renewal_and_a_new_authority_keep_all_keys(tmp_path: Path) -> None:
     assert keys == {path: path.read_bytes() for path in keys}
 
 
-def test_mistakes_are_explained(
+def test_usage_errors_are_explained(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert make(tmp_path, "--member n1") == 0

@@ -203,7 +203,7 @@ def test_the_last_command_or_a_failed_one_ends_the_run_with_its_status(shop: Pat
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["def", "async def"])
-def test_a_signal_ends_a_node_whose_setup_blocks(kind: str, shop: Path) -> None:
+def test_a_signal_stops_a_node_whose_setup_blocks(kind: str, shop: Path) -> None:
     """LAUNCH-4."""
     shop.write_text(f"import os, time\n{kind} setup(system): os.kill(os.getpid(), 15); time.sleep(600)")
     assert subprocess.run([sys.executable, "-m", "casty", "node", "shop:setup"], timeout=60).returncode == 0

@@ -109,7 +109,9 @@ def _fill(self: Scripted, ctx: ReplicatedContext[Any]) -> None:
     ctx.enqueue(Mail("x"))
 
 
-async def test_delete_leaves_what_stop_leaves(cluster: Cluster, system: DistributedActorSystem) -> None:
+async def test_delete_and_stop_leave_the_same_data_behind(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
     """[ACTOR-89], REPAIR-1: observers and readers of changes see it, too."""
     for address in ("it/stopped", "it/deleted", "it/deleted-not"):
         await ask(system, address, do(_fill))

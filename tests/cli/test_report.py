@@ -215,7 +215,7 @@ def test_cluster_accepts_no_commands_when_no_member_can_apply_the_log() -> None:
     assert (Report(nodes).exit_status, "recover" in text(Report(nodes))) == (2, False)
 
 
-def test_all_that_is_wrong_with_a_member_is_said() -> None:
+def test_every_problem_of_a_member_is_reported() -> None:
     nodes = cluster("n1", "n2", "n3")
     nodes["n3"] |= {"skew": 60.0, "snapshot_failure": "OSError(28)"}
     assert Report(nodes).problems_of(Report(nodes).members["n3"]) == [State.UNSAVED, State.SKEWED]

@@ -45,7 +45,7 @@ async def system(cluster: Cluster) -> DistributedActorSystem:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_seeds_with_other_addresses_than_the_nodes_do_not_disturb(seed: int) -> None:
+def test_seeds_with_other_addresses_tha_nodes_do_not_disturb(seed: int) -> None:
     """PEER-7: as with DNS names, the second connection to a node replaces the one with the question."""
 
     async def main() -> None:
@@ -176,9 +176,7 @@ async def test_a_second_process_with_the_id_of_a_member_is_reported_while_it_run
     assert (await fetch_report(system)).exit_status == 0
 
 
-async def test_a_member_that_restarts_is_not_there_twice(
-    cluster: Cluster, system: DistributedActorSystem
-) -> None:
+async def test_restarted_member_is_not_listed_twice(cluster: Cluster, system: DistributedActorSystem) -> None:
     for node in ("n1", "n2", "n3"):
         await cluster.kill(node)
         await cluster.restart(node)

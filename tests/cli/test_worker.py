@@ -166,7 +166,7 @@ async def test_neither_a_handler_that_hangs_nor_a_refusal_keeps_it_alive(tmp_pat
 
 
 @pytest.mark.extended
-async def test_mistakes_are_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_usage_errors_are_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert main(["certificates", str(tmp_path), "--client", "web", "--administrator", "ops"]) == 0
     monkeypatch.setattr("casty.cli.node.signals.NUMBERS", ())  # the command runs in a thread
     monkeypatch.setattr(sys, "path", sys.path.copy())

@@ -189,7 +189,7 @@ def test_ctrl_c_ends_a_call(seed: str) -> None:
 
 
 @pytest.mark.slow
-def test_an_exception_at_any_line_leaves_the_client_whole(seed: str) -> None:
+def test_exception_at_any_line_leaves_the_client_consistent(seed: str) -> None:
     """[ACTOR-68]"""
     run_program("exception_at_each_line", seed)
 
@@ -207,7 +207,7 @@ def test_the_exit_loses_no_message_and_frees_leases(seed: str, client: BlockingC
 
 
 @pytest.mark.slow
-def test_the_exit_waits_for_no_open_call(seed: str, client: BlockingClient) -> None:
+def test_the_exit_waits_for_no_inflight_call(seed: str, client: BlockingClient) -> None:
     """[ACTOR-68] The last seed accepts connections, and never answers."""
     run_program("exit_with_open_calls", seed)
     with pytest.raises(TimeoutError, match="has it"):

@@ -214,7 +214,9 @@ CALLS: dict[str, tuple[Call, type[Exception]]] = {
 """Each with its error if the client is closed while the leader has the request."""
 
 
-async def test_close_ends_all_open_calls(cluster: Cluster, client: Client, letters: list[DeadLetter]) -> None:
+async def test_close_ends_all_inflight_calls(
+    cluster: Cluster, client: Client, letters: list[DeadLetter]
+) -> None:
     """[ACTOR-67] No error denies an effect that the call may have. No task is left."""
     before, loop = asyncio.all_tasks(), asyncio.get_running_loop()
     await client.ref("counter/a", Counter).ask(Add())

@@ -57,7 +57,7 @@ async def test_a_node_reports_its_view_and_then_each_change() -> None:
     await within(reading[0])
 
 
-async def test_a_node_tells_that_it_leaves_before_its_actors_end() -> None:
+async def test_node_announces_its_departure_before_its_actors_stop() -> None:
     """PEER-17."""
     finish = asyncio.Event()
 

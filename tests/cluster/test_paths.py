@@ -33,7 +33,7 @@ FORMS = ("store", "./store", Path("store"), PurePosixPath("store"), Given())
 
 
 @pytest.mark.parametrize("given", FORMS, ids=lambda form: type(form).__name__)
-async def test_a_node_that_goes_elsewhere_keeps_its_directory(
+async def test_node_keeps_its_data_directory_after_chdir(
     given: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """LAUNCH-6: what is made later, a snapshot or a segment, is made where the log is. So is the next start."""

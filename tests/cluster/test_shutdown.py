@@ -61,7 +61,7 @@ async def test_actors_can_use_the_network_until_they_have_stopped() -> None:
 
 
 @pytest.mark.extended
-async def test_open_asks_and_lookups_and_commands_end_with_the_node() -> None:
+async def test_shutdown_ends_inflight_asks_lookups_and_commands() -> None:
     """Rule 24: each exception says whether the call may have had an effect."""
     async with cluster(2) as nodes:
         leader = await leader_of(nodes)

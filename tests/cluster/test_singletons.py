@@ -86,7 +86,7 @@ async def ask_until_it_moves(ref: Any, where: str) -> Any:
                 return answer
 
 
-async def test_its_strategy_comes_before_another_node() -> None:
+async def test_supervision_strategy_applies_before_failover() -> None:
     """[ACTOR-53]: a restart keeps the lease. An actor that has ended runs on the next node."""
     async with cluster() as nodes:
         options: dict[str, Any] = {"duration": 600, "supervision": Restart(times=1)}
@@ -120,7 +120,7 @@ async def test_a_node_that_cannot_start_it_leaves_it_to_another(caplog: pytest.L
         assert (await ref.ask("who", timeout=BOUND))[0] == "n1"
 
 
-async def test_messages_while_none_runs(virtual_time: None) -> None:
+async def test_messages_sent_while_no_singleton_runs(virtual_time: None) -> None:
     """[ACTOR-54]: the ask waits for its timeout, and what was sent is a dead letter. Its node was lost."""
     nodes, letters = Cluster(), list[DeadLetter]()
     await nodes.start(3, on_dead_letter=letters.append)

@@ -28,12 +28,12 @@ def read(name: str) -> x509.Certificate:
     return x509.load_pem_x509_certificate((FOLDER / f"{name}.pem").read_bytes())
 
 
-def test_there_are_no_others() -> None:
+def test_no_unexpected_certificates_exist() -> None:
     assert {path.stem for path in FOLDER.glob("*.pem")} == {*NAMES, "authority"}
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_each_says_what_its_cases_need(name: str) -> None:
+def test_each_certificate_has_the_properties_its_cases_need(name: str) -> None:
     shown, authority = read(name), read("authority")
     names = shown.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.DNSName) == [NAMES[name], "localhost"]

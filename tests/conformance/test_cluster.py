@@ -99,7 +99,7 @@ def test_attempts_at_a_node_that_is_down_are_counted() -> None:
         run(wires.observer.refused("n2", 3, since=0))
 
 
-def test_a_mesh_is_one_when_each_has_dialed_each_other() -> None:
+def test_mesh_is_complete_when_every_pair_has_dialed() -> None:
     with pytest.raises(ExpectationFailed, match="no hello n1→n2"):
         run(Wires().observer.connected([("n1", "n2")]))
 

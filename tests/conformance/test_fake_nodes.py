@@ -200,7 +200,7 @@ def endless_run(
     ],
 )
 @pytest.mark.timeout(120)
-def test_an_interrupted_run_leaves_no_process_and_keeps_what_there_is(
+def test_interrupted_run_leaks_no_process_and_keeps_partial_results(
     tmp_path: Path, where: str, workers: str, number: signal.Signals
 ) -> None:
     with marked() as mark:

@@ -123,7 +123,7 @@ def test_a_forked_process_is_like_a_new_one(form: str, script: Path, monkeypatch
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-async def test_a_signal_ends_only_the_node(
+async def test_a_signal_stops_only_the_node(
     number: signal.Signals, command: list[str], server: ForkServer, tmp_path: Path
 ) -> None:
     for _ in range(2):

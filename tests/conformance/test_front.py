@@ -43,16 +43,16 @@ def outcomes(*states: State) -> list[Outcome]:
     return [Outcome(f"E-{at:02}", state, 0.1, "5eed") for at, state in enumerate(states, start=1)]
 
 
-def test_settings_come_back_as_they_were(tmp_path: Path) -> None:
+def test_settings_round_trip(tmp_path: Path) -> None:
     FULL.write(tmp_path / "settings.json")
     assert Settings.read(tmp_path / "settings.json") == FULL
 
 
-def test_settings_of_a_later_suite_are_read_for_what_is_known() -> None:
+def test_unknown_settings_from_a_later_suite_are_ignored() -> None:
     assert Settings.from_dict(FULL.as_dict() | {"mood": "good"}) == FULL
 
 
-def test_an_outcome_comes_back_as_it_was() -> None:
+def test_an_outcome_round_trips() -> None:
     outcome = Outcome("E-01", State.XFAIL, 0.5, "5eed/E-01/0", 2, "a", "b", "c", "d", "e", 7, 9, 1, 2, "f")
     outcome.notes.append("g")
     assert Outcome.from_dict(json.loads(json.dumps(outcome.as_dict()))) == outcome
@@ -141,7 +141,7 @@ def test_a_late_suite_does_not_blame_the_node(
         (ZeroDivisionError("1/0"), State.HARNESS_ERROR, "ZeroDivisionError: 1/0 (test_front.py:"),
     ],
 )
-def test_how_a_play_ends_is_the_state(
+def test_case_state_reflects_how_the_run_ended(
     tmp_path: Path, error: Exception | None, state: State, reason: str
 ) -> None:
     async def run(_: CaseEnv) -> None:

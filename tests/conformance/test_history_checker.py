@@ -288,7 +288,7 @@ def arguments(op: str, number: int) -> st.SearchStrategy[Any]:
 @pytest.mark.slow
 @examples(600)
 @given(histories())
-def test_the_checker_agrees_with_all_orders_there_are(history: list[Operation]) -> None:
+def test_checker_agrees_with_brute_force_search(history: list[Operation]) -> None:
     verdict = check(history, seconds=200)
     assert (verdict.result is Result.LINEARIZABLE) == brute_force(history)
     if verdict.result is Result.NOT_LINEARIZABLE:

@@ -49,13 +49,11 @@ def no(code: str, *, definite: bool, leader: str | None = None) -> dict[str, Any
     ],
     ids=str,
 )
-def test_an_answer_says_what_it_says_and_anything_else_leaves_it_open(
-    fields: dict[str, Any], outcome: str
-) -> None:
+def test_only_a_definite_answer_settles_the_outcome(fields: dict[str, Any], outcome: str) -> None:
     assert read_answer(message("ASK_RES", "", id=1, **fields)).outcome == outcome
 
 
-def test_requests_are_those_of_the_contract() -> None:
+def test_requests_match_the_contract() -> None:
     assert request_of("cas", "k", (None, 2)) == {"op": "cas", "key": "k", "expect": None, "value": 2}
     assert request_of("get", "k", None) == {"op": "get", "key": "k"}
     assert request_of("incr", "k", 1) == {"op": "incr", "key": "k", "value": 1}

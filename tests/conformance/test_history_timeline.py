@@ -50,7 +50,7 @@ def test_the_text_has_a_line_for_everything_and_marks_what_is_impossible() -> No
     assert any("-- Drop() n1→n2" in line for line in lines)
 
 
-def test_the_page_is_whole_and_needs_nothing_else() -> None:
+def test_page_is_complete_and_self_contained() -> None:
     html = page(STALE, MARKS, check(STALE, seconds=200), title="C-12 <stale>")
     outline = Outline(html)
     assert outline.references == []

@@ -44,7 +44,7 @@ def test_two_states_after_one_index_are_a_violation() -> None:
     assert "after entry 5 the state of n1 had the digest aaaaaaaaaaaa…" in violation.text
 
 
-def test_one_node_that_comes_to_another_state_after_a_restart_is_one_too() -> None:
+def test_different_state_after_a_restart_is_a_violation() -> None:
     script = formed()
     script.mark("n2", "digest", digest(5, "a"))
     script.restart("n2")
@@ -124,7 +124,7 @@ def test_a_frame_that_breaks_its_schema_is_its_sender_s_fault() -> None:
     assert violation.rules[0].startswith("PAYLOAD-")
 
 
-def test_one_of_the_suite_is_the_suite_s_unless_it_was_meant() -> None:
+def test_violation_by_the_suite_is_blamed_on_it_unless_intentional() -> None:
     script = formed(3, "n2")
     script.frame("n2", "n1", odd_frame(), detail="malformed on purpose")
     assert script.violations() == []
@@ -146,7 +146,7 @@ def test_invalid_bytes_are_a_violation_but_a_truncated_frame_is_not() -> None:
 # ----------------------------------------------------------------------------- what is known of whom, and when
 
 
-def test_a_hello_that_was_not_seen_leaves_what_one_frame_proves_by_itself() -> None:
+def test_only_single_frame_checks_apply_without_a_hello() -> None:
     script = formed()
     script.records = [record for record in script.records if script.records.index(record) > 20]
     script.elect("n1", 2, "n2", last=(1, 1))
@@ -180,7 +180,7 @@ def test_later_violations_are_only_counted() -> None:
     assert (len(checker.violations), checker.left_out) == (EACH_MAX, EACH_MAX + 3 - EACH_MAX)
 
 
-def test_a_long_trace_takes_the_memory_of_a_short_one(
+def test_memory_use_is_independent_of_trace_length(
     monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     monkeypatch.setattr(attribution, "REQUESTS_OPEN_MAX", 50)
@@ -226,7 +226,7 @@ def test_disks_that_are_made_anew_again_and_again_do_not_fill_the_memory(
 
 
 @pytest.mark.extended
-def test_requests_that_wait_for_answers_are_kept_without_what_they_carry() -> None:
+def test_pending_requests_are_stored_without_payloads() -> None:
     """Thousands of requests may be open, with megabytes each."""
     checker, script = Checker(), formed()
     for number in range(100):
@@ -277,7 +277,7 @@ def told(*runs: tuple[int, int, int]) -> list[tuple[int, int, int]]:
     return [(run.low, run.high, run.term) for run in terms]
 
 
-def test_runs_of_one_term_grow_together() -> None:
+def test_adjacent_runs_of_one_term_are_merged() -> None:
     assert told((5, 5, 2), (1, 2, 1), (9, 9, 2), (7, 8, 2), (12, 12, 4)) == [(1, 2, 1), (5, 9, 2), (12, 12, 4)]
 
 

@@ -287,7 +287,7 @@ def test_a_pre_vote_in_a_higher_term_than_any_node_has(script: Script) -> None:
     script.ack(script.append("n1", "n2", 1, (1, 1), commit=1))
 
 
-def test_the_text_tells_both_observations() -> None:
+def test_violation_text_reports_both_observations() -> None:
     script = formed()
     script.deny(script.ask_vote("n1", "n2", 5, (1, 1)))
     script.restart("n2")

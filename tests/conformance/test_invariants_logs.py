@@ -42,7 +42,7 @@ def test_an_uncommitted_entry_gives_way(script: Script) -> None:
 
 
 @breaks_nothing(deposed)
-def test_entry_one_packed_in_another_order(script: Script) -> None:
+def test_the_first_entry_packed_in_another_order(script: Script) -> None:
     """A leader may encode entry 1 again in another form; only its meaning is compared."""
     voters = [list(server) for server in script.members]
     lists = {"newcomers": [], "learners": [], "outgoing": [], "voters": voters}

@@ -21,7 +21,7 @@ CREATED = ('mkdir("~/data", 0700) = 0', "fsync(3<~>) = 0")
 OPENED = 'openat(AT_FDCWD<~>, "~/data/a.tmp", O_WRONLY|O_CREAT|O_TRUNC, 0600) = 5<~/data/a.tmp>'
 
 
-def test_a_file_is_there_when_all_above_it_is_synced(tmp_path: Path) -> None:
+def test_file_survives_when_its_parent_directories_are_synced(tmp_path: Path) -> None:
     calls = (
         *(CREATED[0], OPENED, r'write(5<~/data/a.tmp>, "a\0\"\33b", 5) = 5'),
         *("fsync(5<~/data/a.tmp>) = 0", 'rename("~/data/a.tmp", "~/data/a") = 0', "fsync(6<~/data>) = 0"),

@@ -35,7 +35,7 @@ def test_delays_are_spread_over_their_range() -> None:
     assert 1.9 < sum(delays) / 500 < 2.1
 
 
-def test_a_fault_says_what_it_is() -> None:
+def test_fault_describes_itself() -> None:
     fault = Fault(Delay(0.1, 0.2), "n1", None, frozenset({7, 200}), 0.5)
     assert str(fault) == "Delay(low=0.1, high=0.2) n1→any VOTE_REQUEST,200 with probability 0.5"
 

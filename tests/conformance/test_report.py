@@ -106,7 +106,7 @@ def test_the_badge(counts: dict[str, int], status: int, message: str, colour: st
     assert made == {"schemaVersion": 1, "label": "casty conformance", "message": message, "color": colour}
 
 
-def test_the_page_needs_nothing_else_and_leads_to_what_is_there(folder: Path) -> None:
+def test_page_is_self_contained_and_has_no_broken_links(folder: Path) -> None:
     text = (folder / "report.html").read_text(encoding="utf-8")
     reader = Outline(text)
     assert {reference.startswith("#") for reference in reader.references} == {True, False}
@@ -129,7 +129,7 @@ def test_the_page_needs_nothing_else_and_leads_to_what_is_there(folder: Path) ->
         assert part in text, part
 
 
-def test_whatever_a_node_says_is_only_shown(folder: Path, found: dict[str, Any]) -> None:
+def test_node_output_is_escaped(folder: Path, found: dict[str, Any]) -> None:
     hostile = found["outcomes"][1] | dict.fromkeys(("got", "expected", "reason", "hexdump", "frame"), HOSTILE)
     only = {"cases": {"E-06": found["cases"]["E-06"]}, "outcomes": [hostile]}
     text = page(found | only | {"impl": HOSTILE, "trouble": [HOSTILE]}, folder)

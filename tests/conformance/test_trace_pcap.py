@@ -153,7 +153,7 @@ def test_a_trace_that_begins_within_a_connection_has_its_handshake_made_up(tmp_p
     assert [packet.source[0] for packet in found[:2]] == ["10.0.0.1", "10.0.0.2"]
 
 
-def test_sequence_numbers_go_round(tmp_path: Path) -> None:
+def test_sequence_numbers_wrap_around(tmp_path: Path) -> None:
     conversation = Conversation(Endpoint(bytes(4), 1), Endpoint(bytes(4), 2))
     list(conversation.handshake())
     conversation._dialler.next = 2**32 - 3

@@ -218,7 +218,7 @@ def test_a_trace_in_memory_is_a_sequence() -> None:
     assert 0 <= trace.now() <= trace.now()
 
 
-async def test_waiting_finds_what_is_there_and_what_will_come() -> None:
+async def test_waiting_finds_past_and_future_records() -> None:
     trace = Trace()
     trace.append(RECORDS[0])
     assert await trace.wait(lambda record: record == RECORDS[0], seconds=1) is RECORDS[0]

@@ -73,7 +73,7 @@ def test_another_error_proves_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("limit", ["RECORDS_PER_SECOND", "FRAME_BYTES_MAX"])
-def test_a_flood_ends_the_case_and_not_the_disk(
+def test_flood_stops_the_case_without_filling_the_disk(
     limit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watchdog, limit, 100)

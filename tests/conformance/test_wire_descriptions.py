@@ -222,7 +222,7 @@ def test_every_field_is_in_the_tree_with_its_bytes(kind: str, drawn: st.DataObje
 
 @examples()
 @given(VALUES)
-def test_any_value_is_said_in_one_short_line(value: Any) -> None:
+def test_any_value_is_summarized_in_one_short_line(value: Any) -> None:
     assert len(said(value)) <= 200
     assert said(value).isprintable()
 

@@ -54,7 +54,7 @@ def test_a_stream_may_be_cut_anywhere(cuts: list[int]) -> None:
         ("01 0001 61 0000000b", 18, 8, "a frame of 19 bytes"),
     ],
 )
-def test_a_head_that_announces_too_much_is_enough(hex: str, limit: int, needed: int, got: str) -> None:
+def test_oversized_frame_is_rejected_from_its_header(hex: str, limit: int, needed: int, got: str) -> None:
     """The limit counts header and name; a byte earlier nothing is known, a byte later nothing is waited for."""
     data, reader = bytes.fromhex(hex), FrameReader(limit)
     good = Frame(17, b"", b"\xc0")

@@ -71,7 +71,7 @@ def test_the_codec_loads_without_the_library() -> None:
 
 
 @for_each("rule", RULES.values(), ids=lambda rule: rule.id)
-def test_a_rule_says_where_it_stands(rule: Rule) -> None:
+def test_rule_gives_its_location_in_the_specification(rule: Rule) -> None:
     """`spec/raft.md#vote-3` leads to a heading of that id, and the text below it is the rule's."""
     page, _, anchor = rule.place.partition("#")
     assert anchor == rule.id.lower()

@@ -34,7 +34,7 @@ def only_problem(frame: Frame, first: bool | None = None) -> PayloadError:
 
 
 @pytest.mark.parametrize("kind", FIELDS)
-def test_nothing_is_wrong_with_what_the_mistakes_are_made_from(kind: str) -> None:
+def test_base_messages_for_error_tests_are_valid(kind: str) -> None:
     assert check(built(kind)) == []
 
 
@@ -280,7 +280,7 @@ def test_invalid_values_are_named(value: Any, path: str, bad: Any, expected: str
         assert pack(bad).startswith(at) if isinstance(bad, Raw) else at == pack(bad)
 
 
-def test_all_that_is_wrong_is_listed_by_stage_and_then_by_place() -> None:
+def test_problems_are_sorted_by_stage_and_position() -> None:
     frame = Frame(7, b"n1", pack(Pairs([("seq", True), (1, 2), ("term", -1), ([], 0), ("members", [["n1"]])])))
     assert [(error.stage, error.path, error.rule) for error in check(frame)] == [
         ("msgpack", "", "PAYLOAD-1"),

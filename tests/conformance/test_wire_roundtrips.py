@@ -57,14 +57,14 @@ def through_the_wire(value: Any) -> Any:
 @given(VALUES)
 @example({None: 1, True: 2, "": 3, b"": 4, (1,): 5})
 @example({frozenset({1.5, (2,)}), Dataclass("a:B", {"x": ()})})
-def test_a_value_comes_back_as_it_was(value: Any) -> None:
+def test_a_value_round_trips(value: Any) -> None:
     assert exact(through_the_wire(value)) == exact(value)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @examples(24)
 @given(st.data())
-def test_a_message_comes_back_as_it_was(kind: str, data: st.DataObject) -> None:
+def test_a_message_round_trips(kind: str, data: st.DataObject) -> None:
     sent = data.draw(messages(kind))
     frame = encode(sent)
     assert check(frame, first=sent.kind == "PEER_LIST.hello") == []
@@ -90,7 +90,7 @@ def test_plain_values_are_packed_as_others_pack_them(value: Any) -> None:
 
 @examples()
 @given(CONFIGURATIONS)
-def test_a_configuration_comes_back_as_it_was(configuration: Configuration) -> None:
+def test_a_configuration_round_trips(configuration: Configuration) -> None:
     assert decode_configuration(encode_configuration(**configuration._asdict())) == configuration
 
 

@@ -103,7 +103,7 @@ async def test_a_leader_without_a_majority_raises_commit_uncertain() -> None:
         assert await leader.append_command("x") is False
 
 
-async def test_a_cancelled_append_leaves_no_open_call() -> None:
+async def test_a_cancelled_append_leaves_no_inflight_call() -> None:
     """The command may still be committed."""
     async with cluster(1) as (alone,):
         appending = asyncio.create_task(alone.append_command("x"))
@@ -169,7 +169,7 @@ async def test_commands_may_be_dataclasses_that_only_the_callbacks_annotation_na
 
 
 @pytest.mark.extended
-async def test_a_command_that_a_node_cannot_read_ends_raft_there() -> None:
+async def test_a_command_that_a_node_cannot_read_stops_raft_there() -> None:
     """COMMIT-3: a state that lacks one command must not get the next one."""
     with pytest.raises(StorageError, match=r"entry 2 cannot be decoded.*register_type"):  # noqa: PT012 (the block is what raises)
         async with cluster() as nodes:

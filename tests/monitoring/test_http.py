@@ -148,7 +148,7 @@ async def test_bad_requests_and_idle_connections_keep_no_probe_out(monkeypatch: 
 
 
 @pytest.mark.parametrize("path", ["/status", "/metrics"])
-async def test_a_flood_leaves_the_event_loop_to_the_node(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_http_flood_does_not_starve_the_node(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each answer takes 50 ms on the loop's clock, as with 200,000 actors."""
     loop, began = asyncio.get_running_loop(), list[float]()
     real = loop.time

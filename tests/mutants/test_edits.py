@@ -146,7 +146,7 @@ def test_the_address_of_moved_code_is_corrected(tmp_path: Path) -> None:
     assert places == ["quorum:majority", "quorum:majority", "old.place:majority"]
 
 
-def test_an_entry_says_in_one_way_what_to_do(tmp_path: Path) -> None:
+def test_mutant_entry_specifies_exactly_one_kind_of_edit(tmp_path: Path) -> None:
     table = tmp_path / "table.toml"
     table.write_text('[both]\nat = "raft.quorum:majority"\nremove = "1"\nreplace = "2"\n')
     with pytest.raises(ValueError, match="both: needs remove, or find and one of"):

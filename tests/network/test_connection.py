@@ -122,7 +122,7 @@ def connected(dial: Dial | None = None) -> tuple[Connection, Transport, Owner]:
     return connection, Transport(connection), owner
 
 
-async def test_frames_of_one_iteration_leave_in_one_write() -> None:
+async def test_frames_of_one_iteration_are_sent_in_one_write() -> None:
     """Architecture §8: in order; `flush` does not wait for the end of the loop iteration."""
     connection, transport, _ = connected()
     for number in range(5):
@@ -338,7 +338,7 @@ async def test_bytes_that_arrive_while_the_connection_is_held_wait_and_are_bound
     assert owner.frames[0].name == "a"
 
 
-async def test_a_wrong_frame_ends_the_connection_after_the_good_frames_before_it() -> None:
+async def test_a_wrong_frame_closes_the_connection_after_the_good_frames_before_it() -> None:
     """FRAME-3, ERROR-2."""
     connection, transport, owner = connected()
     arrive(connection, encode_frame(1, "a", b"\xc0") + b"\x01\x00\x01\xff\x00\x00\x00\x00" + b"more")

@@ -22,7 +22,7 @@ async def test_frames_of_any_size_are_copied_out_of_the_buffer() -> None:
     assert owner.frames[1:] == expected
 
 
-async def test_answers_to_frames_of_one_read_leave_in_one_write() -> None:
+async def test_answers_to_frames_of_one_read_are_sent_in_one_write() -> None:
     """Architecture §8: without another loop iteration."""
     connection, transport, owner = connected()
     owner.on_frame = lambda connection, frame: connection.send(frame.name.encode())

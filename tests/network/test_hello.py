@@ -47,7 +47,7 @@ async def test_both_sides_log_the_reason_of_a_refusal(
 
 
 @pytest.mark.parametrize("kind", [*range(1, 4), *range(5, 10), *range(12, 20), 0, 200])
-async def test_anything_before_the_hello_ends_the_connection(kind: int) -> None:
+async def test_anything_before_the_hello_closes_the_connection(kind: int) -> None:
     """HELLO-1; ERROR-1: an ERROR is not answered."""
     async with client(node_id="a") as a, peer_of(a, greet=False) as peer:
         peer.say(kind, "x", {"code": "X", "rule": "Y", "text": "Z"})

@@ -61,7 +61,7 @@ async def test_a_new_process_that_disconnects_replaces_no_incumbent(monkeypatch:
 
 
 @pytest.mark.parametrize("kind", [4, 7, 8, 12, 13, 14, 15, 18, 19])
-async def test_a_frame_with_another_node_id_ends_the_connection(kind: int) -> None:
+async def test_a_frame_with_another_node_id_closes_the_connection(kind: int) -> None:
     """HELLO-8."""
     async with node(node_id="a") as a, peer_of(a) as peer:
         peer.say(kind, "other", {})

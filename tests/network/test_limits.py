@@ -24,7 +24,7 @@ from tests.remote.inside import messaging_of
 from tests.support.peers import frame, peer_of
 
 
-def test_the_limits_of_the_code_are_those_of_the_specification() -> None:
+def test_the_limits_of_the_code_match_the_specification() -> None:
     """protocol.toml: the constants of the code have other names."""
     assert p.HELLO_BYTES_MAX == connection.HELLO_BYTES_MAX
     assert p.HELLO_SECONDS_MAX == mesh.HELLO_SECONDS
@@ -52,7 +52,7 @@ async def test_a_frame_of_the_limit_is_accepted_and_one_byte_more_is_not() -> No
             assert await speaker.refused() == "FRAME_TOO_LARGE"
 
 
-async def test_a_message_of_the_limit_leaves_and_one_byte_more_does_not() -> None:
+async def test_message_at_the_size_limit_is_sent_and_one_byte_more_is_not() -> None:
     """frame_bytes_max at the sender: MessageTooLargeError, and nothing is sent."""
     async with pair(max_frame_size=LIMIT) as (a, b):
         await a.spawn(Echo, name="echo")

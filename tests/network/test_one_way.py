@@ -80,7 +80,7 @@ async def test_asks_messages_and_lookups_reach_a_node_that_cannot_be_dialed() ->
             await a.lookup("nobody", timeout=0.05)
 
 
-async def test_an_open_lookup_asks_a_new_node_that_cannot_be_dialed() -> None:
+async def test_an_inflight_lookup_asks_a_new_node_that_cannot_be_dialed() -> None:
     """PEER-13."""
     async with client(node_id="a") as a:
         searching = asyncio.create_task(a.lookup("echo", timeout=None))

@@ -323,7 +323,9 @@ async def refusal(n1: DistributedActorSystem, tls: TLS, node_id: str, **hello: A
 
 
 @pytest.mark.parametrize("role", ["client", "worker", "administrator"])
-async def test_only_a_member_speaks_as_one(role: str, ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_a_member_may_act_as_a_member(
+    role: str, ca: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """HELLO-14: it cannot take a member's ids, and its gossip is not read."""
     tls = ca.issue("x", role=role)
     async with leader(ca) as n1:
@@ -390,7 +392,9 @@ async def is_served(peer: Peer) -> bool:
 
 
 @pytest.mark.event_loops
-async def test_connections_end_with_the_trust(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connections_close_when_trust_is_withdrawn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """HELLO-16: only those of the certificate that has expired, or of the authority that has left."""
     old, new = authority(tmp_path / "old"), authority(tmp_path / "new", "new")
     old.file.write_bytes(old.file.read_bytes() + new.file.read_bytes())

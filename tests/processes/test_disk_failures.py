@@ -41,7 +41,7 @@ async def incremented(peer: Peer) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("under", "words"), FAILING, ids=["EIO", "no room"])
-def test_a_disk_error_ends_the_process_with_its_status_and_one_line(
+def test_disk_error_exits_with_its_status_and_one_log_line(
     under: tuple[str, ...], words: str, tmp_path: Path
 ) -> None:
     """PERSIST-4: exit status 74. Nothing is tried again, and acknowledged commands are there after a
@@ -105,7 +105,7 @@ HANGING = "tests.processes.hanging_disk"
 
 
 @pytest.mark.extended
-async def test_a_node_ends_although_its_disk_hangs(tmp_path: Path) -> None:
+async def test_node_exits_although_its_disk_hangs(tmp_path: Path) -> None:
     """LAUNCH-4: what the disk never stored was not acknowledged."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     async with node(tmp_path, "sync_data", "8", *data, *ALONE, module=HANGING) as hanging:
@@ -130,7 +130,7 @@ async def test_a_node_ends_although_its_disk_hangs(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-async def test_a_node_ends_although_a_snapshot_hangs(tmp_path: Path) -> None:
+async def test_node_exits_although_a_snapshot_hangs(tmp_path: Path) -> None:
     """LAUNCH-4: another thread writes the snapshot."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     compacting = ("--snapshot-every", "1")
@@ -149,7 +149,7 @@ async def test_a_node_ends_although_a_snapshot_hangs(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ["make_directory", "lock_directory", "lock_file", "sync", "rename"])
-async def test_a_signal_ends_a_node_that_hangs_in_its_start(call: str, tmp_path: Path) -> None:
+async def test_a_signal_stops_a_node_that_hangs_in_its_start(call: str, tmp_path: Path) -> None:
     """LAUNCH-4: it never prints READY then."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     async with node(tmp_path, call, "0", *data, *ALONE, module=HANGING) as hanging:

@@ -37,7 +37,7 @@ MOMENTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("moment", "number"), [*zip(MOMENTS, cycle(SIGNALS), strict=False)], ids=str)
-def test_a_signal_ends_a_node_that_starts(moment: str, number: signal.Signals, tmp_path: Path) -> None:
+def test_a_signal_stops_a_node_that_starts(moment: str, number: signal.Signals, tmp_path: Path) -> None:
     """LAUNCH-4: from its first instruction on."""
     config = tmp_path / "config.json"
     settings = {"node_id": "n1", "n": 1, "data_dir": str(tmp_path / "n1"), "seeds": ["127.0.0.1:9"]}
@@ -121,7 +121,7 @@ with signals.handled_by(lambda: print("told", flush=True)):
 """
 
 
-def test_a_signal_ends_a_forked_child_like_any_process() -> None:
+def test_a_signal_stops_a_forked_child_like_any_process() -> None:
     """[ACTOR-39] So a pool can end its workers."""
     said = subprocess.run([sys.executable, "-c", FORKS, "SIGTERM"], capture_output=True, text=True, check=False)
     assert (said.stdout, said.stderr, said.returncode) == ("-15\ntold\n", "", 0)

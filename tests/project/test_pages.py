@@ -86,7 +86,7 @@ def test_the_program_prints_what_the_page_says(name: str, tmp_path: Path) -> Non
     assert (done.returncode, done.stdout) == (0, output), done.stderr
 
 
-def test_the_fixed_limits_are_those_of_the_code() -> None:
+def test_the_fixed_limits_match_the_code() -> None:
     table = (DOCS / "reference" / "limits.md").read_text().partition("## Fixed limits")[2]
     stated = [int(number.replace(",", "")) for number in re.findall(r"\| (\d[\d,]*\d)", table)]
     wire = [p.MEMBERS_MAX, p.FRAME_BYTES_MAX, p.NAME_BYTES_MAX, p.DEPTH_MAX, p.WEIGHT_MAX]

@@ -10,7 +10,7 @@ from tests.raft.servers import acknowledge, campaign, leader, sent, steady, win
 from tests.raft.shorthand import N2, N3, N4, append, no, noop, server, success, yes
 
 
-def test_a_late_acknowledgement_does_not_lower_what_a_follower_has() -> None:
+def test_late_acknowledgment_does_not_lower_the_match_index() -> None:
     """LEADER-6: "match_index of a follower never decreases": 9, then 3, is 9."""
     n1 = leader(1, size=5)
     (first,) = n1.appends(N2)
@@ -22,7 +22,7 @@ def test_a_late_acknowledgement_does_not_lower_what_a_follower_has() -> None:
     assert sent(n1) == [(3, 1)]
 
 
-def test_an_answer_for_a_smaller_part_does_not_lower_what_a_follower_has() -> None:
+def test_acknowledgment_of_a_shorter_prefix_does_not_lower_the_match_index() -> None:
     """LEADER-6, APPEND-8: a follower that is writing a snapshot can vouch for nothing at the moment."""
     n1 = steady(1, 1)
     n1.tick()
@@ -44,7 +44,7 @@ def test_a_refusal_of_what_is_known_to_be_there_is_not_answered_at_once() -> Non
     assert (at_once, sent(n1)) == ([], [(3, 0)])
 
 
-def test_a_late_refusal_does_not_take_back_what_a_follower_has() -> None:
+def test_late_rejection_does_not_lower_the_match_index() -> None:
     """LEADER-6: next_index "stays above" match_index; the leader neither stalls nor sends it all again."""
     n1 = leader(1, 1, 1)
     (probe,) = n1.appends(N2)
@@ -166,9 +166,7 @@ def test_nothing_is_sent_without_a_connection_and_everything_after() -> None:
 
 
 @pytest.mark.parametrize(("peer", "hint"), [(N2, None), (server(2, store=9), (1, None))], ids=["boot", "disk"])
-def test_another_boot_or_disk_remembers_nothing_of_what_matched(
-    peer: ServerId, hint: tuple[int, int | None] | None
-) -> None:
+def test_match_index_resets_for_a_new_boot_or_disk(peer: ServerId, hint: tuple[int, int | None] | None) -> None:
     """LEADER-7: "A new store or boot of the node resets that, too"."""
     n1 = steady(1, size=5)
     n1.connects(peer, boot=b"boot 2")

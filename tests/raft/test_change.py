@@ -114,7 +114,7 @@ def test_each_step_waits_until_the_one_before_is_committed() -> None:
     assert (before, len(history(n1))) == (1, 2)
 
 
-def test_a_change_that_is_already_true_takes_one_entry() -> None:
+def test_no_op_membership_change_takes_one_entry() -> None:
     """MEMBERS-7: "also takes such an entry". A caller may repeat a change whose outcome was lost."""
     n1 = steady(1)
     n1.changes(add=[N2, N3], remove=[N5])
@@ -354,7 +354,7 @@ def test_a_new_leader_takes_no_step_before_it_has_committed_one_entry() -> None:
     assert (before, n1.configuration) == (configuration(4, outgoing=THREE), configuration(4))
 
 
-def test_the_caller_of_a_leader_that_was_deposed_learns_that_the_outcome_is_open() -> None:
+def test_caller_of_a_deposed_leader_gets_an_unknown_outcome() -> None:
     """MEMBERS-7, MEMBERS-8: the next leader may complete the change or undo it."""
     n1 = steady(1)
     n1.changes(remove=[N3])

@@ -30,7 +30,7 @@ from tests.support import for_each
 
 
 @pytest.mark.parametrize(("size", "others"), [(1, 0), (2, 1), (3, 1), (4, 2), (5, 2), (6, 3), (7, 3)])
-def test_an_entry_is_committed_by_a_majority_and_not_one_less(size: int, others: int) -> None:
+def test_commit_requires_a_full_majority(size: int, others: int) -> None:
     """COMMIT-1, §5.3: "once the leader that created the entry has replicated it on a majority of the
     servers"."""
     n1 = leader(1, size=size) if size > 1 else member(1, size=1)
@@ -112,7 +112,7 @@ def test_a_follower_that_starts_anew_is_counted_anew() -> None:
     assert (before, n1.commit) == (2, 3)
 
 
-def test_a_new_leader_does_not_lower_what_it_knew_as_a_follower() -> None:
+def test_new_leader_does_not_lower_its_commit_index() -> None:
     """COMMIT-1, APPEND-5: the commit index is its own, whatever its role."""
     n1 = member(1, 1, 1)
     n1.hears(N2, append(1, prev=(3, 1), commit=3))

@@ -89,7 +89,7 @@ def test_an_own_snapshot_that_a_leaders_overtook_is_forgotten() -> None:
     assert (n1.kept.snapshot, n1.raft.log.last_index) == (snapshot(9, 1), 9)
 
 
-def test_a_compaction_is_written_as_one() -> None:
+def test_compaction_is_a_single_write() -> None:
     """SNAP-9: entries go "only when the snapshot that holds them is durable": in one write, or not at all."""
     n1 = steady(1, 1)
     n1.slow = True
@@ -199,7 +199,7 @@ def test_after_the_snapshot_come_the_entries_behind_it() -> None:
     assert sent(n1) == [(4, 1)]
 
 
-def test_heartbeats_go_on_during_a_transfer() -> None:
+def test_heartbeats_continue_during_a_transfer() -> None:
     """SNAP-8: "Heartbeats go on meanwhile", and claim nothing of a log the follower does not have."""
     n1 = compacted()
     n1.forget()
@@ -434,7 +434,7 @@ def test_entries_in_the_snapshot_are_not_applied_again_after_a_restart() -> None
     assert (again.applied[0], again.applied_data) == (Restored(snapshot(3, 2)), [b"b"])
 
 
-def test_a_transfer_goes_on_after_a_lost_connection() -> None:
+def test_a_transfer_continues_after_a_lost_connection() -> None:
     """SNAP-12: with the same snapshot, at the offset that the follower wants."""
     n1 = compacted()
     n1.hears(N2, yes(chunks(n1)[0]))

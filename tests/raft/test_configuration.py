@@ -92,7 +92,7 @@ def test_configuration_that_is_not_msgpack_is_rejected(data: bytes) -> None:
         decode_configuration(data)
 
 
-def test_the_longest_list_is_one_of_64() -> None:
+def test_member_list_is_limited_to_64() -> None:
     """FORM-6, limit members_max: 64 servers are a list, 65 are not, and none are not."""
     many = [server(1)._replace(node_id=NodeId(f"n{i:03}")) for i in range(65)]
     assert [is_member_list(tuple(many[:size])) for size in (0, 1, 64, 65)] == [False, True, True, False]

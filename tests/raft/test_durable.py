@@ -98,7 +98,7 @@ def test_even_equal_entries_count_only_by_their_last_write() -> None:
     assert durable == [1, 1, 2]
 
 
-def test_an_append_does_not_go_through_all_that_is_on_its_way() -> None:
+def test_append_does_not_scan_all_pending_writes() -> None:
     """PERSIST-3: a stalled disk leaves a write of each loop iteration behind, and appending must not slow
     down."""
     book = Book()

@@ -26,7 +26,7 @@ from tests.raft.shorthand import (
 )
 
 
-def test_a_reply_leaves_at_once_when_nothing_is_being_written() -> None:
+def test_reply_is_sent_immediately_when_no_write_is_pending() -> None:
     """PERSIST-2: then all that was written before it is durable."""
     n1 = member(1, 1)
     n1.slow = True
@@ -34,7 +34,7 @@ def test_a_reply_leaves_at_once_when_nothing_is_being_written() -> None:
     assert n1.says(N2) == [success(1, 2)]
 
 
-def test_the_leaders_entries_leave_while_it_still_writes_them() -> None:
+def test_leader_sends_entries_while_still_writing_them() -> None:
     """PERSIST-3, thesis §10.2.1: "AppendEntries requests may be sent before the leader's own write is
     durable"."""
     n1 = leader(1)
@@ -46,7 +46,7 @@ def test_the_leaders_entries_leave_while_it_still_writes_them() -> None:
     assert [entry.data for write in n1.writes for entry in write.entries] == [b"x"]
 
 
-def test_no_request_leaves_before_its_term_is_durable() -> None:
+def test_no_request_is_sent_before_its_term_is_durable() -> None:
     """TERM-4, PERSIST-3: "if their term is"; here three of five vote for a candidate whose own disk lags
     behind."""
     n1 = member(1, size=5)

@@ -109,7 +109,7 @@ def test_a_vote_that_comes_after_the_election_changes_nothing() -> None:
     assert (n1.role, n1.outbox) == (Role.LEADER, [])
 
 
-def test_the_last_term_there_is_can_be_followed_but_not_campaigned_in() -> None:
+def test_maximum_term_can_be_followed_but_not_campaigned_in() -> None:
     """ELECT-3, limit number_max: no term follows the last; a peer that names it stops no server."""
     n1 = member(1)
     n1.hears(N2, append(TERM_MAX, prev=(1, 1)))
@@ -121,7 +121,7 @@ def test_the_last_term_there_is_can_be_followed_but_not_campaigned_in() -> None:
 # ------------------------------------------------------------------------------------------------- giving votes
 
 
-def test_a_vote_is_given_to_who_asks_first() -> None:
+def test_vote_goes_to_the_first_candidate_that_asks() -> None:
     """VOTE-2, §5.2: "Each server will vote for at most one candidate in a given term, on a
     first-come-first-served basis"."""
     n1 = member(1)
@@ -161,7 +161,7 @@ def test_a_candidate_with_an_older_log_gets_no_vote(last: tuple[int, int], expec
 
 
 @pytest.mark.parametrize(("last", "expected"), UP_TO_DATE)
-def test_a_log_that_ends_in_a_snapshot_ends_there(last: tuple[int, int], expected: bool) -> None:
+def test_fully_compacted_log_ends_at_its_snapshot(last: tuple[int, int], expected: bool) -> None:
     """VOTE-3, §7: "where the log is empty, the snapshot's last index and term count"."""
     n1 = member(after=snapshot(3, 2))
     n1.hears(N2, vote(5, last=last))

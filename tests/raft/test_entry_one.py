@@ -32,7 +32,7 @@ from tests.raft.shorthand import (
 )
 
 
-def test_the_first_leader_writes_the_list_and_a_cluster_id_into_entry_one() -> None:
+def test_the_first_leader_writes_the_list_and_a_cluster_id_into_the_first_entry() -> None:
     """FORM-6, LEADER-2: "Entry 1, of kind members, is the no-op of the leader that formation elected"."""
     n1 = formed()
     entry = n1.appends(N2)[0].entries[0]
@@ -54,7 +54,7 @@ def test_two_clusters_draw_two_ids() -> None:
     assert len(ids) == 20
 
 
-def test_entry_one_is_committed_by_a_majority() -> None:
+def test_the_first_entry_is_committed_by_a_majority() -> None:
     """FORM-6, COMMIT-1: the first election needs all servers; from then on a majority is enough."""
     n1 = formed()
     before = n1.commit
@@ -62,7 +62,7 @@ def test_entry_one_is_committed_by_a_majority() -> None:
     assert (before, n1.commit) == (0, 1)
 
 
-def test_entry_one_makes_a_member() -> None:
+def test_the_first_entry_makes_a_member() -> None:
     """FORM-2, FORM-8: the server was locked to that list."""
     n1 = locked()
     n1.hears(N2, append(1, entry_one(1)))
@@ -80,7 +80,7 @@ OTHER_LISTS: list[Members] = [members(4), (N1, N2), (N1, N2, server(3, store=9))
 
 
 @pytest.mark.parametrize("servers", OTHER_LISTS, ids=["longer", "shorter", "another n3", "another n1"])
-def test_a_locked_server_takes_no_entry_one_and_no_snapshot_of_another_list(servers: Members) -> None:
+def test_a_locked_server_takes_no_first_entry_and_no_snapshot_of_another_list(servers: Members) -> None:
     """FORM-8: "anything else is BAD_FORMATION"; the log stays empty. A snapshot binds as much as entry 1."""
     n1 = locked()
     n1.hears(N2, append(1, entry_one(1, servers=servers)), install(1, snapshot(5, 1, servers=servers)))
@@ -119,14 +119,14 @@ NO_ENTRY_ONE = [noop(1), command(1, 1), members_entry(1, configuration(learners=
 
 
 @pytest.mark.parametrize("entry", NO_ENTRY_ONE, ids=["no-op", "command", "with learners"])
-def test_entry_one_names_voters_and_nothing_else(entry: Entry) -> None:
+def test_the_first_entry_names_voters_and_nothing_else(entry: Entry) -> None:
     """FORM-8: "an entry 1 that is not of kind members or has other lists than voters" is BAD_PAYLOAD."""
     n1 = locked()
     n1.hears(N2, append(1, entry))
     assert (n1.says(N2), n1.objects(), n1.terms) == ([], [("BAD_PAYLOAD", "FORM-8")], ())
 
 
-def test_an_entry_one_that_says_nothing_is_refused() -> None:
+def test_a_first_entry_that_says_nothing_is_refused() -> None:
     """FORM-8: data of entry 1 "that is no configuration" is BAD_PAYLOAD, and so is data in a no-op."""
     n1 = locked()
     n1.hears(N2, append(2, Entry(Term(1), EntryKind.MEMBERS, b"\xc1")))

@@ -33,7 +33,7 @@ def test_entries_flow_without_waiting_for_answers() -> None:
     assert sent(n1) == [(2, 1), (3, 1), (4, 1)]
 
 
-def test_one_request_at_a_time_seeks_where_the_logs_part() -> None:
+def test_leader_probes_for_divergence_one_request_at_a_time() -> None:
     """LEADER-5, LEADER-8: until then more would only be refused more often."""
     n1 = leader(1)
     n1.proposes(b"a", b"b")
@@ -74,7 +74,7 @@ def test_no_more_bytes_are_on_the_way_than_a_connection_takes() -> None:
     assert [len(r.entries) for r in n1.appends(N2)] == [1]
 
 
-def test_heartbeats_leave_while_the_window_is_full() -> None:
+def test_heartbeats_are_sent_while_the_window_is_full() -> None:
     """LEADER-12, LEADER-1: a follower that is slow to answer must not look for another leader."""
     n1 = steady(1, options=Options(expected_size=3, inflight_bytes_max=100))
     n1.proposes(bytes(100), bytes(100))
@@ -83,7 +83,7 @@ def test_heartbeats_leave_while_the_window_is_full() -> None:
     assert (before, sent(n1)) == ([(2, 1)], [(3, 0)])
 
 
-def test_entry_larger_than_the_window_is_sent_alone() -> None:
+def test_entry_larger_tha_window_is_sent_alone() -> None:
     """LEADER-12: "one entry larger than that travels alone"."""
     n1 = steady(1, options=Options(expected_size=3, inflight_bytes_max=100))
     n1.proposes(b"small", bytes(500), b"small")

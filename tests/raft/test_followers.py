@@ -196,7 +196,7 @@ def test_a_member_that_lost_its_disk_gets_a_copy() -> None:
     assert (request.prev_log_index, len(request.entries), request.leader_commit) == (0, 2, 2)
 
 
-def test_no_copy_is_made_before_entry_one_is_committed() -> None:
+def test_no_copy_is_made_before_the_first_entry_is_committed() -> None:
     """MEMBERS-6, FORM-13: the cluster may never exist."""
     n1 = leader(1)
     n1.connects(COPY)

@@ -216,7 +216,7 @@ def test_a_locked_server_votes_for_no_other_list() -> None:
     assert n1.kept.hard_state == HardState(Term(2), None, THREE)
 
 
-def test_a_lock_outlives_votes_terms_and_entry_one() -> None:
+def test_a_lock_outlives_votes_terms_and_the_first_entry() -> None:
     """FORM-2: "A member list, once locked, never changes"."""
     n1 = locked(3)
     n1.hears(N2, vote(2, formation=True), append(3, entry_one(3)), append(4))

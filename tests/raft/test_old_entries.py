@@ -42,7 +42,7 @@ def summarised(recovered: Recovered, log_bytes_max: int = 1) -> Recovered:
     return Recovered(recovered.store_id, recovered.hard_state, *sums, older=replayed.older)
 
 
-def test_entries_leave_the_memory_when_they_are_durable_and_applied() -> None:
+def test_entries_are_evicted_once_durable_and_applied() -> None:
     """COMMIT-3: neither earlier, nor without need."""
     n1 = steady(1, options=SMALL)
     n1.slow = True

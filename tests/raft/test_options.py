@@ -7,7 +7,7 @@ import pytest
 from casty.raft.options import Options
 
 
-def test_the_defaults_are_those_of_the_specification() -> None:
+def test_the_defaults_match_the_specification() -> None:
     """ELECT-1, LEADER-1, LEADER-8: elections from 1 s on, heartbeats each 0.3 s, batches and chunks of 1
     MiB."""
     options = Options(expected_size=3)

@@ -48,7 +48,7 @@ PROMISES: list[tuple[str, Message, Message]] = [
 
 
 @pytest.mark.parametrize(("request_", "answer"), [p[1:] for p in PROMISES], ids=[p[0] for p in PROMISES])
-def test_a_reply_waits_for_what_it_promises(request_: Message, answer: Message) -> None:
+def test_reply_waits_until_its_state_is_durable(request_: Message, answer: Message) -> None:
     """PERSIST-1, PERSIST-2, VOTE-4, TERM-4, SNAP-4, APPEND-8: "what a message promised is durable before it
     leaves"."""
     n1 = member(1, 1)
@@ -168,7 +168,7 @@ def test_a_pre_vote_reply_waits_like_any_other() -> None:
     assert (before, n1.says(N2)) == ([], [denied(5), pre_denied(5)])
 
 
-def test_replies_leave_in_the_order_of_their_requests_as_the_disk_gets_on() -> None:
+def test_replies_are_sent_in_request_order_as_writes_complete() -> None:
     """PERSIST-2: each waits for the writes before it, and for no later one."""
     n1 = member(1)
     n1.slow = True
@@ -231,7 +231,7 @@ def test_a_server_alone_commits_when_its_disk_is_done_and_no_earlier() -> None:
     assert (before, n1.commit) == (2, 3)
 
 
-def test_an_entry_one_that_was_accepted_binds_after_a_crash() -> None:
+def test_a_first_entry_that_was_accepted_binds_after_a_crash() -> None:
     """PERSIST-1, FORM-8: the standing of a member rests on its log."""
     n1 = locked()
     n1.hears(N2, append(1, *log(1)))

@@ -74,6 +74,6 @@ def test_a_joint_quorum_is_a_majority_of_both_lists(
         assert (quorum.reached(granted), quorum.committed(match)) == (both, 7 if both else 4)
 
 
-def test_a_formation_needs_all() -> None:
+def test_formation_requires_every_server() -> None:
     """FORM-3: "They win only if every server on the list grants"."""
     assert not all_of(members(3)).reached({N1, N2, N4, N5})

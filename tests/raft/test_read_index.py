@@ -269,7 +269,7 @@ def test_a_leader_that_is_cut_off_gives_no_index() -> None:
     assert (n1.role, answers(n1)) == (Role.FOLLOWER, [("read", None)])
 
 
-def test_reads_go_on_while_the_leadership_is_handed_over() -> None:
+def test_reads_continue_while_the_leadership_is_handed_over() -> None:
     """READ-2, TRANSFER-1: the round shows whether the other server has been elected."""
     n1 = steady(1)
     n1.hands_over(N3)

@@ -315,7 +315,7 @@ def test_a_new_term_may_have_a_new_leader() -> None:
 # --------------------------------------------------------------------------------------------------- the answer
 
 
-def test_a_success_claims_no_more_than_the_request_covers() -> None:
+def test_a_success_claims_no_more_tha_request_covers() -> None:
     """APPEND-7, Figure 2: "It is never the receiver's own last index"; entries 3 to 5 come from another
     leader."""
     n1 = member(1, 1, 1, 1, 1)

@@ -252,7 +252,9 @@ def test_without_hints_the_leader_goes_back_one_entry_at_a_time() -> None:
     [((1,) * 50, (3, None), 2), ((1, 2, 2, 3, 3, 3), (2, 2), 3), ((1, 1, 1, 4, 4, 4), (3, 2), 2)],
     ids=["to the end of a shorter log", "to its own last entry of that term", "before a term that it lacks"],
 )
-def test_a_hint_leads_back_in_one_step(terms: tuple[int, ...], hint: tuple[int, int | None], prev: int) -> None:
+def test_conflict_hint_backtracks_in_one_step(
+    terms: tuple[int, ...], hint: tuple[int, int | None], prev: int
+) -> None:
     """LEADER-5, §5.3: "one AppendEntries RPC will be required for each term with conflicting entries"."""
     n1 = leader(*terms)
     (request,) = n1.appends(N2)

@@ -71,7 +71,7 @@ def test_outsiders_become_a_cluster(size: int) -> None:
     assert len({n.raft.configuration for n in cluster.servers.values()}) == 1
 
 
-def test_while_one_is_missing_nothing_is_bound() -> None:
+def test_formation_binds_nobody_while_a_server_is_missing() -> None:
     """FORM-3: two of three could be two of two clusters."""
     cluster = fresh_cluster()
     cluster.cut_off(N3)
@@ -88,7 +88,7 @@ def test_a_locked_server_that_restarts_can_still_be_won() -> None:
     assert (cluster.leaders, cluster.terms) == ([N1], {(2,)})
 
 
-def test_entry_one_that_reached_one_follower_only_wins() -> None:
+def test_the_first_entry_that_reached_one_follower_only_wins() -> None:
     """FORM-3, FORM-5, LEADER-5: n2 is a member, n1 forgot its own entry 1, n3 never saw it; the list is one,
     so is entry 1."""
     cluster = Cluster(locked(me=N1, voted_for=N1), member(1, me=N2), locked(me=N3, voted_for=N1))

@@ -93,7 +93,7 @@ def test_chunks_are_put_together_and_installed_with_the_last() -> None:
     assert n1.applied == [Restored(BIG)]
 
 
-def test_another_chunk_than_the_one_wanted_is_not_stored() -> None:
+def test_another_chunk_tha_one_wanted_is_not_stored() -> None:
     """SNAP-2: it "is answered with the one wanted"; gaps, repetitions and disorder end in the right bytes."""
     n1 = member(1, term=2)
     order = (0, 8, 4, 4, 0, 4, 8)
@@ -200,7 +200,7 @@ def test_a_snapshot_larger_than_this_server_accepts_is_refused(length: int | Non
     assert n1.objects() == [("BAD_SNAPSHOT", "SNAP-3")]
 
 
-def test_a_snapshot_of_a_term_that_has_not_come_is_refused() -> None:
+def test_snapshot_from_a_future_term_is_refused() -> None:
     """SNAP-10: else the log would end in a term above the server's own."""
     n1 = member(1, term=2)
     n1.hears(N2, install(3, snapshot(9, 4)))

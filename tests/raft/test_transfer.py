@@ -141,7 +141,7 @@ def test_leadership_transfer_to_self_succeeds() -> None:
     assert (n1.results, n1.refused, n1.role) == (["done"], [], Role.LEADER)
 
 
-def test_no_step_of_a_change_comes_between() -> None:
+def test_no_membership_change_step_runs_during_a_transfer() -> None:
     """TRANSFER-1, MEMBERS-7: a new entry would make the log of the other server too short to win."""
     n1 = steady(1)
     n1.changes(remove=[N2])

@@ -163,7 +163,7 @@ def test_a_server_without_a_vote_campaigns_only_while_its_log_is_not_committed(n
     assert (before, n4.role, n4.outbox) == (Role.PRE_CANDIDATE, Role.FOLLOWER, [])
 
 
-def test_a_server_without_a_vote_that_hears_no_leader_knows_none() -> None:
+def test_non_voter_forgets_a_silent_leader() -> None:
     """MEMBERS-5, MEMBERS-11: it does not campaign, and must not name a leader that may be gone for long."""
     n5 = learner()
     n5.hears(N1, append(1, prev=(2, 1), commit=2))
@@ -186,7 +186,7 @@ def test_a_request_names_the_origin_however_the_members_have_changed() -> None:
     assert (ask.members, request.members, request.formation) == (THREE, THREE, False)
 
 
-def test_a_server_without_a_vote_grants_one() -> None:
+def test_non_voter_grants_votes() -> None:
     """MEMBERS-4: "It does not matter whether the voter's configuration names the voter": it may be old."""
     n5 = learner()
     n5.hears(N2, pre_vote(1, last=(2, 1)), vote(2, last=(2, 1)))

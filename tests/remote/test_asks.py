@@ -103,7 +103,7 @@ async def test_an_ask_ends_at_its_timeout_and_a_late_answer_is_ignored() -> None
         assert a.late_reply_count == 1
 
 
-async def test_a_cancelled_ask_leaves_no_open_request() -> None:
+async def test_a_cancelled_ask_leaves_no_inflight_request() -> None:
     """Rule 8: the message may still be handled."""
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")

@@ -45,7 +45,7 @@ async def test_a_failure_after_the_reply_does_not_change_it(system: ActorSystem)
     assert await ref.ask(Fail(ValueError("later"), reply="done")) == "done"
 
 
-async def test_when_an_actor_stops_all_it_has_not_answered_fails_at_once(system: ActorSystem) -> None:
+async def test_pending_asks_fail_immediately_when_an_actor_stops(system: ActorSystem) -> None:
     """[ACTOR-9] Queued, being handled, and handled without a reply."""
     _, ref = await spawn_server(system)
     handled = await until_it_waits(ref.ask(Keep(), timeout=None))

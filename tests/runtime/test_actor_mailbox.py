@@ -93,7 +93,7 @@ async def test_a_held_back_sender_outlasts_messages_the_actor_sends_itself() -> 
         assert await busy.ask(0) == 10
 
 
-async def test_senders_held_back_are_let_go_when_the_actor_stops() -> None:
+async def test_blocked_senders_are_released_when_the_actor_stops() -> None:
     """[ACTOR-5] Their messages are dead letters."""
     async with ActorSystem(mailbox_size=1) as system:
         recorder = await system.spawn(Recorder)
@@ -245,7 +245,7 @@ async def run_circle(system: ActorSystem, size: int) -> list[int]:
 
 
 @pytest.mark.parametrize("size", [2, 3])
-async def test_actors_that_wait_for_each_other_s_mailboxes_go_on(
+async def test_actors_that_wait_for_each_other_s_mailboxes_continue(
     size: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     """[ACTOR-5] Each message becomes two, so all mailboxes are full. No message is lost, and the log has one

@@ -102,7 +102,7 @@ async def test_asks_that_have_timed_out_take_no_room(is_remote: bool) -> None:
 
 @pytest.mark.parametrize("is_traced", [False, True])
 @pytest.mark.parametrize(("size", "ticks"), [(3, 1), (None, 100)])
-async def test_a_timer_takes_one_place(size: int | None, ticks: int, is_traced: bool) -> None:
+async def test_timer_occupies_one_mailbox_slot(size: int | None, ticks: int, is_traced: bool) -> None:
     """[ACTOR-5] Only in a mailbox that has a size."""
     async with ActorSystem(mailbox_size=size, context=[caller] if is_traced else []) as system:
         recorder = Recorder()

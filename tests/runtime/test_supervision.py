@@ -198,7 +198,7 @@ async def test_siblings_are_restarted_together(system: ActorSystem) -> None:
     assert log.count("start") == 4
 
 
-async def test_an_escalated_failure_is_one_of_the_parent(system: ActorSystem) -> None:
+async def test_escalated_failure_fails_the_parent(system: ActorSystem) -> None:
     """[ACTOR-46]: the parent's strategy decides, and its restart makes new children."""
     log: list[str] = []
     parent = await system.spawn(Parent, log=log, strategy=Escalate(), supervision=AT_ONCE)

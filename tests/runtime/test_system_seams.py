@@ -91,7 +91,7 @@ async def test_a_message_of_another_type_is_refused() -> None:
     assert (letter.message, letter.address) == ("text", "doubler")
 
 
-async def test_an_actor_that_is_stopping_is_a_stopped_one() -> None:
+async def test_stopping_actor_is_treated_as_stopped() -> None:
     """[ACTOR-9]"""
     async with Node(shutdown_timeout=0) as system:
         doubler = await system.spawn(Doubler, name="doubler")

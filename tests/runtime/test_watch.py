@@ -37,7 +37,7 @@ class Fragile(Actor[str]):
         ctx.stop()
 
 
-async def test_each_end_is_reported_once(system: ActorSystem) -> None:
+async def test_each_termination_is_reported_once(system: ActorSystem) -> None:
     """[ACTOR-47]: how the actor has ended, also if it is watched twice."""
     watcher = Watcher()
     ref = await system.spawn(lambda: watcher)

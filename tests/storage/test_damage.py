@@ -117,7 +117,7 @@ def test_a_closed_segment_is_not_cut(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 15, 16, 17, 100, 1000])
-def test_a_torn_record_is_cut_off_and_said_so(
+def test_torn_record_is_truncated_and_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, cut: int
 ) -> None:
     """STORE-6: with the file, the offset and the number of bytes; the cut is made once."""
@@ -208,7 +208,7 @@ HEADER = SegmentHeader(FORMAT, ME, StoreId(b"s" * 16), 1, 0, HardState(), None, 
         ),
     ],
 )
-def test_whole_records_that_say_nonsense_are_refused(
+def test_intact_records_with_invalid_content_are_refused(
     tmp_path: Path, records: list[tuple[RecordType, bytes]], offset: int, text: str
 ) -> None:
     """STORE-7: no version writes that."""

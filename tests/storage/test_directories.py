@@ -179,7 +179,7 @@ def test_a_directory_remembers_its_node(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", [b"", b"garbage that is no record", Chain().append(RecordType.SEGMENT, b"")]
 )
-def test_a_directory_that_does_not_say_whose_it_is_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_directory_without_an_owner_is_refused(tmp_path: Path, content: bytes) -> None:
     """STORE-7: with the file and the offset; and the lock is let go."""
     path = store_with(tmp_path / "store")
     (path / FIRST).write_bytes(content)
@@ -232,7 +232,7 @@ def test_a_directory_that_may_not_be_used_is_refused(tmp_path: Path) -> None:
     store.close()
 
 
-def test_other_files_are_let_alone(tmp_path: Path) -> None:
+def test_unrelated_files_are_left_alone(tmp_path: Path) -> None:
     """STORE-1: a directory that held something before is used, and what it held stays."""
     path = tmp_path / "store"
     path.mkdir()
@@ -244,7 +244,7 @@ def test_other_files_are_let_alone(tmp_path: Path) -> None:
     assert [(path / name).read_text() for name in names] == ["mine"] * len(names)
 
 
-def test_a_segment_larger_than_the_limit_holds_one_record(tmp_path: Path) -> None:
+def test_a_segment_larger_tha_limit_holds_one_record(tmp_path: Path) -> None:
     """STORE-10, STORE-18: and no segment is made to stay empty. The first holds the record of the start."""
     path = store_with(tmp_path / "store", *(append(n, *commands(1, 9000)) for n in (1, 2, 3)))
     assert sorted(contents_of(path)) == [*(f"000000000{n}.log" for n in (1, 2, 3)), "0000000004.open"]

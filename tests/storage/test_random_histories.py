@@ -67,7 +67,7 @@ def test_a_store_reads_every_entry_again(machine: Machine, seed: int) -> None:
 
 
 @seeds(5)
-def test_a_store_remembers_what_a_naive_account_does(machine: Machine, seed: int) -> None:
+def test_storage_matches_a_naive_model(machine: Machine, seed: int) -> None:
     """STORE-2, STORE-13: the id in the name of a failing test is its seed; naming the test runs that history
     again."""
     random = Random(seed)
@@ -89,7 +89,7 @@ def test_a_store_remembers_what_a_naive_account_does(machine: Machine, seed: int
 
 
 @seeds(5)
-def test_a_memory_disk_keeps_a_first_part_of_what_was_not_synced(seed: int) -> None:
+def test_memory_disk_keeps_a_prefix_of_unsynced_writes(seed: int) -> None:
     """STORE-15: as much as it was told to, whatever was staged; and all that was synced."""
     random = Random(seed)
     durable: list[Write] = []

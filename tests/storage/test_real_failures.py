@@ -152,7 +152,7 @@ def snapshots_in(path: Path) -> list[Path]:
     return list(path.glob("*.snap"))
 
 
-def test_old_files_are_removed_while_writes_go_on(tmp_path: Path) -> None:
+def test_old_files_are_removed_while_writes_continue(tmp_path: Path) -> None:
     """STORE-13: a removal that hangs holds up no write."""
     release = threading.Event()
 
@@ -235,7 +235,7 @@ def test_a_lock_that_cannot_be_taken_leaves_no_file_open(
     assert set(os.listdir("/dev/fd")) == opened
 
 
-def test_a_full_sync_is_asked_for_where_there_is_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_fsync_is_used_where_available(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """STORE-8: macOS keeps what was fsynced in the drive's cache unless it is told otherwise."""
     asked: list[tuple[int, int]] = []
     monkeypatch.setattr("fcntl.fcntl", lambda fd, command: asked.append((fd, command)))

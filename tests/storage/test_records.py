@@ -220,7 +220,7 @@ def test_one_record_is_read_from_the_front_of_anything() -> None:
         scan_one(written(b"header")[:15])
 
 
-def test_a_record_longer_than_its_length_can_say_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_record_that_overflows_its_length_field_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """STORE-3: before the chain has moved, so that the next record still fits."""
     monkeypatch.setattr("casty.storage.records.PAYLOAD_BYTES_MAX", 64)
     chain = Chain()

@@ -120,7 +120,7 @@ def test_a_file_is_synced_before_it_gets_its_name(calls: list[str]) -> None:
         assert re.match(rf"fsync\(\d+<{re.escape(temporary)}>\) += 0", calls[number - 1])
 
 
-def test_old_segments_go_only_when_the_snapshot_is_in_the_log(calls: list[str]) -> None:
+def test_old_segments_are_deleted_only_after_the_snapshot_is_logged(calls: list[str]) -> None:
     """STORE-13: after the fdatasync of the record that refers to it."""
     last = sections(calls, "write")[-1]
     kinds = [line.split("(")[0] for line in last]

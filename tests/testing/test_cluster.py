@@ -220,7 +220,7 @@ run(main, seed=7)
 
 
 @pytest.mark.slow
-def test_a_seed_has_one_history() -> None:
+def test_same_seed_gives_the_same_history() -> None:
     """In two processes whose hashes, and places in memory, differ."""
     first, second = (
         subprocess.run(

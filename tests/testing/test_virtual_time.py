@@ -158,7 +158,7 @@ def test_tasks_that_are_left_are_cancelled() -> None:
     assert ends == ["cleaned up"]
 
 
-def test_a_seed_decides_what_is_random() -> None:
+def test_seed_determines_random_values() -> None:
     async def main() -> float:
         return random.random()
 

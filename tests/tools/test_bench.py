@@ -67,7 +67,7 @@ def test_ratios_compare_samples_of_the_same_round() -> None:
     assert RESULT.duration("etcd & co") == 0.01
 
 
-def test_a_percentile_is_that_of_all_rounds_together() -> None:
+def test_percentile_covers_all_rounds() -> None:
     """So a pause in one round counts."""
     rounds: list[Sample] = [sample(1), sample(1), sample(1)]
     for each, durations in zip(rounds, ({"2": 49}, {"2": 49}, {"10": 1, "3": 1}), strict=True):
@@ -76,7 +76,7 @@ def test_a_percentile_is_that_of_all_rounds_together() -> None:
     assert [result.percentile("Casty", percent) for percent in (50, 98, 99, 100)] == [2, 2, 3, 10]
 
 
-def test_cpu_time_is_that_of_one_operation() -> None:
+def test_cpu_time_is_per_operation() -> None:
     """A role that some samples lack is left out."""
     assert RESULT.cpu("Casty") == {"leader": 0.005}
     assert RESULT.cpu("etcd & co") == {"client": 0.005}

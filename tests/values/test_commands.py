@@ -73,7 +73,7 @@ class Stamped:
 
 
 @pytest.mark.parametrize("offer", [Offer(5, ["a"]), FrozenOffer(5), [{"a": (Offer(7),)}]])
-def test_a_constructor_that_refuses_it_later_ends_no_member(offer: object) -> None:
+def test_constructor_that_later_rejects_a_command_stops_no_member(offer: object) -> None:
     """COMMIT-6: it was applied once, so it must be applied again at the next start."""
     _, codec = member()
     data = codec.encode(offer)

@@ -212,7 +212,7 @@ UNREADABLE: dict[str, tuple[Any, str]] = {
 
 @pytest.mark.parametrize("at", [0, 1, 2, 3], ids=["alone", "in a list", "in a dataclass", "in a tuple of maps"])
 @pytest.mark.parametrize("case", UNREADABLE.values(), ids=UNREADABLE.keys())
-def test_the_sender_is_refused_what_no_receiver_could_read(case: tuple[Any, str], at: int) -> None:
+def test_sender_rejects_values_that_no_receiver_could_decode(case: tuple[Any, str], at: int) -> None:
     """VALUE-7, VALUE-8: the text says where it is, and why; a codec is as before."""
     value, text = case
     whole, path = [

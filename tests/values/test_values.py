@@ -328,7 +328,7 @@ def test_a_copy_keeps_what_it_is_told_to() -> None:
         copy_value([ref])
 
 
-def test_texts_show_little_of_what_a_peer_sends() -> None:
+def test_peer_data_is_truncated_in_error_messages() -> None:
     """ERROR-1: an error about a megabyte is a line."""
     for value in ("x" * 10**6, list(range(10**4)), {"k": "v" * 10**6}, b"b" * 10**6, 10**400, None, 1.5, Get()):
         data = msgpack.packb(msgpack.ExtType(p.EXT_DATE, value_codec().encode(value)))

@@ -76,7 +76,7 @@ def test_no_body_of_an_extension_value_does(bomb: bytes) -> None:
 
 
 @pytest.mark.parametrize("levels", [128, 129, 5_000])
-def test_extension_values_in_each_other_do_not_exhaust_the_stack(levels: int) -> None:
+def test_nested_extension_values_do_not_exhaust_the_stack(levels: int) -> None:
     """PAYLOAD-6: a tuple is two levels, so 128 of them are the end."""
     data = b"\xc0"
     for _ in range(levels):

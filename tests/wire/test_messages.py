@@ -80,7 +80,7 @@ def hello_fields(**changes: object) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=repr)
-def test_a_message_comes_back_from_its_frame(message: NodeMessage) -> None:
+def test_a_message_round_trips_through_a_frame(message: NodeMessage) -> None:
     """PAYLOAD-7: nothing is lost on the way."""
     codec = new_node().messages
     assert codec.decode(frame_of(codec.encode(message))) == message
@@ -104,7 +104,7 @@ def test_a_message_comes_back_from_its_frame(message: NodeMessage) -> None:
     ],
     ids=["member", "client"],
 )
-def test_a_hello_comes_back_from_its_frame(hello: Hello) -> None:
+def test_a_hello_round_trips_through_a_frame(hello: Hello) -> None:
     """HELLO-1, HELLO-5: the frame's name is the node id."""
     codec = new_node().messages
     sent = frame_of(codec.encode(hello))
@@ -158,7 +158,7 @@ def test_a_second_hello_is_not_a_peer_list() -> None:
     )
 
 
-def test_no_more_peers_are_taken_than_the_limit() -> None:
+def test_no_more_peers_are_taken_tha_limit() -> None:
     """PEER-5: a list of 10,000 does not make a node remember them."""
     codec = new_node().messages
     many = [[f"n{number}", f"h:{number}"] for number in range(10_000)]
@@ -302,7 +302,7 @@ def test_a_message_that_cannot_be_decoded_says_why() -> None:
         new_node().messages.decode(Frame(p.ACTOR_MSG, "counter", b"\x01\x02"))
 
 
-def test_a_payload_too_deep_is_the_frames_fault_wherever_it_is_deep() -> None:
+def test_excessive_nesting_anywhere_is_a_frame_error() -> None:
     """PAYLOAD-6: in a message, in an ask, in an unknown field."""
     deep: Any = []
     for _ in range(255):

@@ -97,7 +97,7 @@ MESSAGES: list[Message] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_a_message_comes_back_from_its_frame(message: Message) -> None:
+def test_a_message_round_trips_through_a_frame(message: Message) -> None:
     """PAYLOAD-7: equal, with the same types in it, and with the sender for a name."""
     codec = new_node().messages
     frame = frame_of(codec.encode_raft("n1", message))

@@ -55,7 +55,7 @@ def test_the_filter_for_aarch64_stops_only_syncs() -> None:
 
 @pytest.mark.needs("libseccomp")
 @pytest.mark.parametrize("machine", seccomp.ARCHITECTURES)
-def test_the_numbers_are_those_of_libseccomp(machine: str) -> None:
+def test_syscall_numbers_match_libseccomp(machine: str) -> None:
     library = ctypes.CDLL("libseccomp.so.2")
     library.seccomp_arch_resolve_name.restype = ctypes.c_uint32
     token = seccomp.ARCHITECTURES[machine]

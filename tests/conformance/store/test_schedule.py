@@ -25,7 +25,7 @@ def test_a_seed_gives_one_schedule_of_all_that_is_offered(
     assert verbs.isdisjoint(set(OPERATIONS) - set(offered))
 
 
-def test_fewer_faults_end_with_those_that_matter() -> None:
+def test_shrinking_keeps_the_faults_that_matter() -> None:
     rounds = parse("pause a\ncut a b; kill b; wait 5; power c\nslow a 5\ntrip b 1", 3)
     while smaller := next((each for each in fewer(rounds) if "kill" in text_of(each)), None):
         rounds = smaller

@@ -19,7 +19,7 @@ from tests.support.raising import ClosedError, OutcomeError
 from tests.support.steady_loop import block
 
 
-async def test_a_store_that_cannot_be_read_ends_raft() -> None:
+async def test_a_store_that_cannot_be_read_stops_raft() -> None:
     """STORE-24: a later entry must not be applied before an earlier one."""
     async with bench() as b:
         b.read_error = StorageError("entry 1 cannot be read")
@@ -29,7 +29,7 @@ async def test_a_store_that_cannot_be_read_ends_raft() -> None:
         assert (str(b.fatal[0]), b.applier.last_applied) == ("entry 1 cannot be read", 0)
 
 
-async def test_entries_that_wait_too_long_leave_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_entries_that_wait_too_long_are_evicted_from_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """STORE-22: on a node whose state machine is slow, or not there yet, while others go on."""
     monkeypatch.setattr("casty.log.apply.backlog.MEMORY_BYTES_MAX", 1000)
     async with bench() as b:

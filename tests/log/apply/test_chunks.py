@@ -148,7 +148,7 @@ async def test_a_failure_while_the_chunks_are_made_is_the_outcome_of_the_snapsho
         assert await alone.create_snapshot()
 
 
-async def test_a_restore_that_fails_ends_raft(tmp_path: Path) -> None:
+async def test_a_restore_that_fails_stops_raft(tmp_path: Path) -> None:
     """ACTOR-36, rule 60: there is no valid state, whatever the thread raised."""
 
     class Unable(Lines):

@@ -249,7 +249,7 @@ async def test_the_caller_of_a_skipped_command_gets_an_error(data: bytes) -> Non
         assert (seen, b.map.revision, b.applier.last_applied, b.fatal) == (["after"], b"", 2, [])
 
 
-async def test_a_batch_that_cannot_be_read_ends_raft_and_names_the_skip() -> None:
+async def test_a_batch_that_cannot_be_read_stops_raft_and_names_the_skip() -> None:
     """COMMIT-5: also without a callback. No later batch is applied."""
     entry = Entry(Term(3), EntryKind.COMMAND, b"\xc1\x90")
     async with bench() as b:

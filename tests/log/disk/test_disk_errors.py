@@ -32,7 +32,7 @@ class Failing:
 
 
 @pytest.mark.parametrize("kind", [FileStorage, MemoryStorage])
-async def test_a_disk_error_ends_the_block_and_all_open_calls(
+async def test_a_disk_error_ends_the_block_and_all_inflight_calls(
     kind: type, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """PERSIST-4: `async with` and the open calls raise it, and nothing more is acknowledged."""

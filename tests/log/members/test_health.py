@@ -123,7 +123,7 @@ def caused(error: Exception, cause: Exception | None) -> Exception:
         (ExceptionGroup("", [ValueError(), OSError()]), True),
     ],
 )
-def test_which_errors_come_from_the_computer(error: Exception, expected: bool) -> None:
+def test_machine_errors_are_classified(error: Exception, expected: bool) -> None:
     """COMMIT-9."""
     assert is_environment_error(error) == expected
 

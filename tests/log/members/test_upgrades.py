@@ -258,7 +258,7 @@ PAY2: Mapping[str, type] = {"shop.Pay": Pay2}
     ],
     ids=["add a type", "add a field with a default", "remove a field", "remove a type"],
 )
-async def test_members_get_new_commands_one_after_the_other(
+async def test_new_commands_are_introduced_by_rolling_upgrade(
     old: Mapping[str, type],
     new: Mapping[str, type],
     before: object,

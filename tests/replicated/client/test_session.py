@@ -240,7 +240,7 @@ async def test_a_timeout_says_whether_the_message_was_sent(cluster: Cluster, cli
         await ref.ask(COUNT, timeout=0.1)
 
 
-async def test_a_node_that_ends_does_not_know_the_outcome(
+async def test_outcome_is_unknown_when_the_calling_node_stops(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
     """[ACTOR-75]: the leader has the message already, so it takes effect."""
@@ -276,7 +276,7 @@ async def test_a_message_is_not_repeated_in_the_next_session(cluster: Cluster, c
     assert await ref.ask(ADD) == 3
 
 
-async def test_a_message_that_was_given_up_delays_no_other(cluster: Cluster, client: Client) -> None:
+async def test_abandoned_message_does_not_delay_others(cluster: Cluster, client: Client) -> None:
     """SESSION-2: it never arrives, and the later ones no longer name it."""
     ref, leader = client.ref("it", Scripted), await cluster.leader()
     await ref.ask(note("first"))

@@ -96,7 +96,7 @@ async def test_a_message_that_fails_changes_nothing(world: World) -> None:
     assert await world.ask("it/a", ALL) == ([0], None, {})
 
 
-async def test_any_python_gives_one_state_on_all_members(world: World) -> None:
+async def test_arbitrary_python_yields_the_same_state_on_all_members(world: World) -> None:
     """[ACTOR-41], [ACTOR-44]: also after a snapshot, and after queries that change something."""
     await world.start()
 

@@ -40,7 +40,7 @@ async def fill(cluster: Cluster, client: Client, message: Callable[[], Do] = put
     return stored
 
 
-async def test_full_disks_admit_what_adds_nothing(cluster: Cluster, client: Client) -> None:
+async def test_full_disks_admit_transactions_that_add_no_bytes(cluster: Cluster, client: Client) -> None:
     """[ACTOR-72], [ACTOR-75], REQUEST-9: also from a new client. A large reply counts, and a lease does not."""
     assert await fill(cluster, client) > 10
     async with cluster.connect() as new:
@@ -58,7 +58,7 @@ async def test_full_disks_admit_what_adds_nothing(cluster: Cluster, client: Clie
         await new.ref("it/0", Scripted).ask(put())
 
 
-async def test_timers_that_delete_end_the_shortage(cluster: Cluster, client: Client) -> None:
+async def test_timers_that_delete_data_free_up_space(cluster: Cluster, client: Client) -> None:
     """[ACTOR-72], REQUEST-9: also after another program has taken 2 % of each disk."""
 
     def cart(self: Scripted, ctx: Context) -> None:

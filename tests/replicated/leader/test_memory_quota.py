@@ -42,7 +42,7 @@ async def fill(system: DistributedActorSystem) -> None:
 
 
 @pytest.mark.extended
-async def test_a_full_store_admits_what_adds_nothing(cluster: Cluster) -> None:
+async def test_full_store_admits_transactions_that_add_no_bytes(cluster: Cluster) -> None:
     """[ACTOR-91], REQUEST-10: a burst passes the limit by one transaction, and deleting ends the refusals."""
     system = await cluster.start(3, setup, max_store_size=LIMIT)
     waiting, first = system.ref("it/waiting", Scripted), system.ref("it/0", Scripted)

@@ -30,7 +30,7 @@ from tests.replicated.scripts import ADD, COUNT, NOTES, Context, Do, Scripted, d
 pytestmark = pytest.mark.extended
 
 
-async def test_no_answer_leaves_before_its_batch_is_applied(cluster: Cluster, raw: RawClient) -> None:
+async def test_no_reply_is_sent_before_its_batch_is_applied(cluster: Cluster, raw: RawClient) -> None:
     """REPLICA-8: not a failure, the answer to a copy or "expired", either."""
     session = await raw.open()
     await raw.message(session, 2, "it", ADD)
@@ -73,7 +73,7 @@ async def test_a_query_needs_a_majority(cluster: Cluster, system: DistributedAct
 
 
 @pytest.mark.parametrize("work", ["clients", "timers", "outbox"])
-async def test_only_renewals_go_beyond_the_limit_of_open_batches(
+async def test_only_renewals_go_beyond_the_limit_of_inflight_batches(
     cluster: Cluster, client: Client, raw: RawClient, monkeypatch: pytest.MonkeyPatch, work: str
 ) -> None:
     """[ACTOR-71], REPLICA-15, LEASE-4: the renewal does not wait for the messages of its client, either."""

@@ -129,7 +129,7 @@ async def test_timers_fire_as_in_a_model(cluster: Cluster, seed: int) -> None:
         assert counts == [len(timers), len(timers), repeating]
 
 
-async def test_missed_times_give_one_message_and_keep_the_rhythm(cluster: Cluster) -> None:
+async def test_missed_ticks_are_coalesced_and_keep_the_schedule(cluster: Cluster) -> None:
     """[ACTOR-58]."""
     system = await cluster.start(1, setup)
     stamp = do(lambda self, ctx: self.notes.append(ctx.time))

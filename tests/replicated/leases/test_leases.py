@@ -106,7 +106,7 @@ async def test_block_is_cancelled_before_the_lease_expires(cluster: Cluster, cli
 
 @pytest.mark.extended
 @pytest.mark.parametrize("rate", [0.81, 1, 1.25])
-async def test_another_node_takes_the_lease_of_one_that_stands_still(
+async def test_another_node_takes_over_the_lease_of_a_stalled_holder(
     cluster: Cluster, client: Client, rate: float
 ) -> None:
     """[ACTOR-52]: after the duration that the holder has chosen. Its clock may be slow, and others may jump."""

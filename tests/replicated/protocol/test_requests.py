@@ -122,7 +122,7 @@ def test_a_malformed_frame_is_refused_before_it_becomes_many_objects(items: list
 
 
 @pytest.mark.extended
-async def test_wrong_content_ends_only_its_own_request(
+async def test_invalid_content_fails_only_its_own_request(
     raw: RawClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     """SESSION-3, SESSION-10, REPLICA-1, REPLICA-11, CHANGES-2, LEASE-4: a refusal uses no serial."""
@@ -154,7 +154,7 @@ async def test_wrong_content_ends_only_its_own_request(
 
 
 @pytest.mark.extended
-async def test_a_malformed_frame_ends_its_connection_and_reaches_no_log(
+async def test_a_malformed_frame_closes_its_connection_and_reaches_no_log(
     cluster: Cluster, client: Client, raw: RawClient
 ) -> None:
     """SESSION-8: no member could write this serial."""

@@ -63,7 +63,7 @@ def program(kind: Version | None, *, has_changes: bool = False) -> Setup:
     return setup
 
 
-async def test_attributes_come_and_go_without_loss(world: World) -> None:
+async def test_attributes_can_be_added_and_removed_without_loss(world: World) -> None:
     """[ACTOR-61]: the constructor gives new ones, others are kept, and a kept one is no sign of a rename."""
     await world.start(program(version(a=1, rows={1: 2})))
     await world.ask("it", TOUCH)

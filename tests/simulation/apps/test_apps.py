@@ -44,7 +44,7 @@ def test_leaving_parts_out_keeps_the_rest_of_a_plan() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_seed_has_one_history() -> None:
+def test_same_seed_gives_the_same_history() -> None:
     """In two processes whose hashes, and places in memory, differ."""
     command = [sys.executable, str(ROOT / "tools" / "simulate.py"), "apps", "16"]
     first, second = (

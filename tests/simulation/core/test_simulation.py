@@ -88,7 +88,7 @@ def test_an_old_copy_that_came_in_has_its_own_verdict() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 6, 23])
-def test_a_seed_has_one_history(seed: int) -> None:
+def test_same_seed_gives_the_same_history(seed: int) -> None:
     """Twice in this process, and in another whose hashes differ: the transcripts are equal to the byte."""
     here = run_seed(seed, traced=True).trace
     assert len(here) > 100, "an empty transcript would be part of any output"

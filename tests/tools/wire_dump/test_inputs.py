@@ -115,7 +115,7 @@ def test_an_incomplete_trace_is_read_to_its_last_record(tmp_path: Path) -> None:
         (Kind.RAW, "a whole frame", "13, then the end"),
     ],
 )
-def test_an_input_of_another_format_than_the_option_is_reported(kind: Kind, expected: str, got: str) -> None:
+def test_an_input_of_another_format_tha_option_is_reported(kind: Kind, expected: str, got: str) -> None:
     """The error names the real format, without a traceback."""
     data = b"\xaf\xa5Be\x87\xb6w\x196\xb6\xbf\xc2\n"
     [trouble] = troubles(events(data, kind=kind))

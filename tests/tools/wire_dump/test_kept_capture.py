@@ -79,7 +79,7 @@ def test_capture_and_trace_hold_the_same_frames_in_each_direction() -> None:
 
 
 @pytest.mark.parametrize("form", ["pcap", "pcapng"])
-def test_the_capture_of_the_relay_has_them_too(form: str, tmp_path: Path) -> None:
+def test_relay_capture_contains_the_same_frames(form: str, tmp_path: Path) -> None:
     """Written with headers that no network ever saw."""
     assert conversations(relayed(tmp_path / f"relay.{form}")) == conversations(TRACE) != Counter()
 
