@@ -1,4 +1,4 @@
-"""Holds a node in any language to the specification in `spec/`.
+"""A conformance suite that tests a node, in any language, against the specification in `spec/`.
 
-Nothing here imports the library, which the suite also tests. They share only the specification.
+The suite never imports Casty, because Casty is one of the implementations that it tests.
 """

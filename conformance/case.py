@@ -174,7 +174,7 @@ def case(
         if unknown := [rule for rule in rules if rule not in RULES]:
             raise ValueError(f"case {id}: no such rule in the specification: {', '.join(unknown)}")
         if not rules:
-            raise ValueError(f"case {id}: names no rule")
+            raise ValueError(f"case {id} must cite at least one rule")
         if level is Level.CORE and not any(RULES[rule].level == "MUST" for rule in rules):
             raise ValueError(f"case {id}: a case for a SHOULD needs level=Level.STRICT")
         title, parts = _read_docstring(id, getdoc(run) or "")

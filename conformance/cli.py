@@ -1,4 +1,4 @@
-"""The command `conformance`: tests whether a node keeps the rules of the specification."""
+"""The `conformance` command, which tests whether a node conforms to the specification."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ CMD starts one node and follows the launch contract (spec/launch.md). It may con
 {node_id} {data_dir} {advertise} {seeds} {n} {heartbeat_ms} {election_ms} {seed}. The same values are always in
 the environment as CF_CONFIG, CF_NODE_ID … With --profile store, CMD is an adapter (spec/store.md).
 
-exit status: 0 the node conforms; 1 it does not; 2 a check has no result; 3 an error of the suite or of this
-machine; 64 invalid command line; 130 interrupted
+exit status: 0 the node conforms; 1 it does not; 2 inconclusive; 3 internal or environment error;
+64 invalid command line; 130 interrupted
 """
 
 
@@ -64,7 +64,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if is_lost(error):
             raise
         traceback.print_exc()
-        complain(f"conformance: an error of the suite: {type(error).__name__}: {error}")
+        complain(f"conformance: internal error: {type(error).__name__}: {error}")
         return HARNESS_ERROR
 
 
@@ -109,12 +109,12 @@ def _parser() -> argparse.ArgumentParser:
             "run", help="run cases against CMD", usage="conformance run [CASES] [OPTIONS] -- CMD …"
         )
     )
-    again = verbs.add_parser("replay", help="run a kept case again with the same seed")
+    again = verbs.add_parser("replay", help="rerun a saved case with the same seed")
     again.add_argument(
         "artifact",
         type=Path,
         metavar="ARTIFACT",
-        help="its folder, such as conformance-results/cases/E-06",
+        help="the case's artifact directory, such as conformance-results/cases/E-06",
     )
     again.add_argument(
         "--out", type=Path, default=Path("conformance-replay"), metavar="DIR", help="reports and artifacts"
@@ -142,7 +142,7 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         "--workers",
         type=_count,
         metavar="N",
-        help="parallel cases (4 for each core, at most 16; of a store 1 for each core, at most 4)",
+        help="cases to run in parallel (default: 4 per core, up to 16; for stores, 1 per core, up to 4)",
     )
     run.add_argument("--seed", help="the random seed; each run prints its seed")
     run.add_argument("--repeat", type=_count, default=1, metavar="N", help="run each case N times")
@@ -151,46 +151,60 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         type=_count,
         default=MODEL_SECONDS,
         metavar="N",
-        help=f"the steps of each case of the group model, in seconds of an ordinary machine ({MODEL_SECONDS})",
+        help=f"step budget of each model case, as seconds on a typical machine (default: {MODEL_SECONDS})",
     )
     run.add_argument(
         "--mixed-seconds",
         type=_count,
         default=MIXED_SECONDS,
         metavar="N",
-        help=f"how long the case mixed of a store plays, at least ({MIXED_SECONDS})",
+        help=f"minimum duration of the `mixed` store case, in seconds (default: {MIXED_SECONDS})",
     )
-    run.add_argument("--mixed-nodes", type=int, choices=[3, 5], default=3, help="the size of its cluster (3)")
-    run.add_argument("--mixed-schedule", type=Path, metavar="FILE", help="the schedule that it plays")
+    run.add_argument(
+        "--mixed-nodes",
+        type=int,
+        choices=[3, 5],
+        default=3,
+        help="cluster size for the `mixed` case (default: 3)",
+    )
+    run.add_argument(
+        "--mixed-schedule",
+        type=Path,
+        metavar="FILE",
+        help="fault schedule for the `mixed` case (default: random)",
+    )
     run.add_argument(
         "--scale",
         type=_scale,
         metavar="X",
-        help="factor for all time limits (default: measured, 1 to 8)",
+        help="multiplier for all timeouts (default: 1 to 8, based on measured speed)",
     )
     run.add_argument(
         "--out", type=Path, default=Path("conformance-results"), metavar="DIR", help="reports and artifacts"
     )
     run.add_argument("--keep", action="store_true", help="also keep the artifacts of passed cases")
-    run.add_argument("--fail-fast", action="store_true", help="end the run at the first case that fails it")
+    run.add_argument("--fail-fast", action="store_true", help="stop at the first failure")
     run.add_argument("--strict", action="store_true", help="NONSTRICT fails the run")
     run.add_argument(
         "--expect",
         type=Path,
         metavar="FILE",
-        help="a baseline in TOML: id = reason, under [xfail] for failing and under [skip] for skipped cases",
+        help="TOML baseline that lists expected failures under [xfail] and allowed skips under [skip], "
+        "as id = reason",
     )
     run.add_argument(
         "--no-unexpected-skips",
         action="store_true",
-        help="end with status 2 if a case does not run (SKIP, UNSUPPORTED) and is not under [skip] of --expect",
+        help="exit with status 2 if a case is SKIP or UNSUPPORTED and the baseline does not list it "
+        "under [skip]",
     )
     run.add_argument("--reference", metavar="CMD", help="command of another implementation, for mixed clusters")
     run.add_argument(
         "--preload",
         metavar="MODULES",
-        help="for a node in Python: import these modules once, and fork the first process of each scripted "
-        "case (separated by commas; '' for none; default: none, except for `casty node`)",
+        help="speed up a Python node by importing these comma-separated modules once and forking the "
+        "first process of each scripted case ('' disables this; default: disabled, except for "
+        "`casty node`)",
     )
     run.add_argument("-v", "--verbose", action="store_true", help="print a line for each case")
 
@@ -281,7 +295,7 @@ def _explain(what: str) -> int:
         what = what.upper()
     if what in INVARIANTS:
         text, rules = INVARIANTS[what]
-        print(f"{what}  In a cluster that keeps the rules, no trace shows this:\n  {text}")
+        print(f"{what}  A trace of a conforming cluster never contains:\n  {text}")
         for rule in (RULES[id] for id in rules if id in RULES):
             print(f"\n{rule_text(rule)}")
     elif what in cases:
@@ -293,7 +307,7 @@ def _explain(what: str) -> int:
             if what in case.rules:
                 print(f"    {case.id:<6} {case.title}")
     else:
-        _die(f"{what!r} is no case, rule or invariant (W1 … W12); see `conformance list`")
+        _die(f"{what!r} is not a case, rule or invariant (W1 … W12); see `conformance list`")
     return 0
 
 
@@ -416,9 +430,9 @@ def _check_folder(out: Path) -> None:
     """Exits if the folder for the reports cannot be created or written to."""
     found = next(path for path in (out.absolute(), *out.absolute().parents) if path.exists())
     if not found.is_dir():
-        _die(f"--out {out}: {found} is not a folder")
+        _die(f"--out {out}: {found} is not a directory")
     if not os.access(found, os.W_OK | os.X_OK):
-        _die(f"--out {out}: {found} cannot be written to")
+        _die(f"--out {out}: {found} is not writable")
 
 
 def _baseline(path: Path | None, name: str) -> dict[str, str]:

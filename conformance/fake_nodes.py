@@ -1,7 +1,7 @@
-"""Small nodes that each break one rule: the suite's own tests run cases against them.
+"""Deliberately broken nodes, used to test the suite itself.
 
-`python -m conformance.fake_nodes NAME` starts one. Apart from its fault, it keeps as much of the launch
-contract as a case needs to reach the fault. The name of a node is the name of a function below.
+`python -m conformance.fake_nodes NAME` starts the node defined by the function NAME. Each one breaks a
+single rule and implements just enough of the launch contract for a case to reach the bug.
 """
 
 from __future__ import annotations

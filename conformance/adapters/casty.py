@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Casty as its users run it: a replicated actor for each key.
+"""Store adapter for Casty, with one replicated actor per key.
 
-A `cas` goes through a light client, which finds the leader. The node serves all other requests itself, so they
-also reach a node that is cut off. Settings are options of DistributedActorSystem with JSON values, such as
-`snapshot_every=100`.
+`cas` requests go through `casty.connect`, which finds the leader. The node handles all other requests
+itself, so they also exercise partitioned nodes. Arguments are DistributedActorSystem options with JSON
+values, such as `snapshot_every=100`.
 """
 
 import asyncio

@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""etcd, through its JSON gateway. `--serializable` makes reads local; etcd gets all other settings."""
+"""Store adapter for etcd, using its JSON gateway.
+
+`--serializable` selects local reads. All other arguments are passed to etcd.
+"""
 
 import json
 import os

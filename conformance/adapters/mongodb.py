@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A replica set of MongoDB, through pymongo. A client uses the primary that its own node names.
+"""Store adapter for a MongoDB replica set. Each client uses the primary that its node reports.
 
 Settings are options of a connection string, such as `w=1` or `readConcernLevel=local`.
 """

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A bucket of NATS JetStream, read through its leader. nats-server gets all settings."""
+"""Store adapter for a NATS JetStream bucket, with leader reads. Arguments are passed to nats-server."""
 
 import json
 import os

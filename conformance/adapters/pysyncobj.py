@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""PySyncObj with a journal. It is a library, so the node is a small server. Reads go through the log.
+"""Store adapter for PySyncObj with a journal, wrapped in a small server. Reads go through the log.
 
 Settings are options of SyncObjConf with JSON values, such as `logCompactionMinEntries=100`.
 """

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""ZooKeeper, through kazoo. Each client has a session with its own node. CLASSPATH may name its jars.
+"""Store adapter for ZooKeeper, using kazoo. Set CLASSPATH if the jars are in a nonstandard location.
 
-A read follows a write of its client, because ZooKeeper reads locally. With `--sync` it follows a `sync`, and
-with `--local` nothing. All other settings are lines of zoo.cfg, such as `forceSync=no`.
+Each client has a session with one node. ZooKeeper serves reads locally, so the client writes before each
+read. `--sync` issues a `sync` instead, and `--local` does neither. All other arguments are added to
+zoo.cfg, such as `forceSync=no`.
 """
 
 import json

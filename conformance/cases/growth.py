@@ -68,11 +68,11 @@ async def all_apply_the_same(env: CaseEnv) -> None:
     async with cluster.run_clients() as clients:
         for name in cluster.names:
             await clients.progress(15)
-            await cluster.note_digests()
+            await cluster.record_digests()
             await cluster.restart(name)
         await clients.progress()
         for _ in range(5):
-            await cluster.note_digests()
+            await cluster.record_digests()
     await cluster.expect_consistent(clients)
 
 

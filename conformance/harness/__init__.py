@@ -1,1 +1,1 @@
-"""What a case uses: node processes, simulated peers, and the network between them."""
+"""The test harness: node processes, simulated peers, and the network between them."""

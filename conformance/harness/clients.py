@@ -1,4 +1,4 @@
-"""Clients that use a cluster during a case, and the checks of their results."""
+"""Client workloads that run during a case, and the checks on their results."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ def expect_kept(history: list[Operation], final: Mapping[str, object]) -> None:
         open_ = sum(done.argument for done in own if done.op == "incr" and done.outcome == "unknown")
         if any(done.op == "incr" for done in own) and not acked <= _number(value) <= acked + open_:
             raise ExpectationFailed(
-                f"{key} to be {acked}, which was acknowledged, to {acked + open_}", repr(value)
+                f"{key} to be between {acked} (the acknowledged count) and {acked + open_}", repr(value)
             )
 
 

@@ -239,12 +239,12 @@ class Cluster:
             await self._expect_caught_up(set(running))
         give_up = self.trace.now() + self.timeout
         while True:
-            applied = await self.note_digests()
+            applied = await self.record_digests()
             if len({index for index, _ in applied.values()}) <= 1:
                 break
             if self.trace.now() >= give_up:
                 raise ExpectationFailed(
-                    f"all nodes to apply the same within {self.timeout:.1f} s", repr(applied)
+                    f"all nodes to apply the same entries within {self.timeout:.1f} s", repr(applied)
                 )
             await self.observer.wait_for_frames(1, APPEND_ENTRIES_RES)
         if len(set(applied.values())) > 1:
@@ -258,10 +258,10 @@ class Cluster:
                 behind.difference_update((seen.source, seen.target))
             return not behind
 
-        expected = f"each node that runs to acknowledge entry {index}"
+        expected = f"every running node to acknowledge entry {index}"
         await self.observer.frame(expected, is_last, APPEND_ENTRIES_RES, since=since)
 
-    async def note_digests(self) -> dict[str, tuple[int, str]]:
+    async def record_digests(self) -> dict[str, tuple[int, str]]:
         """The last applied index and the state digest of each running node with `introspect`. Both are added
         to the trace, where invariant W11 compares them."""
         found: dict[str, tuple[int, str]] = {}

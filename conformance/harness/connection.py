@@ -169,7 +169,7 @@ class Inbox:
         self, wanted: str, got: str, last: Received | None, *, seconds: float = 0.0
     ) -> ExpectationFailed:
         if rest := self.unfinished():
-            got += f", after {len(rest):,} bytes that make no whole frame: {rest[:12].hex(' ')} ({rest[:12]!r})"
+            got += f", after {len(rest):,} bytes of an incomplete frame: {rest[:12].hex(' ')} ({rest[:12]!r})"
         if last is None:
             return ExpectationFailed(wanted, got, seconds=seconds)
         got = f"{summary(last.message)}, then {got}"
@@ -335,7 +335,7 @@ class Connection:
         except ssl.SSLError:
             how = "alert"
         except FrameError as error:
-            how = f"sent what is no frame: {error}"
+            how = f"sent an invalid frame: {error}"
             self._trace.append(
                 Raw(self._trace.now(), self.number, self.node, self.peer, frames.rest[:65536], str(error))
             )
@@ -376,7 +376,7 @@ def _fits(received: Received, kinds: tuple[str, ...], fields: dict[str, Any]) ->
     if said.kind == "MALFORMED":
         error: PayloadError = said["error"]
         raise ExpectationFailed(
-            f"a frame that keeps {error.rule}",
+            f"a frame that satisfies {error.rule}",
             str(error),
             frame=received.frame,
             start=error.start,

@@ -73,14 +73,17 @@ class CaseEnv:
         async with LagMeter() as lag:
             yield
             lost = lag.most_lost(seconds)
-        self.require(lost < 0.75 * seconds, f"{EXCUSE} late by {lost:.1f} s in steps that have {seconds:g} s")
+        self.require(
+            lost < 0.75 * seconds,
+            f"{EXCUSE} delayed by {lost:.1f} s during steps that must finish in {seconds:g} s",
+        )
 
     def missing_evidence(self) -> str:
         """Why the case cannot pass; empty if it can. Each kind of fault that it has caused must have acted."""
         idle = [name for network in self._networks for name in network.idle_actions()]
-        missing = [*self.untested, *(f"the fault {name} has affected no frame" for name in idle)]
+        missing = [*self.untested, *(f"the fault {name} did not affect any frame" for name in idle)]
         if (hits := [hit for node in self.nodes for hit in node.disk_faults]) and not any(hits):
-            missing.append("no node has synced a file while its disk had a fault")
+            missing.append("no node synced a file while the disk fault was active")
         return "; ".join(dict.fromkeys(missing))
 
     def defer_check(self) -> None:

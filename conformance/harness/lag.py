@@ -1,4 +1,4 @@
-"""`LagMeter` measures how late the suite itself runs, so that a late suite does not judge the node."""
+"""Measures the suite's own scheduling lag, so that nodes are not blamed for timeouts it causes."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class LagMeter:
         """
         silent = self.lost(PING_DEAD_SECONDS)
         if failure.is_cut_off and silent > PING_DEAD_SECONDS / 2:
-            return f"{EXCUSE} silent for {silent:.1f} s, so the node could close: {failure}"
+            return f"{EXCUSE} silent for {silent:.1f} s, so the node was allowed to disconnect: {failure}"
         limit = time_limit(failure, timeout)
         lost = self.lost(limit)
         if lost <= LOST_SHARE * limit:

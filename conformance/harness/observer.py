@@ -99,7 +99,7 @@ class TraceObserver:
             loyal.add(seen.source)
             return len(loyal) >= wanted
 
-        expected = f"a leader that {wanted} others answer with success"
+        expected = f"a leader acknowledged by {wanted} other nodes"
         if excluding:
             expected += f", other than {' or '.join(sorted(excluding))}"
         seen = await self.frame(
@@ -173,7 +173,7 @@ class TraceObserver:
                 begun[seen.source].setdefault(seen.said["seq"], seen.record.time)
             return all(len(times) >= count for times in begun.values())
 
-        expected = f"{count} rounds of pre-votes of {', '.join(nodes)} (ELECT-1)"
+        expected = f"{count} pre-vote rounds from {', '.join(nodes)} (ELECT-1)"
         try:
             await self.frame(expected, is_last, protocol.PRE_VOTE_REQUEST, since=start)
         except ExpectationFailed as failure:

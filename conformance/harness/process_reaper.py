@@ -1,11 +1,11 @@
-"""Ends all processes that a run has started, also if the suite itself was killed.
+"""Kills every process that a run started, even if the suite itself is killed.
 
-The suite normally kills the process group of a node. A process that left its group, or that survived the
-suite, is found in `/proc` by the variable `CONFORMANCE_RUN` in its environment. On systems without `/proc`,
-such a process only notices the end of its standard input.
+Normally the suite kills each node's process group. Processes that left their group or outlived the suite
+are found by searching `/proc` for the environment variable `CONFORMANCE_RUN`. Without `/proc`, they only
+see EOF on standard input.
 
-`python -m conformance.harness.process_reaper MARK` is a process that outlives a killed run: it waits for the
-end of its standard input, which the run holds open, and then kills the remaining processes.
+`python -m conformance.harness.process_reaper MARK` runs alongside the suite. It waits for EOF on a pipe
+that the suite holds open, then kills whatever is left.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Sends the frames of a recording to a running node again and collects its answers.
+"""Replays recorded frames to a running node and collects its responses.
 
-`conformance replay --as-script` and `wire-dump replay` use it. Each recorded connection becomes a new one.
-Before the next frame is sent, the node gets time to answer as often as in the recording. A node with a new data
-directory has another store id: frames that name the recorded store then name the new one.
+Used by `conformance replay --as-script` and `wire-dump replay`. Each recorded connection is opened
+afresh. After each frame, the replayer waits for as many responses as were recorded. A new data directory
+has a new storage id, which is substituted for the recorded one.
 """
 
 from __future__ import annotations

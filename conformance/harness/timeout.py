@@ -1,4 +1,4 @@
-"""`input_timeout`: a timeout for waiting on another process. It does not depend on the suite being punctual."""
+"""A timeout for input from another process that tolerates scheduling delays in the suite."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Checks whether a history is linearizable: one dictionary, asked one request at a time, could give all
-answers.
+"""Checks whether a history is linearizable with respect to a sequential key-value store.
 
 Each key is checked alone, because a history is linearizable if the history of each object is. A key that cannot
-be decided within the budget is INCONCLUSIVE."""
+be decided within the budget is INCONCLUSIVE.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def check(operations: Iterable[Operation], *, seconds: float, states: int = STAT
     if undecided:
         text = f"undecided for {', '.join(undecided)} within {seconds} s and {states:,} states"
         return Verdict(Result.INCONCLUSIVE, text, undecided=tuple(undecided), states=spent)
-    text = f"{sum(map(len, by_key.values()))} operations on {len(by_key)} keys fit together"
+    text = f"{sum(map(len, by_key.values()))} operations on {len(by_key)} keys are linearizable"
     return Verdict(Result.LINEARIZABLE, text, states=spent)
 
 
@@ -88,7 +88,7 @@ def _by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
     found: dict[str, list[Operation]] = {}
     for operation in operations:
         if operation.outcome == "ok" and operation.returned is None:
-            msg = f"expected a time of return, because the operation is ok: {operation}"
+            msg = f"a successful operation must have a return time: {operation}"
             raise ValueError(msg)
         if operation.outcome != "failed":
             found.setdefault(operation.key, []).append(operation)
@@ -104,7 +104,10 @@ def _failure(key: str, own: Sequence[Operation], guess: Operation | None, deadli
     if is_first:
         text = f"key {key}: {impossible} is impossible{_instead(prefix, impossible)}"
     else:
-        text = f"key {key}: no order explains all answers up to {impossible}; no time to find the first"
+        text = (
+            f"key {key}: no order explains all answers up to {impossible}; timed out looking for the "
+            "first violation"
+        )
     return Verdict(Result.NOT_LINEARIZABLE, text, key, impossible if is_first else None, tuple(few))
 
 

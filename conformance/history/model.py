@@ -1,5 +1,4 @@
-"""The sequential model of `$kv`, with which every history is compared: what an operation does to one key
-(spec/launch.md)."""
+"""The sequential model of one `$kv` key, against which histories are checked (spec/launch.md)."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""`Plan`, the random operations of clients: unique values, and few operations on each key, so that the history
-can be checked."""
+"""Generates random client operations, with unique values and few per key to keep checking feasible."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Searches for an order of one key's operations that explains all answers: Wing and Gong's search with Lowe's
-cache.
+"""Searches for a linearization of one key's operations (Wing and Gong, with Lowe's memoization).
 
-The search takes any operation that no unfinished one must precede, and goes back if an answer does not fit. It
-remembers the places it has seen: the operations that are done, and the state they led to. An operation of
-unknown outcome may take effect at any time after its call, or never. To have fewer of them left is never
-better, so the search skips a place if it was there before with as many left."""
+The search picks any operation that no remaining one must precede, and backtracks if its result
+contradicts the model. It caches each visited combination of completed operations and state. An operation
+with an unknown outcome may take effect at any time after its call, or never. Having fewer of those left
+never helps, so a combination is pruned if it was already visited with at least as many left.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""A client whose increments take effect exactly once: it repeats each one in its session until it has a
-response (SESSION-2, KV-9)."""
+"""A client that gets exactly-once increments by retrying within a session (SESSION-2, KV-9)."""
 
 from __future__ import annotations
 

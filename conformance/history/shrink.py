@@ -1,4 +1,4 @@
-"""Finds the first wrong answer of a history that is not linearizable, and the few operations that prove it."""
+"""Shrinks a non-linearizable history to its first wrong result and the operations that prove it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The actor $kv: a dictionary that is the same on all members (spec/launch.md)."""
+"""The `$kv` actor: a replicated dictionary (spec/launch.md)."""
 
 import math
 from collections.abc import Callable
@@ -32,7 +32,7 @@ class Dictionary:
         except Refused as error:
             return reply(self.failure("bad_request", error.text))
         if self.raft.role != "leader":
-            return reply(self.failure("not_leader", "this node does not lead"))
+            return reply(self.failure("not_leader", "this node is not the leader"))
         self.clients[len(self.raft.disk.log) + 1] = reply
         return self.raft.append("command", data)
 
@@ -55,7 +55,7 @@ class Dictionary:
     def give_up(self) -> None:
         """Answers all clients, because this node no longer leads. Another leader may commit their commands."""
         for reply in self.clients.values():
-            reply(self.failure("uncertain", "this node no longer leads"))  # COMMIT-4
+            reply(self.failure("uncertain", "this node is no longer the leader"))  # COMMIT-4
         self.clients.clear()
 
     def failure(self, code: str, text: str) -> dict[str, object]:

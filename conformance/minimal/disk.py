@@ -1,4 +1,4 @@
-"""What a server must not forget: a file to which records are only appended."""
+"""A server's durable state, stored in an append-only file."""
 
 import fcntl
 import os

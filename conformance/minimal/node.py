@@ -3,13 +3,13 @@
 It is an example for people who write their own node. Read its modules in this order:
 
 1. raft.py: how the servers agree (spec/raft.md)
-2. wire.py: their messages, and how these travel (spec/wire.md)
-3. disk.py: what a server must not forget
+2. wire.py: their messages, and how they are sent (spec/wire.md)
+3. disk.py: durable state
 4. peers.py: how nodes find and recognise each other (spec/cluster.md)
 5. node.py: actors and settings (spec/messaging.md and launch.md)
 6. values.py and dictionary.py: what users may send, and the state that the cluster replicates
 
-The node begins no change of the members, but completes those that others began. It has no snapshots, so its log
+The node never initiates a membership change, but completes one in progress. It has no snapshots, so its log
 only grows, and no TLS. It needs Python 3.12 and msgpack:
 
     CF_NODE_ID=n1 CF_DATA_DIR=n1 python node.py
@@ -143,7 +143,7 @@ def main() -> None:
     if sys.argv[1:]:
         die(64, f"unknown flags: {sys.argv[1:]}. All settings are in the environment: CF_NODE_ID and so on")
     if missing := set(os.environ.get("CF_CAPS", "").split(",")) - {"", *CAPABILITIES}:
-        die(127, f"this node does not have {missing}")
+        die(127, f"this node does not support {missing}")
     if os.environ.get("CF_EXIT_ON_EOF") == "1":
         threading.Thread(target=lambda: (sys.stdin.buffer.read(), os._exit(0)), daemon=True).start()
     settings = read_settings()

@@ -1,4 +1,4 @@
-"""The connections with other nodes: who they are, and how to find them (spec/cluster.md)."""
+"""Peer connections, handshakes and discovery (spec/cluster.md)."""
 
 import asyncio
 import random
@@ -20,7 +20,7 @@ PEERS_MAX: Final = 1024
 PING_IDLE_SECONDS: Final = 1.0
 PING_DEAD_SECONDS: Final = 5.0
 DISCOVERED_SECONDS: Final = 3.0
-STALE: Final = Refused("HELLO-11", "your data directory is an old copy: put the latest one back", "STALE_DATA")
+STALE: Final = Refused("HELLO-11", "your data directory is stale: restore the latest copy", "STALE_DATA")
 
 
 def parse_address(address: str) -> tuple[str, int] | None:
@@ -201,7 +201,7 @@ class Peers:
                 number, name, payload = await link.read(HELLO_MAX)
                 if number == NUMBERS["ERROR"]:
                     error = parse("ERROR", decode(payload))
-                    log("A node refuses this one:", error)
+                    log("Rejected by a peer:", error)
                     if place and error.code == "SELF_CONNECTION":
                         place.node_id = self.me.node_id  # PEER-3
                     return False

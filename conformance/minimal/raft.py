@@ -328,7 +328,7 @@ class Raft:
     def accepts(self, link: Link, request: Struct) -> bool:
         """Returns whether the log has the entries now. It removes its own only if they differ (APPEND-3)."""
         if not self.is_of_cluster(link, request):
-            link.refuse(Refused("FORM-8", "the entries are of another cluster", "BAD_FORMATION"))
+            link.refuse(Refused("FORM-8", "the entries belong to another cluster", "BAD_FORMATION"))
             return False
         previous, last = request.prev_log_index, len(self.disk.log)
         terms = enumerate([request.prev_log_term, *(entry.term for entry in request.entries)], previous)

@@ -1,4 +1,4 @@
-"""Values in msgpack, and which of them a user may send (spec/messaging.md)."""
+"""Encoding and validation of user values (spec/messaging.md)."""
 
 import math
 import re
@@ -111,19 +111,23 @@ def check_value(value: object) -> Hashable:
         case int() | float() | str() | bytes() | None:
             return value
         case _:
-            raise Refused("VALUE-4", "an extension value of msgpack itself", "BAD_MESSAGE")
+            raise Refused("VALUE-4", "a reserved msgpack extension type", "BAD_MESSAGE")
 
 
 def check_keys(keys: list[Hashable]) -> None:
     if ... in keys or len({*keys}) < len(keys):
-        raise Refused("VALUE-6", "a key or element that is there twice, or that cannot be one", "BAD_MESSAGE")
+        raise Refused("VALUE-6", "a duplicate or unhashable key or set element", "BAD_MESSAGE")
 
 
 def has_valid_form(code: int, body: Any) -> bool:
     """Each body has one valid form. Parsers accept others, too, so the parsed value is written and compared."""
     match code, body:
         case 1 | 6, [str(name), _]:
-            raise Refused("VALUE-2", f"this node admits no types, and so not {name[:100]!r}", "UNKNOWN_TYPE")
+            raise Refused(
+                "VALUE-2",
+                f"type {name[:100]!r} is not allowed: this node accepts no user-defined types",
+                "UNKNOWN_TYPE",
+            )
         case 2, [str(node_id), str(name)]:
             return NODE_ID.fullmatch(node_id) is not None and name != ""
         case (3 | 4 | 5, Array()) | (14, [float(), float()]):

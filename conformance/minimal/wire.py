@@ -138,7 +138,7 @@ def read_configuration(data: bytes) -> Struct:
     """Returns the configuration in an entry of kind members. Refuses one of a later version (MEMBERS-13)."""
     found = parse("configuration", decode(data))
     if found.version not in (None, 2):
-        raise Refused("MEMBERS-13", f"the configuration is of version {found.version} of the protocol")
+        raise Refused("MEMBERS-13", f"the configuration uses protocol version {found.version}")
     return found
 
 
@@ -203,7 +203,9 @@ class Link:
         message = Struct(type, **fields)
         payload = encode(message)
         if type == "ASK_RES" and len(payload) + 7 > FRAME_MAX:
-            payload = encode(Struct(type, id=message.id, code="REPLY_TOO_LARGE", text="it exceeds a frame"))
+            payload = encode(
+                Struct(type, id=message.id, code="REPLY_TOO_LARGE", text="it exceeds the frame size limit")
+            )
         if self.writer.transport.get_write_buffer_size() > UNSENT_MAX:
             self.writer.transport.abort()  # the peer does not read (MSG-10)
         if not self.writer.is_closing():

@@ -1,4 +1,4 @@
-"""The group `model`: random events for one node, and a model of the specification that judges every answer.
+"""Model-based testing: sends random events to one node and checks each response against a model.
 
 The model is pure code. Read it in this order, next to `spec/raft.md`:
 

@@ -1,4 +1,4 @@
-"""The model of what clients may be told by `$kv`, `$log` and `$cluster` (spec/launch.md)."""
+"""Models the replies that `$kv`, `$log` and `$cluster` may give to clients (spec/launch.md)."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def check_answer(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None:
             require(not ask.is_appended(server.log), "COMMIT-4", "no failure, because the command is appended")
     elif ask.leadership is None:
         rule = "READ-3" if ask.request["op"] in ("get", "read") else "KV-2"
-        require(False, rule, "a refusal, because it does not lead")
+        require(False, rule, "a rejection, because the node is not the leader")
     elif ask.read is not None:
         _check_read(server, ask, ask.read, answer)
     else:
@@ -79,7 +79,7 @@ def check_answer(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None:
 
 
 def _check_read(server: RaftServer, ask: Ask, read: Read, answer: dict[str, Any]) -> None:
-    assert ask.leadership is not None, "only a leader has reads"
+    assert ask.leadership is not None, "only a leader to serve reads"
     index = answer["index"]
     require(read.is_confirmed, "READ-2", "no answer before a quorum has answered a later request")
     require(server.commit_max >= ask.leadership.first, "READ-1", "no answer before its no-op is committed")

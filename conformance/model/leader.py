@@ -115,7 +115,7 @@ class Leadership:
                     rule = void_by
             why = f"only {names(have)} have it, of {described(members)}"
             if index < self.first:
-                rule, why = "COMMIT-1", "it is of an earlier term"
+                rule, why = "COMMIT-1", "it is from an earlier term"
             require(False, rule, f"entry {index} not to be committed, because {why}", field)
         server.commit = max(server.commit, index)
 
@@ -137,7 +137,7 @@ class Leadership:
         index = len(server.log) + 1
         require(entry.term == self.term, "LEADER-3", f"entry {index} to be new, of term {self.term}", "entries")
         require(index > self.first or entry.kind == "noop", "LEADER-2", f"a no-op at {index}", "entries")
-        require(self.successor is None, "TRANSFER-1", "no new entry while it hands over", "entries")
+        require(self.successor is None, "TRANSFER-1", "no new entry during a leadership transfer", "entries")
         if entry.kind == "members":
             old, new = configuration(server.log), decode_configuration(entry.data)
             self._check_step(old, new)

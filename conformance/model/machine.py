@@ -1,4 +1,4 @@
-"""The state that a log means: `$kv` and the store (spec/launch.md, spec/replicas.md)."""
+"""Models the state that a log produces in `$kv` and the store (spec/launch.md, spec/replicas.md)."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""A plan is the data of one play: a cluster and a list of steps. This module draws plans and shrinks them.
+"""Generates and shrinks plans. A plan describes one trial: a cluster and a list of steps.
 
-A step is a kind and a number. The number decides all choices of the step, each by its name, and relative to the
-state: "one entry before the end of the node's log". A step also establishes what it needs: a read first makes
-the node a leader. So every part of a plan is a plan, too.
+A step consists of a kind and a seed. The seed determines each named choice relative to the current state,
+such as "one entry before the end of the node's log". Steps establish their own preconditions (a read
+first makes the node leader), so any subsequence of a plan is also a valid plan.
 """
 
 from __future__ import annotations

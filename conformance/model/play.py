@@ -1,7 +1,7 @@
-"""One play: gives each message of the node to the model, and has what all steps need.
+"""Runs one trial, passing each message from the node to the model, and provides helpers for steps.
 
-A wrong answer is a failure at once. A missing one is a failure only after the full time limit. To see that
-something does not happen, a step sends a fence and waits for its answer.
+A wrong response fails immediately; a missing one fails only after the full timeout. To verify that
+something does not happen, a step sends a fence request and waits for its response.
 """
 
 from __future__ import annotations
@@ -272,7 +272,11 @@ class Play:
 
     def steps_down(self) -> None:
         """The node no longer leads, although its term is the same."""
-        require(self.may_step_down, "LEADER-4", "it to lead on, because two election timeouts have not passed")
+        require(
+            self.may_step_down,
+            "LEADER-4",
+            "the node to remain leader, because two election timeouts have not passed",
+        )
         self.server.role = "follower"
         self.server.events.append("stepped down")
 
@@ -313,7 +317,7 @@ class Play:
         others += ["MEMBERS-2"] * rule.startswith("MEMBERS")  # the node may have another configuration
         rules = tuple(dict.fromkeys([rule, *others]))
         if not self.stage.node.runs:
-            got = f"the end of the node, with status {self.stage.node.process.status}"
+            got = f"the node exited with status {self.stage.node.process.status}"
             raise ExpectationFailed(expected, got, candidates=rules)
         if time.monotonic() > began + limit:
             raise ExpectationFailed(expected, f"not within {limit:.1f} s", seconds=limit, candidates=rules)
@@ -442,7 +446,7 @@ class Play:
     async def introspect(self, *requests: dict[str, Any]) -> list[Received]:
         """The replies of `$raft`."""
         ids = [self.ask("$raft", request) for request in requests]
-        await self.until(lambda: None if self._replies.keys() >= {*ids} else ("KV-3", "an answer of $raft"))
+        await self.until(lambda: None if self._replies.keys() >= {*ids} else ("KV-3", "a reply from $raft"))
         for id in ids:
             with judging(self._replies[id]):
                 self._value(id)
@@ -477,7 +481,7 @@ class Play:
             probe = self.post(witness, witness.request_vote(server.term, last, server.origin, pre=True))
             if not (await self.answer_to(probe))["vote_granted"]:
                 raise Abandoned
-        self.world.note_leadership(leadership.term, server.log, server.commit_max)
+        self.world.record_leadership(leadership.term, server.log, server.commit_max)
 
     async def inspect(self) -> None:
         """Compares what `$raft` shows with the model (KV-3)."""

@@ -1,4 +1,4 @@
-"""Plays random plans until one fails or the budget of steps is used, and shrinks a failure."""
+"""Runs random plans until one fails or the step budget is spent, then shrinks any failure."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ class Search:
             excuse = result.excuse or excuse
             if not is_whole:
                 break
-        raise Inconclusive(f"a play has no result, because {excuse}")
+        raise Inconclusive(f"a trial was inconclusive because {excuse}")
 
     async def _play(self, plan: Plan, patience: float, has_time: Callable[[], bool] = lambda: True) -> Result:
         """Plays with a new node."""
@@ -219,9 +219,9 @@ class Search:
         why = obstacle or "strace does not show how the node writes"
         disk = f"power cuts: {cuts}" if cuts else f"NO slow syncs or power cuts were tested: {why}"
         return [
-            f"{self._steps:,} steps in {self._plays} plays, {self._steps / seconds:.0f} a second; reached "
-            f"{len(self._events)} kinds of events, {pairs:,} pairs and {len(self._triples):,} triples in a row"
-            f"; {disk}",
+            f"{self._steps:,} steps in {self._plays} trials, {self._steps / seconds:.0f} per second;"
+            f" covered {len(self._events)} event kinds, {pairs:,} consecutive pairs and "
+            f"{len(self._triples):,} triples; {disk}",
             *(
                 f"{count:,} × {event}, then: {'; '.join(sorted(self._after[event]))}"
                 for event, count in sorted(self._events.items())

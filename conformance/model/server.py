@@ -194,7 +194,7 @@ class RaftServer:
         if request["term"] < self.term:
             return "VOTE-1", f"its term is {self.term}"
         if tuple(request["members"]) != self.origin:
-            return "MEMBERS-4", "the list is not its origin"
+            return "MEMBERS-4", "the member list differs from its initial configuration"
         if (request["last_log_term"], request["last_log_index"]) < last_of(self.log):
             return "VOTE-3", f"its last entry is {len(self.log)} of term {self.log[-1].term}"
         return None
@@ -214,19 +214,32 @@ class RaftServer:
             self.events.append(f"vote denied by {rule}")
             return
         rule = "VOTE-2" if self.voted_for == sender else "VOTE-3"
-        require(answer["vote_granted"], rule, "a grant, because nothing is against it", "vote_granted")
+        require(
+            answer["vote_granted"], rule, "the vote to be granted, because no rule forbids it", "vote_granted"
+        )
         self.voted_for, self.causes.term = sender, "VOTE-2"
         self.events.append("vote granted")
 
     def on_pre_vote_request(self, request: Message, answer: Message, *, hears_leader: bool | None) -> None:
         """A pre-vote changes nothing (PREVOTE-1). `hears_leader` is None if the clocks do not decide it."""
         objection = self._objection(request)
-        reason = objection[1] if objection else "it leads, or hears a leader" if hears_leader else ""
+        reason = (
+            objection[1]
+            if objection
+            else "it is the leader or has recently heard from one"
+            if hears_leader
+            else ""
+        )
         is_granted = answer["vote_granted"]
         if reason:
             require(not is_granted, "PREVOTE-2", f"a denial, because {reason}", "vote_granted")
         elif hears_leader is not None:
-            require(is_granted, "PREVOTE-2", "a grant, because nothing is against it", "vote_granted")
+            require(
+                is_granted,
+                "PREVOTE-2",
+                "the pre-vote to be granted, because no rule forbids it",
+                "vote_granted",
+            )
         require(is_granted or answer["term"] == self.term, "PREVOTE-3", f"its term, {self.term}", "term")
         self.causes.term = "PREVOTE-1"
         self.events.append("pre-vote granted" if is_granted else "pre-vote denied")

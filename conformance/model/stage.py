@@ -1,4 +1,4 @@
-"""The process of the node and its peers. Everything that the node sends goes into one queue."""
+"""The node's process and its simulated peers. All messages from the node go into one queue."""
 
 from __future__ import annotations
 

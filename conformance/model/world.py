@@ -71,7 +71,7 @@ class World:
         reign.commit = max(reign.commit, index)
         self.committed = max(self.committed, reign.log[:index], key=len)
 
-    def note_leadership(self, term: int, log: Log, commit: int) -> None:
+    def record_leadership(self, term: int, log: Log, commit: int) -> None:
         """The node leads this term."""
         if self.reigns[-1].term != term:
             self.reigns.append(Reign(term, self._me.node_id, log, 0))

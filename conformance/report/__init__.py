@@ -1,1 +1,1 @@
-"""The reports of a run: on the terminal, as a web page, and as files for programs."""
+"""Test reports for the terminal, the browser and other programs."""

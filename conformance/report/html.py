@@ -1,4 +1,4 @@
-"""The frame of a self-contained web page, and the colour and sign of each state."""
+"""The template for self-contained HTML reports, and the color and symbol of each result state."""
 
 from __future__ import annotations
 

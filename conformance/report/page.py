@@ -1,4 +1,4 @@
-"""Makes `report.html`: the whole result of a run as one web page."""
+"""Generates `report.html`, which shows all results of a run on one page."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def _sentence(results: Json) -> str:
     failed = counts.get(State.FAIL, 0) + counts.get(State.XPASS, 0)
     match results["status"]:
         case 0:
-            part = ", as far as these cases go" if results.get("selection") else ""
+            part = " in the cases that ran" if results.get("selection") else ""
             return f"Conforms{part}: {counts.get(State.PASS, 0)} cases passed, none failed."
         case 1:
             failed = failed or counts.get(State.NONSTRICT, 0)  # with --strict

@@ -1,4 +1,4 @@
-"""Makes and reads `results.json`: everything about a run, for programs. `results.schema.json` is its schema."""
+"""Reads and writes `results.json`, the machine-readable report defined by `results.schema.json`."""
 
 from __future__ import annotations
 
@@ -106,5 +106,7 @@ def read_results(path: Path) -> dict[str, Any]:
     except ValueError as error:
         raise ResultsError(f"{path} is not JSON: {error}") from None
     if not isinstance(found, dict) or found.get("format") != FORMAT:  # pyright: ignore[reportUnknownMemberType]
-        raise ResultsError(f'{path} is no results.json of format {FORMAT}: it has no "format": {FORMAT}')
+        raise ResultsError(
+            f'{path} is not a results.json file of format {FORMAT}: "format": {FORMAT} is missing'
+        )
     return found  # pyright: ignore[reportUnknownVariableType]

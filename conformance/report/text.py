@@ -1,4 +1,4 @@
-"""The texts about one case: its description, and the report of a failure."""
+"""Formats case descriptions and failure reports as text."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from conformance.outcome import Outcome
 WIDTH: Final = 112
 _INDENT: Final = 9
 STORE_PASS: Final = (
-    "A pass says that no client saw anything but one dictionary in these runs. It does not say that the store "
-    "follows each rule of Raft, or that it is safe under other faults."
+    "A pass means that the histories observed in these runs were linearizable. It does not prove "
+    "that the store follows every rule of Raft, or that it is safe under other faults."
 )
 
 
@@ -72,13 +72,17 @@ def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
     rules = outcome.rules
     is_about_them = not rules or not set(rules).isdisjoint(case.rules) or bool(outcome.candidates)
     if outcome.candidates and not rules:
-        yield _part("rule", "No check has tested one rule alone. What was seen is under `got`.", width)
+        yield _part(
+            "rule", "The failure cannot be attributed to a single rule. See `got` for what happened.", width
+        )
     for id in (*rules, *outcome.candidates):
         rule = RULES[id]
         yield _part("rule" if id in rules else "maybe", f"{id} ({_place(rule)}): {rule.text}", width)
         yield from _clauses(rule, " " * _INDENT, width)
     if not is_about_them:
-        yield _part("note", f"{case.id} is about {', '.join(case.rules)}, but this failure is not.", width)
+        yield _part(
+            "note", f"{case.id} tests {', '.join(case.rules)}, but this failure has a different cause.", width
+        )
     for name in ("given", "when", "expect"):
         yield _part(name, getattr(case, name), width)
     for number, step in enumerate(outcome.steps):

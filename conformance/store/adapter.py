@@ -1,4 +1,4 @@
-"""`AdapterClient`: one process `ADAPTER client`, and the check of each line that it prints (spec/store.md)."""
+"""Runs an `ADAPTER client` process and validates each line of its output (spec/store.md)."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""`Disk`: the data directory of one node, on a tmpfs of its own, and what a power cut leaves of it.
+"""Simulates power cuts for a node's data directory, which lives on its own tmpfs.
 
-How it works. When the node syncs a file, the disk copies it before the call continues. At a power cut each file
-gets its last copy back; a file without one becomes empty. Names stay. A file that was ever opened with O_DSYNC
-or O_SYNC, or written with RWF_DSYNC or RWF_SYNC, keeps everything.
+When the node syncs a file, the file is copied before the system call continues. A power cut restores each
+file from its latest copy and empties files that have none. Directory entries are preserved, as are files
+that were ever opened with O_DSYNC or O_SYNC, or written with RWF_DSYNC or RWF_SYNC.
 
-What must never happen: a cut takes away data that a real disk would have kept. If a node syncs in a way that
-this module cannot follow, `unfollowed` says so, and the case has no verdict.
+A power cut must never discard data that a real disk would have kept. If a node syncs in a way that this
+module cannot track, `unfollowed` gives the reason and the case has no verdict.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Disk:
         folder.mkdir(parents=True)
         libc = ctypes.CDLL(None, use_errno=True)
         if libc.mount(b"none", os.fsencode(folder), b"tmpfs", ctypes.c_ulong(0), b"mode=700,size=2g"):
-            raise HarnessError(f"no tmpfs can be mounted at {folder}: {os.strerror(ctypes.get_errno())}")
+            raise HarnessError(f"cannot mount a tmpfs at {folder}: {os.strerror(ctypes.get_errno())}")
         self.folder = folder
         self.unfollowed = ""
         """How the node has synced in a way that the suite cannot follow; empty if it has not."""
@@ -145,17 +145,17 @@ class Disk:
             case "pwritev2":
                 self._make_synchronous(f"{process}/fd/{ctypes.c_int(first).value}")
             case "open":
-                self._note_open(process, _AT_FDCWD, first, second)
+                self._record_open(process, _AT_FDCWD, first, second)
             case "openat":
-                self._note_open(process, ctypes.c_int(first).value, second, third)
+                self._record_open(process, ctypes.c_int(first).value, second, third)
             case "io_submit":
-                self._note_submit(process, second, third)
+                self._record_submit(process, second, third)
             case "":
                 self.unfollowed = "it runs a program for another architecture"
             case _:
                 pass
 
-    def _note_open(self, process: str, folder: int, address: int, flags: int) -> None:
+    def _record_open(self, process: str, folder: int, address: int, flags: int) -> None:
         name = os.fsdecode(_memory(process, address, _PATH_BYTES_MAX).partition(b"\0")[0])
         base = os.readlink(
             f"{process}/cwd" if folder == _AT_FDCWD or name[:1] == "/" else f"{process}/fd/{folder}"
@@ -164,7 +164,7 @@ class Disk:
             self.unfollowed = f"it opens a file without a name with O_DSYNC or O_SYNC: {name}"
         self._opening.add(os.path.join(base, name))
 
-    def _note_submit(self, process: str, count: int, address: int) -> None:
+    def _record_submit(self, process: str, count: int, address: int) -> None:
         for (pointer,) in struct.iter_unpack("Q", _memory(process, address, 8 * count) if count else b""):
             _, _, flags, command, _, descriptor = _IOCB.unpack(_memory(process, pointer, _IOCB.size))
             if command in _IOCB_SYNCS:

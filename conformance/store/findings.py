@@ -1,4 +1,4 @@
-"""Says in words what is wrong with the history of a store: which write is lost, or which read is stale."""
+"""Explains a linearizability violation, such as a lost write or a stale read."""
 
 from __future__ import annotations
 

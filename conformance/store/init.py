@@ -1,4 +1,4 @@
-"""Process 1 of a sandbox: reads a case from its input, and prints the outcome. It ends with that input."""
+"""The sandbox's init process. Reads a case from stdin, prints its outcome, and exits on EOF."""
 
 from __future__ import annotations
 

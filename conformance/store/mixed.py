@@ -1,8 +1,8 @@
-"""Plays a schedule on a store under load, and plays a failed one again with fewer faults.
+"""Runs a fault schedule against a store under load, and shrinks the schedule if it fails.
 
-A later write may hide a lost one, and a stale node may never be asked. So each step begins new keys, and the
-first writes after an error or a cut get keys of their own. The readers follow the newest acknowledged write,
-which shows stale reads, and the open write of their node, which shows dirty reads.
+A later write can mask a lost one, and a stale node might never be queried. Each step therefore uses fresh
+keys, as do the first writes after an error or a partition. Readers poll the latest acknowledged write to
+detect stale reads, and their node's in-flight write to detect dirty reads.
 """
 
 from __future__ import annotations
@@ -53,7 +53,9 @@ _READS: Final = "reads"
 _CAS: Final = "successful cas"
 _CHANGES: Final = "changes of the leader"
 _PROBES: Final = {op: f"{op} of a fresh value, sent to cut-off or resumed nodes" for op in ("get", "cas")}
-_ERASED: Final = "the suite has emptied removed nodes; an early `ok` for `remove` breaks any store (ADAPTER-4)"
+_ERASED: Final = (
+    "the suite wiped the data of removed nodes; acknowledging `remove` too early breaks any store (ADAPTER-4)"
+)
 
 
 def _without(node: StoreNode) -> str:
@@ -132,7 +134,7 @@ class MixedStore(Store):
         counts = ", ".join(f"{what} {count:,}" for what, count in sorted(self._seen.items()) if count)
         env.notes.append(f"played on {len(self.nodes)} nodes: {counts}")
         if not self._syncs():
-            env.notes.append("the nodes call almost no sync, so `trip` and `slow` have tested nothing")
+            env.notes.append("the nodes almost never sync, so `trip` and `slow` had no effect")
         verbs = None if seconds is not None else {step.verb for steps in played for step in steps}
         env.require(verbs is None or not verbs.isdisjoint(FAULTS + OPERATIONS), "the schedule has no fault")
         absent = sorted((verbs or set[str]()).intersection(OPERATIONS) - env.settings.caps)
@@ -147,7 +149,7 @@ class MixedStore(Store):
         self.env.closing.push_async_callback(together, (node.kill() for node in absent))
         errors = "; ".join(sorted({admin.error for admin in self._admins.values()} - {""}))
         self.env.untested.append(
-            f"{', '.join(sorted(node.name for node in absent))} did not join again: {errors}"
+            f"{', '.join(sorted((node.name for node in absent)))} did not rejoin: {errors}"
         )
         await together(client.close() for client in self.clients)
         self.nodes = [node for node in self.nodes if node not in absent]
@@ -338,7 +340,7 @@ class MixedStore(Store):
         for node in nodes:
             node.disk.trip(0)
             may_end = node.disk.has_tripped or node in self._leaving | self._joining
-            self.env.require(may_end or node.exit_status is None, f"{node.name} has ended by itself")
+            self.env.require(may_end or node.exit_status is None, f"{node.name} exited unexpectedly")
         self._seen["trip"] += sum(node.disk.has_tripped for node in nodes)
         await together(
             node.kill(cuts_power=(cuts_power or node.disk.has_tripped) and node not in self._joining)
@@ -498,7 +500,7 @@ class MixedStore(Store):
         else:
             await together(serve(node) for node in list(waiting))
         if waiting:
-            self.env.untested.append("the play has ended early, because a node did not serve after a round")
+            self.env.untested.append("the schedule stopped early because a node was unavailable after a round")
         return not waiting
 
 
@@ -528,7 +530,7 @@ async def play_mixed(env: CaseEnv) -> None:
             f"--out={settings.out}-again",
         )
         command = ["conformance", "run", "--profile=store", "mixed", *options, "--", *settings.command]
-        env.notes.append(f"to play that schedule: {shlex.join(command)}")
+        env.notes.append(f"to rerun that schedule: {shlex.join(command)}")
         raise
 
 

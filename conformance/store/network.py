@@ -1,7 +1,7 @@
-"""`Network`: a network namespace for each node, routed through that of the case. Clients run in the latter.
+"""Gives each node a network namespace, routed through the case's namespace, where clients run.
 
-A partition is a routing rule that drops the packets of one direction of one pair. It needs no proxy, so each
-node has one address for all others.
+A partition is a routing rule that drops packets in one direction between two nodes. No proxy is involved,
+so all peers reach a node at the same address.
 """
 
 from __future__ import annotations
@@ -94,4 +94,4 @@ def _ip(commands: Iterable[str]) -> None:
     text = "".join(f"{command}\n" for command in commands)
     done = subprocess.run([ip_program(), "-batch", "-"], input=text, capture_output=True, encoding="utf-8")
     if done.returncode:
-        raise HarnessError(f"ip has failed: {done.stderr.strip()}; its commands were {text!r}")
+        raise HarnessError(f"ip failed: {done.stderr.strip()}; the commands were {text!r}")

@@ -1,4 +1,4 @@
-"""`StoreNode`: one process `ADAPTER node` with all its children, its network and its disk."""
+"""Manages an `ADAPTER node` process, along with its children, network and disk."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class StoreNode:
         """Raises AdapterError if the adapter has ended without an error, and has left its node running."""
         if self.exit_status == 0 and self._network.processes_of(self.number):
             got = f"status 0 while processes of {self.name} still run; keep the node in the foreground"
-            raise AdapterError("ADAPTER-1", "an adapter that does not end before its node", got)
+            raise AdapterError("ADAPTER-1", "an adapter that does not exit before its node", got)
 
     def start(self) -> None:
         command = [*self._env.settings.command, "node"]
@@ -120,8 +120,8 @@ class StoreNode:
         """Kills the node, and waits until none of its threads can write any more."""
         self.check_foreground()
         if (status := self.exit_status) is not None and not self.disk.has_tripped:
-            self._mark("note", f"had ended by itself with status {status}")
-            self._env.notes.append(f"{self.name} has ended by itself with status {status}")
+            self._mark("note", f"had exited unexpectedly with status {status}")
+            self._env.notes.append(f"{self.name} exited unexpectedly with status {status}")
         if self._process is not None:
             self._mark("power cut" if cuts_power else "killed")
         killed: set[int] = set()

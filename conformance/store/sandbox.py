@@ -1,7 +1,7 @@
-"""Runs a case in its own user, network, mount and process namespaces. That needs no root.
+"""Runs a case in its own user, network, mount and PID namespaces, without root.
 
-The case is process 1 there, and the kernel kills all others when it ends. It ends with its standard input, so
-nothing outlives a suite that is interrupted or killed.
+The case runs as PID 1, so the kernel kills all other processes when it exits. It exits on EOF on standard
+input, so nothing outlives an interrupted or killed suite.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def run_in_sandbox(settings: Settings, outcome: Outcome) -> Outcome:
         return Outcome.from_dict(json.loads(printed[0]))
     except ValueError:
         outcome.state = State.HARNESS_ERROR
-        outcome.reason = f"the sandbox has ended: {printed[1].decode(errors='replace').strip()[-1000:]}"
+        outcome.reason = f"the sandbox exited: {printed[1].decode(errors='replace').strip()[-1000:]}"
         return outcome
 
 

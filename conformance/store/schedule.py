@@ -1,4 +1,4 @@
-"""The schedules of the case `mixed`: drawn from a seed, written as text, and made smaller. Nothing here acts.
+"""Generates, parses, formats and shrinks fault schedules for the `mixed` case. Performs no I/O.
 
 A schedule is a list of rounds, and all faults end after each round. Steps name nodes by letters. A round begins
 with the leader as `a`, and `find` gives a letter to a later leader. Each step is valid in each state, so any

@@ -81,7 +81,7 @@ def install() -> int:
     """Filters this process and its children. Returns the descriptor for `calls`. Raises OSError."""
     machine, libc, word = os.uname().machine, ctypes.CDLL(None, use_errno=True), ctypes.c_ulong
     if machine not in ARCHITECTURES:
-        raise OSError(f"there is no filter for {machine}")
+        raise OSError(f"no seccomp filter is available for the architecture {machine}")
     code = program(machine)
     packed = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in code))
     libc.prctl(_NO_NEW_PRIVILEGES, word(1), word(0), word(0), word(0))

@@ -1,4 +1,4 @@
-"""`Store`: the nodes and their clients, the faults that a case may cause, and the verdict at its end."""
+"""The store under test: its nodes and clients, fault injection, and the final verdict."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ class Store:
             await together(client.ready() for client in clients)
             await self._insist([own], "put", key, "before its fault")
             yield own, [client for client in clients if client is not own]
-            self.env.require(node.runs, f"{node.name} has ended by itself during its fault")
+            self.env.require(node.runs, f"{node.name} exited unexpectedly during its fault")
         finally:
             await together(client.close() for client in clients)
 
@@ -223,7 +223,7 @@ class Store:
                 if (await self.run(own, "put", key, f"{own.number}.{len(self.history)}")).outcome == "ok":
                     await self._insist(others, "get", key, when)
                 await self.progress(when, without=node)
-        await self.progress(f"after the cut of {node.name}")
+        await self.progress(f"after the partition of {node.name}")
 
     async def pause(self, node: StoreNode) -> None:
         """Stops a node until the others have read its last write, and have overwritten it.
@@ -263,7 +263,7 @@ class Store:
     async def kill(self, *nodes: StoreNode, cuts_power: bool = False) -> None:
         """Kills the nodes at one moment. Clients get new keys, so that no later write hides a loss."""
         for node in nodes:
-            self.env.require(node.exit_status is None, f"{node.name} had ended by itself before it was killed")
+            self.env.require(node.exit_status is None, f"{node.name} exited unexpectedly before it was killed")
         await together(node.kill(cuts_power=cuts_power) for node in nodes)
         self._renew_keys()
 
@@ -291,7 +291,7 @@ class Store:
             if done.outcome != "ok" or (done.value != wanted and is_stale):
                 return
             if op == "get" and wanted is None and done.value in ("a.1", "b.2"):
-                got = "a value of another case; keep all files in STORE_DATA"
+                got = "a value left over from another case; keep all files in STORE_DATA"
                 raise AdapterError("ADAPTER-1", "an empty store at the first start", got)
             if done.value != wanted:
                 before = "; ".join(
@@ -315,7 +315,7 @@ class Store:
                     if done.outcome == "ok":
                         break
                     if not node.runs and (left := left - 1) < 0:
-                        troubles.append(f"{node.name} has ended with status {node.exit_status}{said(node.log)}")
+                        troubles.append(f"{node.name} exited with status {node.exit_status}{said(node.log)}")
                         return
                     if self.env.trace.now() > end or (restarts == 0 and troubles):
                         troubles.append(f"a {op} through {node.name} gives: {client.error}{said(node.log)}")
@@ -353,9 +353,7 @@ class Store:
         if verdict.result is Result.INCONCLUSIVE:
             raise Inconclusive(f"the history is {verdict.text}")
         has_cas = any(each.op == "cas" and each.outcome == "ok" for each in self.history)
-        env.require(
-            has_cas or "cas" not in env.settings.caps, "the adapter offers cas, but each one has failed"
-        )
+        env.require(has_cas or "cas" not in env.settings.caps, "the adapter supports cas, but every cas failed")
         if len(writes) < WRITES_MIN:
             why = next((f"; the last error: {client.error}" for client in self.clients if client.error), "")
             raise Inconclusive(f"{len(writes)} writes were acknowledged, and a verdict needs {WRITES_MIN}{why}")

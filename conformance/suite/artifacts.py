@@ -95,9 +95,9 @@ def read_case(folder: Path) -> Kept:
         id, directory = str(given["case"]["id"]), str(given["directory"])
         return Kept(id, settings, int(given["repeat"]), directory, given["outcome"])
     except OSError as error:
-        raise ArtifactError(f"{path}: {error.strerror}; give the folder of a case that was kept") from None
+        raise ArtifactError(f"{path}: {error.strerror}; pass the artifact directory of a saved case") from None
     except (ValueError, KeyError, TypeError) as error:
-        raise ArtifactError(f"{path} is not what a run left behind: {error!r}") from None
+        raise ArtifactError(f"{path} is not a valid saved case: {error!r}") from None
 
 
 def records(folder: Path) -> Iterator[Record]:

@@ -1,4 +1,4 @@
-"""Decides which rules a failure breaks. It names a rule only if a check has tested it.
+"""Attributes a failure to rules. A rule is reported as broken only if a check tested it directly.
 
 A step that many cases share cites the rule that it waits for, but that says little about the cause: a node that
 counts the wrong voters fails in the step "ask for votes", and one that has lost an entry in the step "start".

@@ -130,13 +130,13 @@ def run_cases(
             status = pytest.main(_arguments(work, workers, junit), plugins=[plugin])
         run.interrupted = status == pytest.ExitCode.INTERRUPTED and not run.is_stopped
         if status in (pytest.ExitCode.INTERNAL_ERROR, pytest.ExitCode.USAGE_ERROR):
-            run.trouble.append(f"pytest ended with {pytest.ExitCode(status).name}")
+            run.trouble.append(f"pytest exited with {pytest.ExitCode(status).name}")
     except KeyboardInterrupt:
         run.interrupted = True
     finally:
         strays = reaper.dismiss()
     if not (run.interrupted or run.is_stopped):
-        run.trouble += [f"had to be ended after the run: {stray.command[:200]}" for stray in strays]
+        run.trouble += [f"had to be killed after the run: {stray.command[:200]}" for stray in strays]
     run.seconds = time.monotonic() - began
     shutil.rmtree(work, ignore_errors=True)
     return run
@@ -224,7 +224,7 @@ class _Listener:
             if outcome.state in self._stop_at:
                 self._run.is_stopped = True
         elif report.failed:
-            lines = report.longreprtext.strip().splitlines() or ["no word of why"]
+            lines = report.longreprtext.strip().splitlines() or ["no reason was reported"]
             self._run.trouble.append(f"{_case_of(report.nodeid)}: {lines[-1][:300]}")
 
     def pytest_runtest_logfinish(self) -> None:

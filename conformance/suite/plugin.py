@@ -139,7 +139,7 @@ class CaseItem(pytest.Item):
             outcome, place = new_outcome(self.case, settings, self.repeat), extract_tb(error.__traceback__)
             outcome.state, outcome.seconds = State.INCONCLUSIVE, time.monotonic() - began
             outcome.reason = (
-                f"the case has not ended within {outcome.seconds:.0f} s, because the suite was blocked"
+                f"the case did not finish within {outcome.seconds:.0f} s, because the suite was blocked"
             )
             outcome.notes = [f"{each.filename}:{each.lineno} in {each.name}" for each in place[-6:]]
         self.outcome = outcome

@@ -44,7 +44,7 @@ def check_program(word: str) -> None:
         raise CommandError(f"{word!r} is not executable: chmod +x it, or put its interpreter first")
     if " " in word:
         raise CommandError(
-            f"there is no program {word!r}: give the command as words, not as one text in quotes"
+            f"there is no program {word!r}: pass the command as separate arguments, not as one quoted string"
         )
     raise CommandError(f"there is no program {word!r}")
 
@@ -59,7 +59,7 @@ def describe(command: Sequence[str], scale: float) -> Description:
     answer = _run([*_filled(command), "--describe"], (), scale)
     if answer.status != 0:
         raise ExpectationFailed(
-            "--describe to end with status 0 (LAUNCH-5)", f"{answer.how}{answer.last_words}"
+            "--describe to exit with status 0 (LAUNCH-5)", f"{answer.how}{answer.last_words}"
         )
     try:
         described = read_description(answer.out)
@@ -133,8 +133,8 @@ class _Answer(NamedTuple):
     @property
     def how(self) -> str:
         if self.status is None:
-            return f"no end within {self.seconds:.1f} s"
-        return f"status {self.status}" if self.status >= 0 else f"its end by signal {-self.status}"
+            return f"no exit within {self.seconds:.1f} s"
+        return f"status {self.status}" if self.status >= 0 else f"termination by signal {-self.status}"
 
     @property
     def last_words(self) -> str:

@@ -1,4 +1,4 @@
-"""The reading list `spec/reading.md`: the sections and rules that the level `core` needs, and their words."""
+"""Generates `spec/reading.md`, the reading list for each capability, with word counts."""
 
 from __future__ import annotations
 

@@ -1,13 +1,12 @@
-"""Runs a kept case again: the whole case, or only what one node was sent in it.
+"""Reruns a saved case, either in full or by replaying the frames that one node received.
 
-`rerun_case` uses the same command, seed and settings. Random choices repeat, but the timing of processes and
-networks does not: some failures need several attempts.
+`rerun_case` uses the same command, seed and settings. Random choices are reproduced but timing is not, so
+some failures take several attempts.
 
-`replay_node` turns a failure of a live cluster into one node and a list of frames. A fresh node gets the
-frames that the recorded node received on the connections that others dialled, in the recorded order. The
-requests of the node itself depend on its clock and are left out, as is everything after its first end. So the
-replay shows all that a follower does, and half of what a leader does. The checksum of a snapshot that
-contains the old store id is wrong.
+`replay_node` sends a fresh node the frames that the recorded node received on inbound connections, in
+order. It omits the node's own requests, which depend on its clock, and everything after its first exit.
+The replay therefore reproduces a follower fully but a leader only in part. A snapshot that contains the
+old storage id will have an invalid checksum.
 """
 
 from __future__ import annotations
@@ -150,7 +149,7 @@ async def _send(node: Node, steps: Sequence[Step], seconds: float) -> list[tuple
 def _report(node: str, results: Sequence[tuple[Step, Step]]) -> Iterator[str]:
     differ = 0
     for step, now in results:
-        text = f"{len(step.data):,} bytes that are no frame" if step.frame is None else _text(step.frame)
+        text = f"{len(step.data):,} bytes that are not a frame" if step.frame is None else _text(step.frame)
         yield f"#{step.number:<4} {step.source} → {node}  {text}"
         for then, answer in zip_longest(step.answers, now.answers):
             if any(differences(then, answer)):

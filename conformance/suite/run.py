@@ -74,7 +74,7 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
     if run.interrupted:
         ended = len(run.outcomes)
         place = nearby(settings.out / "cases")
-        say(f"interrupted after {ended} of {selected} cases; all nodes have ended; artifacts: {place}")
+        say(f"interrupted after {ended} of {selected} cases; all nodes were stopped; artifacts: {place}")
     return status, run
 
 
@@ -86,7 +86,7 @@ def _describe_node(settings: Settings, *, starts: bool) -> Settings | Exit:
             asyncio.run(probe.start(settings.command, settings.scale))
     except ExpectationFailed as failure:
         say(f"{shlex.join(settings.command)}")
-        say(f"does not keep the launch contract: expected {failure.expected}, got {failure.got}")
+        say(f"violates the launch contract: expected {failure.expected}, got {failure.got}")
         rules = cited(failure.expected) or ["LAUNCH-2"]
         say(f"no case ran; `{program()} explain {rules[0]}` describes the rule")
         return Exit.FAILED
@@ -109,7 +109,7 @@ def verdict(impl: str, run: Run, status: Exit) -> str:
     """The result of the run in one sentence."""
     match status:
         case Exit.CONFORMS:
-            return f"{impl} conforms, as far as these cases go"
+            return f"{impl} conforms in the cases that ran"
         case Exit.FAILED if {State.FAIL, State.NONSTRICT}.isdisjoint(outcome.state for outcome in run.outcomes):
             return f"{impl} does better than the baseline; update the baseline: {_named(run, State.XPASS)}"
         case Exit.FAILED:
@@ -121,7 +121,7 @@ def verdict(impl: str, run: Run, status: Exit) -> str:
             return "interrupted: no result about the node"
         case _ if any(outcome.reason.startswith("the adapter") for outcome in run.outcomes):
             return (
-                f"the adapter is wrong, so there is no result about {impl}: {_named(run, State.HARNESS_ERROR)}"
+                f"the adapter is faulty, so there is no verdict on {impl}: {_named(run, State.HARNESS_ERROR)}"
             )
         case _:
             return f"the suite failed: {_named(run, State.HARNESS_ERROR) or 'see below'}"

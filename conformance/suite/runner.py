@@ -44,7 +44,7 @@ def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkS
     outcome = _run_once(case, settings, repeat, fork_server)
     if outcome.state is State.INCONCLUSIVE and outcome.reason.startswith(EXCUSE):
         first, outcome = outcome, _run_once(case, settings, repeat, fork_server)
-        outcome.notes.append(f"this is the second try; in the first, {first.reason}")
+        outcome.notes.append(f"this is the second attempt; in the first, {first.reason}")
     return outcome
 
 
@@ -127,9 +127,9 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
     except Exception as error:
         if isinstance(error, TimeoutError) and limit.expired() and case.profile == "store":
             outcome.state = State.INCONCLUSIVE  # DICT-2 has its own limit
-            outcome.reason = f"the case did not end within {bound:.0f} s; is the adapter slow? Try --scale"
+            outcome.reason = f"the case did not finish within {bound:.0f} s; is the adapter slow? Try --scale"
         elif isinstance(error, TimeoutError) and limit.expired():
-            late = ExpectationFailed(f"the case to end within {bound:.0f} s", "no end of it", seconds=bound)
+            late = ExpectationFailed(f"the case to finish within {bound:.0f} s", "a timeout", seconds=bound)
             _fail(case, outcome, env, late, lag.excuse(late, env.timeout))
         else:
             _blame_harness(outcome, error)
@@ -167,7 +167,7 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
     broken = [each for each in found if not each.harness]
     remarks = [f"{node.node_id}: {remark}" for node in env.nodes for remark in node.remarks] + strays
     for node in env.nodes if case.group != "model" else ():  # the model judges each end itself
-        remarks += [f"{node.node_id}: it ended by itself with status {status}" for status in node.crashes]
+        remarks += [f"{node.node_id}: it exited unexpectedly with status {status}" for status in node.crashes]
     outcome.invariant = broken[0].invariant if broken else ""
     is_open = outcome.state is State.FAIL and case.group != "model"  # the model knows the one rule
     if is_open and broken and set(broken[0].rules).isdisjoint(outcome.rules):
@@ -183,7 +183,7 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
     elif outcome.state is State.PASS and watchdog.unfinished:
         outcome.state, outcome.reason = State.INCONCLUSIVE, watchdog.unfinished
     elif outcome.state is State.PASS and remarks:
-        expected = "a clean end of every process (LAUNCH-2, LAUNCH-4)"
+        expected = "every process to exit cleanly (LAUNCH-2, LAUNCH-4)"
         _fail(case, outcome, env, ExpectationFailed(expected, remarks.pop(0)))
         outcome.steps.clear()  # they were right
     elif outcome.state is State.PASS and (reason := env.missing_evidence()):
@@ -207,7 +207,7 @@ def _apply_level_and_baseline(case: Case, settings: Settings, outcome: Outcome) 
         if outcome.state in (State.FAIL, State.NONSTRICT):
             outcome.state, outcome.reason = State.XFAIL, reason
         elif outcome.state is State.PASS:
-            outcome.state, outcome.reason = State.XPASS, f"the baseline says that it fails: {reason}"
+            outcome.state, outcome.reason = State.XPASS, f"the baseline expects this case to fail: {reason}"
 
 
 def _fail(case: Case, outcome: Outcome, env: CaseEnv, failure: ExpectationFailed, excuse: str = "") -> None:

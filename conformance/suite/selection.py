@@ -53,8 +53,10 @@ def select(
         fits = select(cases, patterns, nightly=True, profile=profile)
         asleep = [case.id for case in fits if "nightly" in case.tags]
         if not nightly and len(asleep) == len(fits):
-            raise SelectionError(f"no case is left: {' '.join(asleep)} only run with --nightly or by their ids")
-        raise SelectionError("no case is left: no matching case has this layer and level")
+            raise SelectionError(
+                f"no cases selected: {' '.join(asleep)} only run with --nightly or by their ids"
+            )
+        raise SelectionError("no cases selected: no matching case has this layer and level")
     return chosen
 
 

@@ -38,7 +38,7 @@ def complaints() -> list[str]:
     ]
     for id in excused:
         if id not in RULES:
-            found.append(f"{UNTESTABLE.name} excuses {id}, which is no rule")
+            found.append(f"{UNTESTABLE.name} lists {id}, which is not a rule")
         elif cases[id]:
             found.append(f"{UNTESTABLE.name} excuses {id}, which {', '.join(cases[id])} checks")
     return found

@@ -76,7 +76,7 @@ class Watchdog:
                 self._check(SLICE_SECONDS)
             if self._checker.violations and end.when() is None:
                 end.reschedule(loop.time() + self._env.scaled(GRACE_SECONDS))
-        self.unfinished = f"the case was ended after {len(trace):,} records with {trace.frame_bytes:,} bytes"
+        self.unfinished = f"the case was aborted after {len(trace):,} records with {trace.frame_bytes:,} bytes"
         if not end.expired():
             end.reschedule(loop.time())
 

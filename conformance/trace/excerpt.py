@@ -1,4 +1,4 @@
-"""The last messages before a failure, one line each, for people who read the failure on a console."""
+"""Formats the last messages before a failure for the console, one per line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The file format of one record: a line of JSON, written and read here."""
+"""Encodes and decodes trace records as JSON Lines."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class _Fields:
             case "marked":
                 return Marked(time, self._name("node"), self._text("mark"), self._text("text"))
             case event:
-                raise ValueError(f"event is {event!r}; known are opened, sent, raw, closed, marked")
+                raise ValueError(f"event is {event!r}; expected one of opened, sent, raw, closed, marked")
 
     def _take(self, key: str, *types: type) -> Any:
         value = self._fields.get(key)
@@ -107,7 +107,7 @@ class _Fields:
     def _fate(self) -> Any:
         fate = self._text("fate")
         if fate not in FATES:
-            raise ValueError(f"fate is {fate!r}; known are {', '.join(sorted(FATES))}")
+            raise ValueError(f"fate is {fate!r}; expected one of {', '.join(sorted(FATES))}")
         return fate
 
     def _bytes(self) -> bytes:

@@ -1,4 +1,4 @@
-"""Short labels for the messages in a picture, with the tone that gives them their colour."""
+"""Short labels and colors for the messages in a diagram."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""IPv4 and TCP packets for a connection of which only the bytes are known.
+"""Synthesizes IPv4 and TCP packets from a recorded byte stream.
 
 The suite sees streams, but capture tools read packets. These are the packets of a network without loss or
 reordering: a handshake, segments with one acknowledgement each, and a FIN or RST.

@@ -1,4 +1,4 @@
-"""The records of a trace: connections, frames, and marks of what the suite did to the nodes."""
+"""Trace records: connections, frames, and markers for the suite's actions on nodes."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ class Header:
         except (ValueError, TypeError, KeyError, RecursionError):
             raise ValueError(f'{line[:60]!r}; expected {{"casty-trace": {VERSION}, …}}') from None
         if version != VERSION:
-            raise ValueError(f"a trace of version {version!r}; this reader knows {VERSION}")
+            raise ValueError(f"unsupported trace version {version!r}; expected {VERSION}")
         began = fields.get("began")
         try:
             time = datetime.fromisoformat(began)
@@ -103,7 +103,14 @@ class Trace:
             self.written += 1
             if self._file_bytes_max is not None and self._file.tell() > self._file_bytes_max:
                 self._write(
-                    line_parts(Marked(record.time, None, "note", "the file is full; the trace goes on"))
+                    line_parts(
+                        Marked(
+                            record.time,
+                            None,
+                            "note",
+                            "the trace file reached its size limit; later records are omitted",
+                        )
+                    )
                 )
                 self.close()
         for watcher in tuple(self._watchers):

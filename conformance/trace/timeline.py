@@ -101,7 +101,7 @@ class _TimelineBuilder:
                 case Sent():
                     yield from self._sent(record)
                 case Raw(time, _, source, target, data, problem):
-                    text = f"{len(data):,} bytes that are no frame"
+                    text = f"{len(data):,} bytes that are not a frame"
                     ends = self._known(source), self._known(target)
                     yield _Item(
                         Arrow(time, source=ends[0], target=ends[1], text=text, tone="error", about=problem)
@@ -242,7 +242,7 @@ class _TimelineBuilder:
             return
         if self.nodes[source].role not in ("absent", "down"):
             self.nodes[source].role = "down"
-            text = "ended all its connections"
+            text = "closed all its connections"
             yield _Item(NodeEvent(record.time, {source: "down"}, node=source, text=text, tone="fault"))
 
 

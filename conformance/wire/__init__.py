@@ -1,14 +1,14 @@
 """The codec of the suite: a second implementation of `spec/wire.md` and of the values in `spec/messaging.md`.
 
 It was written from the specification and shares no code with the library. Both are tested with the golden
-vectors. It is a strict receiver, but a sender can write anything. In order of use:
+vectors. Decoding is strict, but encoding allows invalid messages. In order of use:
 
-1. `frame.FrameReader` splits a stream into `frame.Frame`s, and raises `FrameError` if it cannot continue. 2.
-`message.decode` returns a `Message` with the fields of the specification's tables, or raises a `PayloadError`
-with the stage, code, rule, path and bytes of the error. `message.check` lists all errors. 3. `message.encode`
-packs a message, valid or not, in the canonical form. `frame.Frame` takes any bytes; `packing.Raw`, `Pairs`
-and `Ext` put bytes, repeated keys and extension codes of any kind into a payload. 4. `describe` prints
-frames: `summary` as one line, `tree` field by field, `hexdump` with carets.
+1. `frame.FrameReader` splits a stream into `frame.Frame`s, and raises `FrameError` if it cannot continue.
+2. `message.decode` returns a `Message` with the specified fields, or raises a `PayloadError`
+   with the stage, code, rule, path and bytes of the error. `message.check` lists all errors.
+3. `message.encode` encodes a message, valid or not, in canonical form. `frame.Frame` accepts any bytes.
+   `msgpack_writer.Raw`, `Pairs` and `Ext` insert raw bytes, duplicate keys and arbitrary extension codes.
+4. `describe` prints frames: `summary` as one line, `tree` field by field, `hexdump` with carets.
 
     reader = FrameReader()
     reader.feed(data)
@@ -19,9 +19,9 @@ frames: `summary` as one line, `tree` field by field, `hexdump` with carets.
             print(error)
             print(hexdump(frame.encode(), error.start, error.end, error.path))
 
-A frame is decoded in stages, which `reading` calls in order: `packed` parses the msgpack payload into a tree
+A frame is decoded in stages, which `examine` calls in order: `msgpack_reader` parses the payload into a tree
 of values with their formats and positions; `schema` reads the fields by the tables in
-`conformance._protocol`; `value` reads user values, with `extension` and `clock`; `semantics` checks the
+`conformance._protocol`; `value` reads user values, with `extension` and `date_time`; `semantics` checks the
 fields together. No stage recurses with the nesting of a payload, or allocates memory for a length that is
 only announced.
 

@@ -1,4 +1,4 @@
-"""Batches, the store that they change, and its place in a snapshot (REPLICA-2 to REPLICA-5, REQUEST-5)."""
+"""Decodes batches, applies them to the store, and reads snapshots (REPLICA-2 to REPLICA-5, REQUEST-5)."""
 
 from __future__ import annotations
 
@@ -127,4 +127,4 @@ def split_snapshot(data: bytes) -> tuple[bytes, bytes | None]:
         return states[:size], states[size:]
     if has_callback == b"\0" and size == len(states):
         return states, None
-    raise ValueError(f"expected a snapshot as REQUEST-5 says, not {len(data)} bytes from {data[:10].hex()} on")
+    raise ValueError(f"expected a snapshot (REQUEST-5), got {len(data)} bytes starting with {data[:10].hex()}")

@@ -1,4 +1,4 @@
-"""Dates and times in their text form on the wire, of which each has exactly one (VALUE-4)."""
+"""The canonical text encoding of dates and times (VALUE-4)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def body_of(clock: datetime.datetime | datetime.time) -> list[Any]:
 
 def datetime_of(text: str, fold: int, zone: str | None) -> DateTime:
     """Parses a point in time. Raises `InvalidBodyError` if the text is invalid or not in the canonical form."""
-    expected = "YYYY-MM-DDTHH:MM:SS.ffffff, and perhaps an offset"
+    expected = "YYYY-MM-DDTHH:MM:SS.ffffff with an optional offset"
     date, separator, time = text.partition("T")
     if not separator or not is_date(date):
         raise InvalidBodyError(expected, shown(text))
@@ -54,7 +54,7 @@ def datetime_of(text: str, fold: int, zone: str | None) -> DateTime:
 
 def time_of(text: str, fold: int, zone: str | None) -> Time:
     """Parses a time of day. Raises `InvalidBodyError` if the text is invalid or not in the canonical form."""
-    _check(text, text, fold, zone, "HH:MM:SS.ffffff, and perhaps an offset")
+    _check(text, text, fold, zone, "HH:MM:SS.ffffff with an optional offset")
     return Time(text, fold, zone)
 
 

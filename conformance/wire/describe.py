@@ -1,4 +1,4 @@
-"""Prints messages for people: a summary in one line. `tree` and `hexdump` are available here, too."""
+"""Formats one-line summaries of messages. Also re-exports `tree` and `hexdump`."""
 
 from __future__ import annotations
 

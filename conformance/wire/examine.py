@@ -41,7 +41,7 @@ def examine(frame: Frame, first: bool | None) -> Examined:
     except UnicodeDecodeError as error:
         start, end = _NAME_START + error.start, _NAME_START + error.end
         got = f"{frame.name[error.start : error.end].hex(' ')} ({error.reason})"
-        _add(found, frame, "frame", "BAD_NAME", "FRAME-3", "a name of UTF-8", got, start, end)
+        _add(found, frame, "frame", "BAD_NAME", "FRAME-3", "a UTF-8 name", got, start, end)
         return found
     if frame.type not in protocol.TYPE_NAMES:
         _add(found, frame, "frame", "UNKNOWN_FRAME_TYPE", "FRAME-6", "a known type", str(frame.type), 0, 1)

@@ -1,4 +1,4 @@
-"""Extension values, by the table in `spec/messaging.md`: converts between the body of a code and its value."""
+"""Encodes and decodes the extension types listed in `spec/messaging.md`."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def built(code: int, body: Any) -> Any:
     Raises `InvalidBodyError` for an unknown code, or if the body does not fit the code.
     """
     if code not in _BUILDERS:
-        raise InvalidBodyError("an extension code of the table", f"code {code}")
+        raise InvalidBodyError("a known extension code", f"code {code}")
     return _BUILDERS[code](body)
 
 
@@ -121,7 +121,7 @@ def lowered(value: object) -> Ext:
             bits = (value if value >= 0 else ~value).bit_length() + 1
             return Ext(protocol.EXT_BIGINT, value.to_bytes((bits + 7) // 8, signed=True))
         case _:
-            raise TypeError(f"{type(value).__name__} is no kind of value that messages hold (VALUE-1)")
+            raise TypeError(f"{type(value).__name__} is not a supported message value type (VALUE-1)")
 
 
 def _packed(element: object) -> bytes:
@@ -170,7 +170,7 @@ def _set(body: object) -> frozenset[Any]:
     elements = _array(body, "an array")
     for element in elements:
         if not is_hashable(element):
-            raise InvalidBodyError("elements that cannot change", shown(element))
+            raise InvalidBodyError("immutable elements", shown(element))
     if (distinct := count_of_distinct(elements)) != len(elements):
         raise InvalidBodyError("no element twice", f"{len(elements)} elements, {distinct} of them distinct")
     return frozenset(elements)
@@ -224,7 +224,7 @@ def _time(body: object) -> Time:
 
 def _date(body: object) -> datetime.date:
     if type(body) is not str or not is_date(body):
-        raise InvalidBodyError("a day as YYYY-MM-DD", shown(body))
+        raise InvalidBodyError("a date as YYYY-MM-DD", shown(body))
     return datetime.date.fromisoformat(body)
 
 

@@ -106,7 +106,7 @@ class _Reader:
                 children.append(self._next())
         if self._at != self._end:
             got = f"{self._end - self._at:,} bytes after it"
-            raise self._error("FRAME-5", "one value and its end", got, self._at, self._end)
+            raise self._error("FRAME-5", "exactly one value", got, self._at, self._end)
         return root
 
     def _next(self) -> Node:
@@ -116,7 +116,7 @@ class _Reader:
         self._at += 1
         form = _FORMATS[self._data[start]]
         if form is None:
-            raise self._error("FRAME-5", "a value", "byte c1, which no format begins with", start, start + 1)
+            raise self._error("FRAME-5", "a value", "the reserved byte c1", start, start + 1)
         match form.kind:
             case "str" | "bin" | "ext":
                 return self._bytes(form, start)
@@ -169,7 +169,7 @@ class _Reader:
         except UnicodeDecodeError as error:
             got = f"{body[error.start : error.end].hex(' ')} ({error.reason})"
             first, last = self._at - length + error.start, self._at - length + error.end
-            raise self._error("PAYLOAD-4", "a str of UTF-8", got, first, last) from None
+            raise self._error("PAYLOAD-4", "a UTF-8 str", got, first, last) from None
 
     def _length(self, form: _Format) -> int:
         if not form.length:
@@ -192,7 +192,7 @@ class _Reader:
 
     def _ended(self, expected: str, since: int) -> PackedError:
         left = self._end - self._at
-        got = f"{left:,} bytes and the end" if left else "the end"
+        got = f"only {left:,} remaining bytes" if left else "the end"
         return self._error(
             "PAYLOAD-6" if self._at > self._start else "FRAME-5", expected, got, since, self._end
         )

@@ -71,7 +71,7 @@ def pack(value: Any, lower: Callable[[Any], Any] | None = None) -> bytes:
             case _ if lower:
                 todo.append(lower(item))
             case _:
-                raise TypeError(f"{type(item).__name__} is nothing that msgpack holds")
+                raise TypeError(f"{type(item).__name__} cannot be encoded as msgpack")
     return b"".join(chunks)
 
 
@@ -131,7 +131,7 @@ def _head(length: int, fix: int | None, below: int, firsts: tuple[int | None, in
     for first, code, end in zip(firsts, (">BB", ">BH", ">BI"), (1 << 8, 1 << 16, 1 << 32), strict=True):
         if first is not None and length < end:
             return struct.pack(code, first, length)
-    raise ValueError(f"length {length:,}; the longest is 4,294,967,295")
+    raise ValueError(f"length {length:,} exceeds the maximum of 4,294,967,295")
 
 
 def _ext_head(code: int, length: int) -> bytes:

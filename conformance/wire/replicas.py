@@ -1,4 +1,4 @@
-"""Prints batches for people, with decoded keys and values (REPLICA-2, REPLICA-6, JOB-3, CHANGES-1)."""
+"""Formats batches with their keys and values decoded (REPLICA-2, REPLICA-6, JOB-3, CHANGES-1)."""
 
 from __future__ import annotations
 
@@ -96,7 +96,9 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
             yield f"{_key(key)}: {said(value[1:].decode())} {verb}"
         case b"s":
             owner, last, used = value_in(value)
-            yield f"{_key(key)}: owner {said(owner)}, last serial {said(last)}, used at {_time(used)}"
+            yield (
+                f"{_key(key)}: owner {said(owner)}, last sequence number {said(last)}, used at {_time(used)}"
+            )
         case b"p":
             yield _key(key)
             for serial, status, data in value_in(value):
@@ -162,7 +164,7 @@ def _key(key: bytes) -> str:
         case b"s":
             return f"session {id_text(rest)}"
         case b"p":
-            return f"replies of session {id_text(rest[:-8])} up to serial {int.from_bytes(rest[-8:])}"
+            return f"replies of session {id_text(rest[:-8])} up to sequence number {int.from_bytes(rest[-8:])}"
         case b"m":
             return f"migration of {_text(rest)}"
         case b"n":
@@ -183,7 +185,7 @@ def _range(start: bytes, stop: bytes) -> str:
         case b"p":
             return f"replies of session {id_text(start[1:])}"
         case b"v":
-            return "the starts of all lines of jobs"
+            return "the heads of all ready queues"
         case b"r" if table:
             return f"all rows of {_text(address)} table {int.from_bytes(table)}"
         case b"r" | b"t" | b"i" | b"j" if separator:

@@ -109,7 +109,7 @@ def _members(members: Sequence[Server], fields: Fields, path: str, *, minimum: i
             fields.add(here, fields.nodes[here], "HELLO-5", "a node id [A-Za-z0-9._:-]{1,64}", ascii(node_id))
         id = node_id.encode()
         if before is not None and id <= before:
-            expected = f"a node id after {before.decode()!r} in the order of bytes"
+            expected = f"a node id that sorts after {before.decode()!r} bytewise"
             fields.add(here, fields.nodes[here], "PAYLOAD-3", expected, ascii(node_id))
         before = id
 
@@ -123,10 +123,10 @@ def _entries(message: Mapping[str, Any], fields: Fields) -> None:
         path = f"entries[{at}]"
         node = fields.nodes[f"{path}.term"]
         if entry.term < term:
-            expected = f"a term of at least {term}, that of the entry before"
+            expected = f"a term of at least {term} (the previous entry's term)"
             fields.add(f"{path}.term", node, "APPEND-9", expected, str(entry.term))
         elif entry.term > message["term"]:
-            expected = f"a term of at most {message['term']}, the request's"
+            expected = f"a term of at most {message['term']} (the request's term)"
             fields.add(f"{path}.term", node, "APPEND-9", expected, str(entry.term))
         term = max(term, entry.term)
         _entry(message["prev_log_index"] + 1 + at, entry, fields, path)
@@ -153,7 +153,7 @@ def _snapshot(message: Mapping[str, Any], fields: Fields) -> None:
     configuration(fields.data, packed.body_start, packed.end, fields, "configuration")
     if message["last_included_term"] > message["term"]:
         node = fields.nodes["last_included_term"]
-        expected = f"a term of at most {message['term']}, the request's"
+        expected = f"a term of at most {message['term']} (the request's term)"
         fields.add("last_included_term", node, "SNAP-10", expected, str(message["last_included_term"]))
     if message["last_included_index"] == 0:
         fields.add("last_included_index", fields.nodes["last_included_index"], "SNAP-11", "at least 1", "0")

@@ -98,7 +98,7 @@ def faults_of_unread(data: bytes, node: Node) -> Iterator[tuple[str, Node, str]]
         if at.kind == "map":
             for key, _ in at.pairs:
                 if key.kind in ("array", "map"):
-                    yield "PAYLOAD-1", key, "a key that is no array or map"
+                    yield "PAYLOAD-1", key, "a key that is not an array or map"
         if at.kind == "ext" and _is_packed(at.code):
             try:
                 todo.append(read(data, at.body_start, at.end, at.level))
@@ -167,12 +167,12 @@ class _Reading:
         keys = {id(key) for key, _ in step.node.pairs}
         for child in step.nested:
             if id(child.node) in keys and not is_hashable(child.value):
-                expected = "a key that is no list, map or set, and holds none"
+                expected = "a key that neither is nor contains a list, map or set"
                 self._add(child, "BAD_MESSAGE", "VALUE-1", expected, shown(child.value))
                 return _BROKEN
         others = [key for key in values[::2] if type(key) is not str and type(key) is not bytes]
         if count_of_distinct(others) != len(others):
-            self._add(step, "BAD_MESSAGE", "VALUE-6", "no key that is equal to another", "one that is")
+            self._add(step, "BAD_MESSAGE", "VALUE-6", "no duplicate keys", "one that is")
             return _BROKEN
         return dict(zip(values[::2], values[1::2], strict=True))
 

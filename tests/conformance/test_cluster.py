@@ -46,7 +46,7 @@ def test_node_acknowledged_by_a_majority_is_the_leader() -> None:
     wires = Wires(5)
     wires.follow("n2", "n1", 3)
     wires.follow("n2", "n1", 3)  # the same follower counts once
-    with pytest.raises(ExpectationFailed, match="expected a leader that 2 others answer"):
+    with pytest.raises(ExpectationFailed, match="expected a leader acknowledged by 2 other nodes"):
         run(wires.observer.leader(since=0))
     wires.follow("n3", "n1", 3)
     assert run(wires.observer.leader(since=0)) == LeaderTerm(3, "n1")
@@ -86,7 +86,7 @@ def test_rounds_of_pre_votes_are_told_apart_by_their_seq() -> None:
     wires.ask_around("n2", 1)
     begun = run(wires.observer.rounds(2, "n1", since=0))
     assert [len(times) for times in begun.values()] == [2]
-    with pytest.raises(ExpectationFailed, match="2 rounds of pre-votes of n1, n2"):
+    with pytest.raises(ExpectationFailed, match="2 pre-vote rounds from n1, n2"):
         run(wires.observer.rounds(2, "n1", "n2", since=0))
 
 

@@ -38,7 +38,7 @@ def test_a_network_fault_must_affect_a_frame(tmp_path: Path) -> None:
         await cluster.put("k", 1)
 
     outcome = outcome_of(run, tmp_path)
-    assert (outcome.state, outcome.reason) == (State.INCONCLUSIVE, "the fault Drop has affected no frame")
+    assert (outcome.state, outcome.reason) == (State.INCONCLUSIVE, "the fault Drop did not affect any frame")
 
 
 @pytest.mark.needs("strace")
@@ -50,7 +50,7 @@ def test_a_slow_disk_must_meet_a_sync(tmp_path: Path) -> None:
             pass
 
     outcome = outcome_of(run, tmp_path)
-    assert outcome.state is State.INCONCLUSIVE and "no node has synced" in outcome.reason
+    assert outcome.state is State.INCONCLUSIVE and "no node synced" in outcome.reason
 
 
 @pytest.mark.parametrize("is_killed_later", [False, True])
@@ -63,7 +63,7 @@ def test_a_crash_that_the_case_does_not_notice_fails_it(is_killed_later: bool, t
             await node.kill()
 
     outcome = outcome_of(run, tmp_path)
-    assert (outcome.state, outcome.got) == (State.FAIL, "n1: it ended by itself with status -9")
+    assert (outcome.state, outcome.got) == (State.FAIL, "n1: it exited unexpectedly with status -9")
 
 
 @pytest.mark.parametrize(("stopped", "state"), [((), State.PASS), (("n3",), State.FAIL)])

@@ -38,7 +38,7 @@ MISTAKES: Final = (
     ("echo_all", "E-01", "the name n"),
     ("accept_and_close", "E-01", "was closed by the node"),
     ("deaf", "E-01", "nothing more on the connection"),
-    ("speaks_garbage", "E-01", "no whole frame: 48 54 54 50"),
+    ("speaks_garbage", "E-01", "an incomplete frame: 48 54 54 50"),
     ("exits_at_once", "E-01", "exit status 3; its last words: cannot do this today"),
     ("never_ready", "E-01", "silence; its last words: thinking about it"),
     ("floods_stdout", "E-01", "printed more than READY to standard output: b'all is well"),
@@ -112,7 +112,7 @@ def outcome_of(out: Path, case: str) -> dict[str, Any]:
         (fake_node("not_there"), 1, "there is no fake node 'not_there'"),
         (["env", "no-such-program"], 1, "no-such-program"),
         (["no-such-program", "--fast"], 64, "there is no program 'no-such-program'"),
-        (["casty node --fast"], 64, "give the command as words"),
+        (["casty node --fast"], 64, "pass the command as separate arguments"),
         (["/"], 64, "'/' is a directory, not a program"),
         ([os.path.abspath(__file__)], 64, "is not executable"),
     ],
@@ -234,7 +234,7 @@ def test_killed_worker_is_reported_as_a_suite_error(tmp_path: Path) -> None:
     assert process.returncode == 3
     assert "the suite failed" in out
     assert "conformance: R-25: worker 'gw" in err
-    assert "had to be ended after the run: " in err
+    assert "had to be killed after the run: " in err
 
 
 @pytest.mark.extended

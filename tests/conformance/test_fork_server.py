@@ -157,7 +157,7 @@ async def test_the_end_of_the_server_is_not_a_fault_of_the_node(
 ) -> None:
     process = await start(command, tmp_path, server)
     os.kill(facts_of(process)["parent"], signal.SIGKILL)
-    with pytest.raises(HarnessError, match="the fork server has ended before its node"):
+    with pytest.raises(HarnessError, match="the fork server exited before its node"):
         await process.end()
     process = await start(command, tmp_path, server)
     await process.end()
@@ -171,7 +171,9 @@ def test_the_status_of_a_fork_that_ends_at_once_is_not_a_process_id(status: int,
         f"import os\nos.register_at_fork(after_in_child=lambda: os._exit({status}))"
     )
     with closing(ForkServer([str(script)], ["early"], SECONDS)) as server, script.open() as stream:
-        with pytest.raises(HarnessError, match=f"not started a node: the fork has ended with status {status}"):
+        with pytest.raises(
+            HarnessError, match=f"failed to start a node: the forked process exited with status {status}"
+        ):
             server.start([str(script)], {}, [stream.fileno()] * 3)
         assert not server.can_start([str(script)])
 
@@ -226,7 +228,7 @@ def test_only_the_first_plain_start_of_a_scripted_case_is_forked(
     ("source", "said"),
     [
         ("import nothing", "cannot import early: ModuleNotFoundError: No module named 'nothing'"),
-        ("from threading import *\nThread(target=Event().wait).start()", "an import has started a thread"),
+        ("from threading import *\nThread(target=Event().wait).start()", "an import started a thread"),
     ],
 )
 def test_modules_that_cannot_be_preloaded_are_refused(source: str, said: str, script: Path) -> None:
@@ -249,7 +251,7 @@ def test_modules_that_cannot_be_preloaded_are_refused(source: str, said: str, sc
 )
 def test_other_commands_are_not_treated_as_python_programs(command: str) -> None:
     assert PythonCommand.of(command.split()) is None
-    with pytest.raises(HarnessError, match="is no program in Python: expected `python SCRIPT`"):
+    with pytest.raises(HarnessError, match="is not a Python program: expected `python SCRIPT`"):
         ForkServer(command.split(), ["json"], SECONDS)
 
 

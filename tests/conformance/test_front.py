@@ -127,7 +127,7 @@ def test_a_late_suite_does_not_blame_the_node(
     outcome = play(wait_in_vain, tmp_path)
     assert outcome.state is state
     assert ("the suite itself was late" in outcome.reason) is bool(blocked)
-    assert any("second try" in note for note in outcome.notes) is bool(blocked)
+    assert any("second attempt" in note for note in outcome.notes) is bool(blocked)
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_a_case_that_does_not_end_fails(tmp_path: Path, monkeypatch: pytest.Monk
         await asyncio.Event().wait()
 
     outcome = play(run, tmp_path, replace(load()["E-01"], seconds=0.1))
-    assert (outcome.state, outcome.got) == (State.FAIL, "no end of it")
+    assert (outcome.state, outcome.got) == (State.FAIL, "a timeout")
 
 
 def test_the_baseline_and_the_level_say_what_a_failure_means(tmp_path: Path) -> None:
@@ -175,7 +175,7 @@ def test_the_baseline_and_the_level_say_what_a_failure_means(tmp_path: Path) -> 
     known = play(fail, tmp_path, expected_failures=baseline)
     assert (known.state, known.reason) == (State.XFAIL, "issue 7")
     fixed = play(succeed, tmp_path, expected_failures=baseline)
-    assert (fixed.state, fixed.reason) == (State.XPASS, "the baseline says that it fails: issue 7")
+    assert (fixed.state, fixed.reason) == (State.XPASS, "the baseline expects this case to fail: issue 7")
 
 
 def test_cases_for_undeclared_features_are_not_run(tmp_path: Path) -> None:
@@ -222,7 +222,7 @@ def test_levels_layers_and_nightly_cases_are_left_out() -> None:
     [
         (["E-99"], [], "'E-99' matches no case"),
         (["elections"], [], "election,"),
-        (["E-01"], ["disk"], "no case is left: no matching case has this layer"),
+        (["E-01"], ["disk"], "no cases selected: no matching case has this layer"),
         (["nightly"], [], "C-19 .*only run with --nightly"),
     ],
 )
@@ -236,17 +236,17 @@ def test_a_run_of_nothing_is_refused(patterns: list[str], layers: list[str], sai
     [
         (["run", "E-01"], "no command; use conformance run"),
         (["run", "E-99", "--", "true"], "'E-99' matches no case"),
-        (["run", "E-01", "--layer", "disk", "--", "true"], "no case is left: "),
+        (["run", "E-01", "--layer", "disk", "--", "true"], "no cases selected: "),
         (["run", "--workers", "0", "--", "true"], "'0' is not a whole number from 1 to 100000"),
         (["run", "--repeat", "few", "--", "true"], "'few' is not a whole number"),
         (["run", "--scale", "-1", "--", "true"], "'-1' is not a number above 0"),
         (["run", "--fast", "--", "true"], "unrecognized arguments: --fast"),
         (["run", "--expect", "not-there.toml", "--", "true"], "--expect not-there.toml: "),
-        (["replay", "not-there"], "not-there: No such file or directory; give the folder of a case"),
-        (["explain", "E-99"], "'E-99' is no case, rule or invariant"),
+        (["replay", "not-there"], "not-there: No such file or directory; pass the artifact directory"),
+        (["explain", "E-99"], "'E-99' is not a case, rule or invariant"),
         (["compare", "not-there"], "not-there: No such file"),
-        (["run", "E-01", "--out", __file__, "--", "true"], "test_front.py is not a folder"),
-        (["replay", "not-there", "--out", __file__ + "/below"], "test_front.py is not a folder"),
+        (["run", "E-01", "--out", __file__, "--", "true"], "test_front.py is not a directory"),
+        (["replay", "not-there", "--out", __file__ + "/below"], "test_front.py is not a directory"),
         (["list", "E-99"], "'E-99' matches no case"),
         ([], "the following arguments are required"),
     ],
@@ -275,7 +275,7 @@ def test_a_fault_of_the_suite_is_not_the_node_s(
 ) -> None:
     monkeypatch.setattr("conformance.cli.load", lambda: 1 // 0)
     assert main(["list"]) == Exit.HARNESS_ERROR
-    assert "an error of the suite: ZeroDivisionError" in capsys.readouterr().err
+    assert "internal error: ZeroDivisionError" in capsys.readouterr().err
 
 
 def test_cases_and_rules_are_listed_and_explained(capsys: pytest.CaptureFixture[str]) -> None:

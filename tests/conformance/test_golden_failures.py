@@ -84,7 +84,7 @@ def _alike(text: str, *, keeps_last_words: bool) -> str:
         (r"frame #\d+", "frame #14"),
         (r"record \d+", "record 14"),
         (r"127\.0\.0\.1:\d+", "127.0.0.1:40000"),
-        (r"after \d+ bytes that make no", "after 212 bytes that make no"),
+        (r"after \d+ bytes of an incomplete", "after 212 bytes of an incomplete"),
         (r"(one of |n1→)n[23]\b(?=\n|, 135 B)", r"\1n2"),  # peers say hello side by side
     ):
         text = re.sub(pattern, instead, text)

@@ -181,7 +181,7 @@ def test_without_time_to_find_the_first_impossible_answer_none_is_named(
     monkeypatch.setattr(shrink, "TRIAL_STATES", 1)
     verdict = check([*HARD, ran(70, 71, "get", None, -2)], seconds=200)
     assert (verdict.result, verdict.impossible) == (Result.NOT_LINEARIZABLE, None)
-    assert "no time to find the first" in verdict.text
+    assert "timed out looking for the first" in verdict.text
 
 
 def test_an_undecided_key_does_not_hide_another_that_fails() -> None:
@@ -191,7 +191,7 @@ def test_an_undecided_key_does_not_hide_another_that_fails() -> None:
 
 
 def test_an_ok_without_a_return_is_the_caller_s_mistake() -> None:
-    with pytest.raises(ValueError, match="time of return"):
+    with pytest.raises(ValueError, match="return time"):
         check([Operation(1, "put", "x", 1, 0.0, None, "ok")], seconds=1)
 
 

@@ -147,7 +147,7 @@ def test_a_page_says_what_was_selected_and_how_to_run_it_again(tmp_path: Path, f
     assert found["selection"] == ["E-01", "E-06", "R-14"]
     some = found | {"status": 0, "selection": ["E-*", "--layer", "disk"]}
     text = page(some, tmp_path)
-    assert "Conforms, as far as these cases go: 1 cases passed" in text
+    assert "Conforms in the cases that ran: 1 cases passed" in text
     assert "conformance run &#x27;E-*&#x27; --layer disk --seed 5eed -- " in text
     assert badge(some)["message"] == "1 of 2 selected"
     text = page(some | {"selection": []}, tmp_path)
@@ -218,7 +218,7 @@ def test_runs_are_compared(folder: Path, found: dict[str, Any], tmp_path: Path, 
 
 def test_results_of_something_else_are_refused(tmp_path: Path) -> None:
     for text, said in (
-        ("[]", "no results.json of format 1"),
+        ("[]", "not a results.json file of format 1"),
         ("{", "is not JSON"),
         ('{"format": 9}', "format 1"),
     ):

@@ -23,7 +23,7 @@ def test_a_gap_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     said = "\n".join(traceability.complaints())
     assert "VOTE-3 is a MUST without a case: A voter denies" in said
     assert "excuses VOTE-2, which E-01, " in said
-    assert "excuses VOTE-99, which is no rule" in said
+    assert "lists VOTE-99, which is not a rule" in said
 
 
 def test_the_table_goes_both_ways(capsys: pytest.CaptureFixture[str]) -> None:

@@ -123,7 +123,7 @@ def test_a_file_that_ends_within_a_line_gives_what_is_before_it(tmp_path: Path) 
         ('{"t": true}', "'t' is True; expected int or float"),
         ('{"t": NaN}', "NaN is no JSON number"),
         ('{"t": 1}', "no 'event'"),
-        ('{"t": 1, "event": "flew"}', "event is 'flew'; known are opened, sent"),
+        ('{"t": 1, "event": "flew"}', "event is 'flew'; expected one of opened, sent"),
         ('{"t": 1, "event": "closed", "conn": "1"}', "'conn' is '1'; expected int"),
         (
             '{"t": 1, "event": "closed", "conn": 1, "from": 7, "how": "fin"}',
@@ -169,7 +169,7 @@ def test_a_line_that_is_not_a_record_is_named_with_the_reason(line: str, reason:
         ("x", "ends within a line"),
         ("{}\n", 'expected {"casty-trace": 1'),
         ("7\n", 'expected {"casty-trace": 1'),
-        ('{"casty-trace": 2}\n', "a trace of version 2; this reader knows 1"),
+        ('{"casty-trace": 2}\n', "unsupported trace version 2; expected 1"),
         ('{"casty-trace": 1, "began": "now"}\n', "'began' is 'now'; expected a time"),
         ('{"casty-trace": 1}\n', "'began' is None; expected a time"),
     ],

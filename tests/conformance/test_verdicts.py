@@ -60,7 +60,7 @@ def test_steps_that_the_suite_plays_too_late_are_not_evidence(
 
     outcome = play(run, tmp_path)
     assert outcome.state is (State.INCONCLUSIVE if is_late else State.PASS)
-    assert ("second try" in "".join(outcome.notes)) is is_late
+    assert ("second attempt" in "".join(outcome.notes)) is is_late
 
 
 def test_another_error_proves_nothing(tmp_path: Path) -> None:
@@ -87,9 +87,9 @@ def test_flood_stops_the_case_without_filling_the_disk(
             await asyncio.sleep(0)
 
     outcome = play(run, tmp_path)
-    assert (outcome.state, outcome.reason[:24]) == (State.INCONCLUSIVE, "the case was ended after")
+    assert (outcome.state, outcome.reason[:24]) == (State.INCONCLUSIVE, "the case was aborted after")
     assert all(file.stat().st_size < 8000 for file in Path(outcome.artifacts).glob("wire.*"))
-    assert "the file is full" in repr([*artifacts.records(Path(outcome.artifacts))][-1])
+    assert "reached its size limit" in repr([*artifacts.records(Path(outcome.artifacts))][-1])
 
 
 def test_a_trace_that_is_not_checked_in_time_is_not_a_pass(

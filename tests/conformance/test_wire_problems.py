@@ -139,15 +139,15 @@ def test_a_field_that_is_missing(kind: str) -> None:
     ("payload", "rule", "path", "expected", "got", "range"),
     [
         ("", "FRAME-5", "", "a value", "the end", (0, 0)),
-        ("c0 c0", "FRAME-5", "", "one value and its end", "1 bytes after it", (1, 2)),
+        ("c0 c0", "FRAME-5", "", "exactly one value", "1 bytes after it", (1, 2)),
         ("82 a2 6964 07 a4 706f6e67 c1", "FRAME-5", "pong", "a value", "byte c1", (10, 11)),
-        ("82 a2 6964 cd01", "PAYLOAD-6", "id", "the rest of a uint 16", "1 bytes and the end", (5, 6)),
-        ("82 a2 6964 07 a4 70", "PAYLOAD-6", "(key 1)", "a str of 4 bytes", "1 bytes and the end", (5, 7)),
+        ("82 a2 6964 cd01", "PAYLOAD-6", "id", "the rest of a uint 16", "only 1 remaining bytes", (5, 6)),
+        ("82 a2 6964 07 a4 70", "PAYLOAD-6", "(key 1)", "a str of 4 bytes", "only 1 remaining bytes", (5, 7)),
         ("81 a1 78 dd ffffffff", "PAYLOAD-6", "x", "4,294,967,295 elements as announced", "0 bytes", (3, 8)),
         ("81 a1 78 93 c0 df 00000002 c0", "PAYLOAD-6", "x[1]", "2 pairs as announced", "1 bytes", (5, 10)),
-        ("81 a1 78 a2 c3 28", "PAYLOAD-4", "x", "a str of UTF-8", "c3", (4, 5)),
-        ("81 a3 eda080 c0", "PAYLOAD-4", "(key 0)", "a str of UTF-8", "ed", (2, 3)),
-        ("81 a1 78 c7 05 63 c0", "PAYLOAD-6", "x", "a body of 5 bytes", "1 bytes and the end", (3, 7)),
+        ("81 a1 78 a2 c3 28", "PAYLOAD-4", "x", "a UTF-8 str", "c3", (4, 5)),
+        ("81 a3 eda080 c0", "PAYLOAD-4", "(key 0)", "a UTF-8 str", "ed", (2, 3)),
+        ("81 a1 78 c7 05 63 c0", "PAYLOAD-6", "x", "a body of 5 bytes", "only 1 remaining bytes", (3, 7)),
     ],
 )
 def test_bytes_that_are_not_msgpack(
@@ -180,20 +180,20 @@ SENSELESS = {
     "PAYLOAD-2 : either value or code, got both": built("ASK_RES", code="X"),
     "PAYLOAD-2 : either value or code, got neither": built("ASK_RES", value=...),
     "PAYLOAD-3 members: 1 to 64 servers, got 0": built("VOTE_REQUEST", members=[]),
-    "PAYLOAD-3 members[1].node_id: a node id after 'n2' in the order of bytes, got 'n1'": built(
+    "PAYLOAD-3 members[1].node_id: a node id that sorts after 'n2' bytewise, got 'n1'": built(
         "VOTE_REQUEST", members=MEMBERS[::-1][1:]
     ),
     "HELLO-5 members[0].node_id: a node id [A-Za-z0-9._:-]{1,64}, got 'n 1'": built(
         "VOTE_REQUEST", members=[["n 1", bytes(16)]]
     ),
-    "APPEND-9 entries[0].term: a term of at least 5, that of the entry before, got 4": appended(
+    "APPEND-9 entries[0].term: a term of at least 5 (the previous entry's term), got 4": appended(
         Entry(4, "noop", b""), prev_log_term=5
     ),
-    "APPEND-9 entries[1].term: a term of at most 5, the request's, got 6": appended(
+    "APPEND-9 entries[1].term: a term of at most 5 (the request's term), got 6": appended(
         Entry(5, "noop", b""), Entry(6, "noop", b"")
     ),
     "FORM-8 entries[0].data.learners: no servers in entry 1, got 1": first(members(learners=MEMBERS[:1])),
-    "PAYLOAD-3 entries[0].data.outgoing[1].node_id: a node id after 'n3' in the order of bytes, got 'n2'": (
+    "PAYLOAD-3 entries[0].data.outgoing[1].node_id: a node id that sorts after 'n3' bytewise, got 'n2'": (
         appended(members(outgoing=MEMBERS[::-1]))
     ),
     "PAYLOAD-2 configuration.newcomers: a value, got the end": built(
@@ -202,7 +202,7 @@ SENSELESS = {
     "FORM-8 entries[0].kind: kind members at index 1, got noop": first(Entry(5, "noop", b"")),
     "FORM-8 entries[0].data: no data in a noop, got 1 bytes": appended(Entry(5, "noop", b"x")),
     "PAYLOAD-4 entries[0].data.cluster_id: a bin of 16 bytes, got 1": first(Entry(5, "members", NO_ID)),
-    "SNAP-10 last_included_term: a term of at most 5, the request's, got 6": built(
+    "SNAP-10 last_included_term: a term of at most 5 (the request's term), got 6": built(
         "INSTALL_SNAPSHOT_REQ", last_included_term=6
     ),
     "SNAP-11 last_included_index: at least 1, got 0": built("INSTALL_SNAPSHOT_REQ", last_included_index=0),
@@ -228,7 +228,7 @@ def test_fields_that_make_no_sense_together(told: str) -> None:
 @pytest.mark.parametrize(
     ("value", "path", "bad", "expected", "got"),
     [
-        (Ext(99, b"?"), "message", Ext(99, b"?"), "an extension code of the table", "code 99"),
+        (Ext(99, b"?"), "message", Ext(99, b"?"), "a known extension code", "code 99"),
         (
             [1, {"a": Ext(4, [1, 1])}],
             "message[1].a",

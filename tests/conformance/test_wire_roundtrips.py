@@ -119,7 +119,7 @@ def test_python_times_go_out_and_come_back_as_their_texts() -> None:
 
 @pytest.mark.parametrize("value", [object(), {"a": [object]}, zoneinfo, {1: {2: range(3)}}])
 def test_unsupported_value_is_not_packed(value: Any) -> None:
-    with pytest.raises(TypeError, match="is no kind of value that messages hold"):
+    with pytest.raises(TypeError, match="is not a supported message value type"):
         pack(value)
 
 
@@ -175,6 +175,6 @@ def test_immutable_values_can_be_keys(key: Any) -> None:
 @pytest.mark.parametrize("key", [[], {}, ([],), Dataclass("a:B", {"x": {}}), Ext(4, [])])
 def test_mutable_values_cannot_be_keys(key: Any) -> None:
     """VALUE-1: no list, map or set, nor what contains one."""
-    with pytest.raises(PayloadError, match="a key that is no list, map or set, and holds none") as caught:
+    with pytest.raises(PayloadError, match="a key that neither is nor contains a list, map or set") as caught:
         through_the_wire(Pairs([(key, True)]))
     assert (caught.value.rule, caught.value.path) == ("VALUE-1", "message.(key 0)")

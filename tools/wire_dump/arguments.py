@@ -79,20 +79,22 @@ def _parser() -> _Parser:
 def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     """Adds the options of all commands that read an input."""
     parser.add_argument("file", help="a capture, a trace, a stream of frames or hex text; - for standard input")
-    parser.add_argument("--input", choices=[str(kind) for kind in Kind], help="its format, if detection fails")
     parser.add_argument(
-        "--resync", action="store_true", help="search for frames in streams that begin with other bytes"
+        "--input", choices=[str(kind) for kind in Kind], help="the input format (default: detected)"
+    )
+    parser.add_argument(
+        "--resync", action="store_true", help="search for frames in streams that do not start with one"
     )
     parser.add_argument(
         "--names",
         type=argument,
         default="",
         metavar="n1=HOST:PORT,…",
-        help="node ids of addresses",
+        help="map addresses to node ids",
     )
     parser.add_argument("-f", dest="filter", type=argument, metavar="EXPR", help="only frames that match")
-    parser.add_argument("--since", type=_seconds, metavar="SECONDS", help="only from this time on")
-    parser.add_argument("--until", type=_seconds, metavar="SECONDS", help="only up to this time")
+    parser.add_argument("--since", type=_seconds, metavar="SECONDS", help="skip frames before this time")
+    parser.add_argument("--until", type=_seconds, metavar="SECONDS", help="skip frames after this time")
     parser.add_argument("-c", dest="count", type=_count, metavar="COUNT", help="stop after this many frames")
     parser.add_argument(
         "--redact",
@@ -123,7 +125,12 @@ def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     )
     parser.add_argument("-t", dest="times", choices=["rel", "abs", "delta"], default="rel")
     parser.add_argument("--color", choices=["auto", "always", "never"], default="auto")
-    parser.add_argument("--show-payload", type=_count, metavar="N", help="characters of fields in a line")
+    parser.add_argument(
+        "--show-payload",
+        type=_count,
+        metavar="N",
+        help="maximum width of the fields on each line, in characters",
+    )
     return parser
 
 
@@ -174,7 +181,7 @@ def _check(parser: argparse.ArgumentParser) -> None:
 
 def _follow(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "connection", nargs="?", type=_count, help="its number; without it, list all connections"
+        "connection", nargs="?", type=_count, help="the connection number; omit it to list all connections"
     )
     _with_format(parser)
     parser.set_defaults(detail=2)
@@ -194,7 +201,9 @@ def _replay(parser: argparse.ArgumentParser) -> None:
         "--recorded", type=argument, metavar="NODE", help="only frames that were sent to this node"
     )
     parser.add_argument("--diff", action="store_true", help="compare the answers with the recorded ones")
-    parser.add_argument("--wait", type=_seconds, default=2.0, help="seconds to wait for an answer (2)")
+    parser.add_argument(
+        "--wait", type=_seconds, default=2.0, help="seconds to wait for a response (default: 2)"
+    )
 
 
 def _graph(parser: argparse.ArgumentParser) -> None:

@@ -1,1 +1,1 @@
-"""Nodes under test: how one is started, watched and ended."""
+"""Starting, monitoring and stopping the nodes under test."""

@@ -96,7 +96,7 @@ def read_ready(line: str) -> Description:
     if not isinstance(listen, str) or re.fullmatch(r"(127\.\d+\.\d+\.\d+|\[::1\]):\d{1,5}", listen) is None:
         raise ExpectationFailed("listen to be a loopback host:port (LAUNCH-2)", repr(listen))
     if not isinstance(node_id, str):
-        raise ExpectationFailed("node_id to be a text (LAUNCH-2)", repr(node_id))
+        raise ExpectationFailed("node_id to be a string (LAUNCH-2)", repr(node_id))
     return Description(described.impl, described.protocol, described.caps, listen, node_id)
 
 

@@ -275,4 +275,4 @@ def flip_in(folder: str | Path, mark: bytes) -> Path:
             data[at + len(mark) // 2] ^= 0x10
             path.write_bytes(data)
             return path
-    raise Skip("no file of the data directory holds the bytes of a command as they were sent")
+    raise Skip("no file in the data directory contains a command's bytes verbatim")

@@ -7,10 +7,10 @@
 The descriptor SOCKET carries messages of a kind and a number, and one node runs at a time:
 
 1. The server sends IMPORTED.
-2. The suite sends START and a size, with the descriptors of the three standard streams. So many bytes of JSON
+2. The suite sends START and a size, with the descriptors of the three standard streams. That many bytes of JSON
    follow: the arguments and the environment.
-3. The node sends STARTED and its process id, unless it fails before.
-4. The server sends ENDED and the node's exit status. Then 2 may follow again.
+3. The node sends STARTED and its process id, unless it fails first.
+4. The server sends ENDED and the node's exit status. The exchange can then repeat from step 2.
 """
 
 from __future__ import annotations
@@ -40,7 +40,11 @@ def main() -> None:
     for module in modules.split(","):
         import_module(module)
     if threading.active_count() > 1:
-        print("an import has started a thread, which a forked process would lack", file=sys.stderr, flush=True)
+        print(
+            "an import started a thread, which would not survive a fork; remove that module from --preload",
+            file=sys.stderr,
+            flush=True,
+        )
         os._exit(1)  # `sys.exit` would wait for the thread
     gc.freeze()  # otherwise a collection in a node would copy the pages of all modules
     with socket(fileno=int(descriptor)) as suite:

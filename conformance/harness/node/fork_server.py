@@ -1,4 +1,4 @@
-"""`ForkServer` starts a node in Python without the time for its imports (`conformance run --preload`).
+"""A fork server that starts Python nodes without repeating their imports (`--preload`).
 
 Imports take most of the CPU time of a short case. The server is a subprocess that imports the modules once.
 Each node is a fork of it, with its own session, streams and environment, and runs the whole program.
@@ -77,7 +77,7 @@ class ForkedProcess:
         """The exit status, negative for a signal. Raises `HarnessError` if the server has ended first."""
         await self._ended.wait()
         if self.returncode is None:
-            raise HarnessError(f"the fork server has ended before its node (process {self.pid})")
+            raise HarnessError(f"the fork server exited before its node (process {self.pid})")
         return self.returncode
 
     def _read_status(self) -> None:
@@ -98,8 +98,8 @@ class ForkServer:
         python = PythonCommand.of(command)
         if python is None:
             raise HarnessError(
-                f"{command[0]!r} is no program in Python: expected `python SCRIPT`, `python -m MODULE`, "
-                "or a script whose first line names Python"
+                f"{command[0]!r} is not a Python program: expected `python SCRIPT`, `python -m "
+                "MODULE`, or a script with a Python shebang"
             )
         self.mark = f"{os.environ.get(MARK, '')}/fork-{os.urandom(8).hex()}"
         """The mark of the server. The system shows it for all forks, too, whatever environment they set."""
@@ -154,7 +154,7 @@ class ForkServer:
             self._node = ForkedProcess(_receive(self._socket, STARTED), self._socket)
         except OSError as error:
             self.close()  # a late answer would be taken for that of the next request
-            raise HarnessError(f"the fork server has not started a node: {error}") from None
+            raise HarnessError(f"the fork server failed to start a node: {error}") from None
         return self._node
 
     def close(self) -> None:
@@ -170,5 +170,5 @@ def _receive(server: socket.socket, wanted: int) -> int:
         raise ConnectionResetError("it has ended")
     kind, number = MESSAGE.unpack(data)
     if kind != wanted:
-        raise ChildProcessError(f"the fork has ended with status {number}")
+        raise ChildProcessError(f"the forked process exited with status {number}")
     return int(number)

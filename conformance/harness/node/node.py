@@ -105,7 +105,7 @@ class Node:
 
     async def kill(self) -> None:
         """Sends SIGKILL and waits for the end of the process."""
-        self._note_crash()
+        self._record_crash()
         self._mark("kill")
         self.process.signal(signal.SIGKILL)
         await self.process.exited(self._ready_seconds)
@@ -145,14 +145,14 @@ class Node:
         """The last lines of its standard error, or the first ones of a crash."""
         return last_words(self.folder / "stderr.txt", lines)
 
-    def _note_crash(self) -> None:
+    def _record_crash(self) -> None:
         if (status := self.process.status) and not self._is_end_seen:
             self.crashes.append(status)
         self._is_end_seen = True
 
     async def _bury(self) -> None:
         if self._process is not None:
-            self._note_crash()
+            self._record_crash()
             self.remarks += await self._process.end()
             self._process, self._is_end_seen = None, False
 

@@ -1,7 +1,7 @@
 """Pipes for a node's stdin and stdout that a leftover child process cannot block.
 
-With the pipes of asyncio's subprocess, the end of a process is only reported after all descendants that
-inherited a pipe have ended. A node that leaves a child behind would then block the suite.
+With its own pipes, asyncio reports that a process has exited only after every descendant has closed them.
+A node that leaked a child would therefore hang the suite.
 """
 
 from __future__ import annotations

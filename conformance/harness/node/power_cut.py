@@ -67,7 +67,7 @@ async def complete(log: Path, pid: int) -> None:
             while not end.search(_tail(log)):
                 await asyncio.sleep(0.01)
     except TimeoutError:
-        raise HarnessError(f"strace did not report the end of process {pid}") from None
+        raise HarnessError(f"strace did not report the exit of process {pid}") from None
 
 
 def _tail(log: Path) -> bytes:

@@ -24,7 +24,7 @@ def _strace() -> str | None:
         return "strace is not installed"
     return _tried(
         ["strace", "-f", "-qq", "-o", "/dev/null", "-e", "trace=fsync", "-e", "inject=fsync:error=EIO", "true"],
-        "strace may not trace here (ptrace)",
+        "strace is not permitted to use ptrace on this machine",
     )
 
 
@@ -35,20 +35,20 @@ def _tmpfs() -> str | None:
         return "unshare is not installed"
     return _tried(
         ["unshare", "-rm", "sh", "-c", "mount -t tmpfs -o size=1m none /mnt"],
-        "no user namespace with a mount of its own here",
+        "cannot mount a file system in a user namespace on this machine",
     )
 
 
 @cache
 def _proc() -> str | None:
     """The memory and descriptors of a process from /proc."""
-    return None if sys.platform.startswith("linux") else "there is no /proc here"
+    return None if sys.platform.startswith("linux") else "/proc is not available"
 
 
 @cache
 def _quickack() -> str | None:
     """Control over delayed TCP acknowledgements."""
-    return None if hasattr(socket, "TCP_QUICKACK") else "TCP_QUICKACK, an option of Linux, is missing"
+    return None if hasattr(socket, "TCP_QUICKACK") else "the Linux socket option TCP_QUICKACK is not available"
 
 
 @cache
@@ -83,14 +83,14 @@ def ip_program() -> str:
 def _namespaces() -> str | None:
     """A sandbox for a case of the profile `store`, with virtual links and routing rules."""
     if not sys.platform.startswith("linux"):
-        return "it needs the namespaces of Linux: run it in a virtual machine"
+        return "Linux namespaces are required; run the suite in a Linux virtual machine"
     if shutil.which("unshare") is None or not ip_program():
         return "unshare or ip is not installed: install the packages util-linux and iproute2"
     allow = (
         "allow them with `sysctl kernel.apparmor_restrict_unprivileged_userns=0` on Ubuntu, with `sysctl "
         "user.max_user_namespaces=1000` elsewhere, or with `--privileged` for a container"
     )
-    if why := _tried([*UNSHARE, "true"], "no user namespace may be created here"):
+    if why := _tried([*UNSHARE, "true"], "cannot create user namespaces"):
         return f"{why}; {allow}"
     steps = '"$0" link add one type veth peer name two && "$0" rule add to 10.77.0.1 blackhole'
     steps += " && echo 1 > /proc/sys/net/ipv4/ip_forward"

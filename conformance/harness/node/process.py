@@ -1,4 +1,4 @@
-"""The process of a node under test: starts it, waits for READY, ends its whole process group."""
+"""Starts a node's process, waits for its READY line, and stops its process group."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ class NodeProcess:
             async with asyncio.timeout(seconds):
                 return await _true_status(self.pid, await self._process.wait())
         except TimeoutError:
-            raise ExpectationFailed(f"the process to end within {seconds:.1f} s", "it still runs") from None
+            raise ExpectationFailed(f"the process to exit within {seconds:.1f} s", "it still runs") from None
 
     async def end(self) -> list[str]:
         """Kills the group and returns the problems that were noticed, as texts."""
@@ -167,7 +167,7 @@ async def _await_ready(
         ) from None
     except ValueError:
         raise ExpectationFailed(
-            "a READY line (LAUNCH-2)", f"more than {STDOUT_MAX} bytes without an end of line"
+            "a READY line (LAUNCH-2)", f"more than {STDOUT_MAX} bytes without a newline"
         ) from None
     return read_ready(line.decode(errors="replace"))
 
@@ -270,4 +270,4 @@ def _memory_field(pid: int, wanted: str) -> int:
         name, _, rest = line.partition(":")
         if name == wanted:
             return int(rest.split()[0]) << 10
-    raise HarnessError(f"/proc/{pid}/status says nothing of {wanted}")
+    raise HarnessError(f"/proc/{pid}/status has no field {wanted}")

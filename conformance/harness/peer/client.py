@@ -67,7 +67,7 @@ class Client:
         received = await self.ask(actor, value, seconds=seconds)
         if received.get("code") is not None:
             raise received.failure(
-                f"a reply of {actor} to {value!r}", f"{received['code']}: {received.get('text')}"
+                f"a reply from {actor} to {value!r}", f"{received['code']}: {received.get('text')}"
             )
         return received.get("value")
 
@@ -147,7 +147,7 @@ class Client:
                 if received.get("code") is not None
                 else repr(answer)
             )
-            raise received.failure("an answer of $kv as KV-2 says, a map with ok", got)
+            raise received.failure("a $kv reply that is a map with the key ok (KV-2)", got)
         return answer
 
     async def raft(self, op: str, **rest: Any) -> Any:
@@ -170,7 +170,7 @@ class Client:
         answer = received.get("value")
         if not _is_map(answer) or answer.get("result") not in ("done", "busy", "refused", "uncertain"):
             got = received.get("text") or repr(answer)
-            raise received.failure("an answer of $cluster as spec/launch.md says, a map with result", got)
+            raise received.failure("a $cluster reply that is a map with the key result (spec/launch.md)", got)
         return answer
 
     async def lookup(self, actor: str) -> bool:

@@ -1,4 +1,4 @@
-"""A simulated peer of the node under test: it listens, dials and says hello. The case does the rest."""
+"""A simulated peer that handles connections and handshakes, and leaves other messages to the case."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ class Peer:
             received = await connection.receive("PEER_LIST.hello")
         except ExpectationFailed as failure:
             await self.disconnect(connection)
-            expected = f"a hello of {node} in answer to that of {self.node_id} (HELLO-2)"
+            expected = f"a hello from {node} in response to the hello from {self.node_id} (HELLO-2)"
             raise ExpectationFailed(expected, failure.got, frame=failure.frame) from None
         if received.message.name != node:
             raise received.failure(

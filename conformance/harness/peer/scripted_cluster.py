@@ -280,7 +280,8 @@ class ScriptedCluster:
         await self.meet(*peers)
         if self.node.store_id != before:
             raise ExpectationFailed(
-                "the same store id after a restart on the same directory (LAUNCH-6, FORM-1, FORM-15)", "another"
+                "the same storage id after a restart on the same directory (LAUNCH-6, FORM-1, FORM-15)",
+                "another",
             )
 
     async def restart_eager(self, *peers: Peer, election_ms: int = EAGER_MS) -> None:

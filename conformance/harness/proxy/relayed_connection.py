@@ -122,18 +122,18 @@ class RelayedConnection:
 
     # Events of the directions.
 
-    def note_frame(self, direction: Direction, frame: Frame, plan: Plan) -> None:
+    def record_frame(self, direction: Direction, frame: Frame, plan: Plan) -> None:
         self._record()
         source, target, _ = direction.way
         self._trace.append(Sent(self._trace.now(), self._number, source, target, frame, plan.fate, plan.detail))
 
-    def note_raw(self, direction: Direction, data: bytes, problem: str, plan: Plan) -> None:
+    def record_raw(self, direction: Direction, data: bytes, problem: str, plan: Plan) -> None:
         self._record()
         source, target, _ = direction.way
         done = "" if plan.fate == "passed" else f" [{plan.fate}{': ' if plan.detail else ''}{plan.detail}]"
         self._trace.append(Raw(self._trace.now(), self._number, source, target, data, problem + done))
 
-    def note_end(self, direction: Direction, how: End) -> None:
+    def record_end(self, direction: Direction, how: End) -> None:
         self._record()
         self._trace.append(Closed(self._trace.now(), self._number, direction.way.source, how))
 
@@ -264,7 +264,7 @@ class Direction:
         if rest:
             self._problem = f"the stream ends within a frame, after {len(rest):,} bytes of it"
             self._take_raw(rest)
-        self._connection.note_end(self, how)
+        self._connection.record_end(self, how)
         self.outbox.put_end(how)
         self.outbox.pump()
 
@@ -321,7 +321,7 @@ class Direction:
             plan = Plan(frame.encode()[self._settled - start :]) if self._settled < end else _DONE
         else:
             plan = self._plan(frame.type, frame.encode())
-        self._connection.note_frame(self, frame, plan)
+        self._connection.record_frame(self, frame, plan)
         self._settled = max(self._settled, end)
         self.outbox.put_planned(plan)
 
@@ -354,7 +354,7 @@ class Direction:
         unsettled = self._fed - self._settled
         self._settled = self._fed
         plan = self._plan(None, data[-unsettled:] if unsettled else b"") if unsettled else Plan(b"")
-        self._connection.note_raw(self, data, self._problem, plan)
+        self._connection.record_raw(self, data, self._problem, plan)
         self.outbox.put_planned(plan)
         if plan.is_lost:
             self.swallows = self.swallows or "after a gap in a stream that is not read as frames"

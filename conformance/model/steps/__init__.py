@@ -1,4 +1,4 @@
-"""The steps of a play, by their kinds."""
+"""The registry of the kinds of step that a plan can contain."""
 
 from __future__ import annotations
 

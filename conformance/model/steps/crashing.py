@@ -1,4 +1,4 @@
-"""Steps for the disk of the node: compactions, kills, torn writes and power cuts."""
+"""Steps that exercise storage: compaction, kills, torn writes and power cuts."""
 
 from __future__ import annotations
 
@@ -169,7 +169,7 @@ async def tear(play: Play, dice: Dice) -> None:
             raise
         for file in changed:  # it may take this for damage
             file[0].write_bytes(after[file])
-        play.tell("it refuses to start, and gets them back")
+        play.tell("the node refuses to start, so the lost bytes are restored")
         await start(play, "PERSIST-1")
     play.server.events.append("torn write")
     await find_log(play, peer, old, reign.log, "PERSIST-5")
@@ -200,4 +200,4 @@ async def find_log(play: Play, peer: Peer, old: Log, new: Log, rule: str) -> Non
             await play.finish()
             return
         with judging(answer):
-            require(len(log) > same, rule, f"entry {same}, which it has promised", "success")
+            require(len(log) > same, rule, f"entry {same}, which the node had acknowledged", "success")

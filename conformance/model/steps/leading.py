@@ -1,4 +1,4 @@
-"""Steps in which the node leads: followers answer, and clients and operators ask."""
+"""Steps in which the node is leader: follower responses, client requests and operator commands."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ def _debt(play: Play, leadership: Leadership, group: Sequence[Peer]) -> Debt:
     is_all = listed(members) - {play.witness.server} <= answering and len(group) == len(play.peers)
     waiting = [ask for ask in play.asks.values() if ask.leadership is leadership]
     if leadership.is_removed and not leadership.is_asked_to_transfer:
-        return ("MEMBERS-10", "it to hand over or to step down") if is_all else None
+        return ("MEMBERS-10", "the node to transfer leadership or step down") if is_all else None
     if leadership.is_asked_to_transfer:
         is_open = any(ask.request["op"] == "transfer" for ask in waiting) and not play.stage.is_hasty
         return ("TRANSFER-1", "TIMEOUT_NOW, or an answer of $cluster") if is_open and is_all else None
@@ -243,7 +243,9 @@ async def _ask(play: Play, actor: str, request: dict[str, Any]) -> Ask:
     id = play.ask(actor, request)
     play.asks[id] = ask
     if leadership is None:
-        await play.until(lambda: ("KV-2", "a refusal, because it does not lead") if id in play.asks else None)
+        await play.until(
+            lambda: ("KV-2", "a rejection, because the node is not the leader") if id in play.asks else None
+        )
     elif ask.is_command:
         await play.linger(APPEND_SECONDS, lambda: id not in play.asks or ask.is_appended(server.log))
     else:
@@ -346,7 +348,7 @@ async def _healthy(play: Play, dice: Dice, *, is_bare: bool = False) -> Leadersh
         await _serve(play, play.leadership, _answering(play, dice, is_bare=is_bare))
         if (leadership := healthy()) is not None:
             return leadership
-        await play.wait_for(("LEADER-13", "it to lead on, because a quorum answers"), began)
+        await play.wait_for(("LEADER-13", "the node to remain leader, because a quorum is responding"), began)
 
 
 async def _insist(
@@ -369,10 +371,10 @@ async def _insist(
         if any(ask.has_succeeded for ask in asks):
             return
         if play.leadership is before and len(asks) > 1:
-            play.story[told:] = [("the client asks again and again", None)] * (len(asks) == 2)
+            play.story[told:] = [("the client keeps retrying", None)] * (len(asks) == 2)
         last = next((said(ask.answer) for ask in reversed(asks) if ask.answer), "silence")
         await play.wait_for(
-            ("LEADER-13", f"{actor} to serve {asks[0].request['op']} at last, not {last}"), began
+            ("LEADER-13", f"{actor} to eventually serve {asks[0].request['op']}, not {last}"), began
         )
 
 
@@ -403,7 +405,7 @@ async def cut_command(play: Play, dice: Dice) -> None:
     play.promise()
     play.tell(f"the node shows that entry {server.commit} is committed")
     new, is_needed = server.log, not is_quorum(configuration(server.log), {peer.server for peer in group})
-    world.note_leadership(leadership.term, new, server.commit_max)
+    world.record_leadership(leadership.term, new, server.commit_max)
     await start(play, await kill(play, dice))
     peer = following.speaker(play, dice)
     await hear(play, peer, world.elect(dice, server.term + 1, peer.node_id, new).term)
@@ -527,7 +529,7 @@ async def check_quorum(play: Play, dice: Dice) -> None:
     play.tell(f"only {names([peer.server for peer in few])} answer")
     while server.role == "leader" and members == configuration(server.log) and not leadership.is_removed:
         _reply_to_all(play, leadership, few)
-        await play.wait_for(("LEADER-4", f"it to step down, of {described(members)}"), began)
+        await play.wait_for(("LEADER-4", f"the node to step down as leader of {described(members)}"), began)
         await play.inspect()
     server.events += ["quorum lost"] * (server.role != "leader")
 
@@ -547,6 +549,10 @@ async def _stay(play: Play, leadership: Leadership, group: Sequence[Peer]) -> No
             await play.fence()
         await play.inspect()
         is_late = time.monotonic() - heard > 1.5 * election
-        require(play.server.role == "leader" or is_late, "LEADER-4", "it to lead on, because a quorum answers")
+        require(
+            play.server.role == "leader" or is_late,
+            "LEADER-4",
+            "the node to remain leader, because a quorum is responding",
+        )
         heard = now if is_fresh else heard
         await play.linger(election / 5)

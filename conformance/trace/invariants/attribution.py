@@ -1,4 +1,4 @@
-"""Raft messages with the identities of sender and receiver, and responses with their requests.
+"""Attributes Raft messages to their senders and receivers, and matches responses to requests.
 
 The proxy records a frame as its sender wrote it, after the whole frame came in and before it goes out. Two
 facts follow, and all invariants rest on them:
@@ -7,7 +7,8 @@ facts follow, and all invariants rest on them:
 - A frame cannot depend on a frame that was recorded later.
 
 Nothing else is known about time. Two frames that one sender wrote on two connections may be recorded in the
-other order."""
+other order.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The invariants W11 and W12: equal states at equal indexes, and frames that keep their schema."""
+"""Invariants W11 and W12: states at the same index are equal, and frames match their schema."""
 
 from __future__ import annotations
 

@@ -105,7 +105,7 @@ class OneVote:
         if first.candidate == vote.candidate:
             return
         again = first.candidate.node_id == vote.candidate.node_id
-        other = f", which has another store, {_short(vote.candidate)}, now" if again else ""
+        other = f", whose storage id is now {_short(vote.candidate)}" if again else ""
         text = (
             f"{seen.sender.node} {first.how} (record {first.record}), "
             f"then {vote.how}{other} (record {vote.record})"
@@ -120,9 +120,9 @@ class OneVote:
         if seen.sender.server in members:
             return
         text = (
-            f"{seen.sender.node} (store {_short(seen.sender.server)}) granted {seen.receiver.node} its vote "
-            f"(record {seen.index}), but is not on the list that it was asked for by (record "
-            f"{seen.asked.index})"
+            f"{seen.sender.node} (storage id {_short(seen.sender.server)}) granted "
+            f"{seen.receiver.node} its vote (record {seen.index}), but is not in the request's "
+            f"member list (record {seen.asked.index})"
         )
         records = (seen.asked.index, seen.index)
         yield Violation("W2", ("FORM-4", "FORM-5"), seen.sender.node, seen.time, records, text)

@@ -1,5 +1,7 @@
-"""Everything that one server sent about its log as the leader of one term. A leader only appends, so all of it
-holds at once."""
+"""Tracks what a leader revealed about its log during one term.
+
+A leader only appends, so all these observations must be consistent with each other.
+"""
 
 from __future__ import annotations
 

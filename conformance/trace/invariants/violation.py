@@ -1,4 +1,4 @@
-"""What all invariants share: the violations they report, and the limits of what they remember."""
+"""The violation type and the memory limits shared by all invariants."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ OUTCOMES: Final = [
     ("V-07", "no-fsync", State.FAIL, "-- n1 power cut"),
     ("V-08", "no-fsync", State.FAIL, "syncs of files in the data directories: n1 0"),
     ("V-05", "stale-lock", State.FAIL, "wanted each node to serve again"),
-    ("V-08", "unsynced-id", State.NONSTRICT, "n1 has ended with status 1"),
+    ("V-08", "unsynced-id", State.NONSTRICT, "n1 exited with status 1"),
     ("V-08", "no-cas", State.PASS, "acknowledged writes"),
     ("V-02", "no-cas", State.UNSUPPORTED, "not declared: cas"),
     ("V-01", "read-only", State.INCONCLUSIVE, "0 writes were acknowledged"),
@@ -72,7 +72,7 @@ OUTCOMES: Final = [
     ("V-09", "cas-in-cache", State.FAIL, "cas k-"),
     ("V-09", "talkative", State.INCONCLUSIVE, "too few of these have happened: probe"),
     ("V-09", "one-connection", State.PASS, "slow 1"),
-    ("V-01", "refuses-cas", State.INCONCLUSIVE, "offers cas, but each one has failed"),
+    ("V-01", "refuses-cas", State.INCONCLUSIVE, "supports cas, but every cas failed"),
     ("V-09", "no-add", ERROR, 'both "add" and "remove"'),
 ]
 SCHEDULES: Final = {
@@ -119,7 +119,7 @@ def test_files_outside_of_the_data_directory_give_no_verdict(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TOY_FOLDER", str(tmp_path))
-    for words in ("the power cut has tested nothing", "a value of another case"):
+    for words in ("the power cut has tested nothing", "a value left over from another case"):
         outcome = run_case(load()["V-08"], settings_for("no-fsync", tmp_path))
         assert outcome.state is ERROR and words in outcome.reason, outcome
 
@@ -127,7 +127,7 @@ def test_files_outside_of_the_data_directory_give_no_verdict(
 def test_a_failure_of_mixed_prints_a_command_that_fails_again(tmp_path: Path) -> None:
     outcome = run_case(load()["V-09"], settings_for("no-log", tmp_path / "first"))
     assert outcome.state is State.FAIL, outcome
-    _, *arguments = shlex.split(outcome.notes[-1].removeprefix("to play that schedule: "))
+    _, *arguments = shlex.split(outcome.notes[-1].removeprefix("to rerun that schedule: "))
     assert any(each.endswith("fewer.txt") for each in arguments), outcome.notes
     ended = subprocess.run(suite(*arguments), capture_output=True, encoding="utf-8")
     assert ended.returncode == 1 and "DICT-1" in ended.stdout + ended.stderr, ended
@@ -151,7 +151,7 @@ def test_a_case_that_runs_out_of_time_has_no_verdict(tmp_path: Path) -> None:
         await asyncio.Event().wait()
 
     outcome = run_here(replace(load()["V-01"], run=endless, seconds=0.01), settings_for("", tmp_path), 0)
-    assert outcome.state is State.INCONCLUSIVE and "did not end" in outcome.reason
+    assert outcome.state is State.INCONCLUSIVE and "did not finish" in outcome.reason
 
 
 def test_every_case_is_seen_to_fail() -> None:
@@ -163,7 +163,7 @@ def test_the_command_line_selects_by_name_and_knows_baselines(tmp_path: Path) ->
     (baseline := tmp_path / "known.toml").write_text('[xfail]\nV-02 = "it checks too early"\n')
     options = "--profile", "store", "--expect", str(baseline)
     ended = conformance_run(tmp_path, ["contention"], [*TOY, "early-cas"], *options)
-    assert ended.status == 0 and "It does not say" in ended.err, ended
+    assert ended.status == 0 and "It does not prove" in ended.err, ended
     assert json.loads((tmp_path / "results.json").read_text())["summary"] == {"XFAIL": 1}
     assert "What has happened" in (tmp_path / "report.html").read_text()
     ended = conformance_run(tmp_path, ["calm"], [*TOY, "chatty"], "--profile", "store")

@@ -118,7 +118,7 @@ def test_other_packets_than_tcp_are_skipped_and_counted() -> None:
     other = [ipv4(b"datagram", protocol=17), b"", b"\x45", ipv4(segment(b"x")[:12])]
     found, unread = opened(pcap(map(Packet, [*other, *PLAIN])))
     assert (len(frames(found)), troubles(found)) == (2, [])
-    assert unread == "3 packets with an end inside of a header, 1 packet of UDP"
+    assert unread == "3 packets with a truncated header, 1 packet of UDP"
 
 
 def test_headers_with_wrong_lengths_are_refused() -> None:
@@ -128,7 +128,7 @@ def test_headers_with_wrong_lengths_are_refused() -> None:
     long = bytearray(segment(b"", 10))
     long[12] = 0xF0
     found, unread = opened(pcap([Packet(ipv4(bytes(short))), Packet(ipv4(bytes(long)))]))
-    assert (found, unread) == ([], "2 packets with a TCP header that contradicts itself")
+    assert (found, unread) == ([], "2 packets with an inconsistent TCP header")
 
 
 def test_a_snap_length_damages_only_truncated_frames() -> None:

@@ -164,7 +164,7 @@ def test_check_fails_without_frames(tool: Tool) -> None:
 
 
 def test_check_reports_violations_and_other_bytes(tool: Tool) -> None:
-    """1 for a broken rule, 2 for bytes that are no frames."""
+    """1 for a broken rule, 2 for bytes that are not frames."""
     asked = vote_request("n1", 1, term=5), vote_request("n1", 2, term=4)
     two = Talk().greet().say(asked[0]).say(asked[1]).file()
     told = tool("check", two, "--complete")

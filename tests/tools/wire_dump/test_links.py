@@ -247,21 +247,21 @@ def test_fragments_are_reassembled_in_any_order(seed: int, cut: Callable[[bytes,
     rng.shuffle(parts)
     found, unread = opened(pcap(map(Packet, [first, *parts])))
     assert frames(found) == SAID
-    assert unread == "" or unread.endswith("without the others of their packets")
+    assert unread == "" or unread.endswith("of incomplete packets")
 
 
 def test_fragments_of_incomplete_packets_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     """At the end, when too many packets are unfinished, and where one has too many parts."""
     parts = fragmented(IP4[1], 24)
-    missing = f"{len(parts) - 1} IP fragments without the others of their packets"
+    missing = f"{len(parts) - 1} IP fragments of incomplete packets"
     assert opened(pcap(map(Packet, parts[1:])))[1] == missing
     monkeypatch.setattr(fragments, "UNFINISHED_MAX", 1)
     others = fragmented(IP4[2], 24)[1:]
     found, unread = opened(pcap(map(Packet, [*parts[1:], *others, *parts[:1]])))
     assert frames(found) == []
-    assert unread == f"{len(parts) + len(others)} IP fragments without the others of their packets"
+    assert unread == f"{len(parts) + len(others)} IP fragments of incomplete packets"
     monkeypatch.setattr(fragments, "PARTS_MAX", 2)
-    assert opened(pcap(map(Packet, parts)))[1].endswith("without the others of their packets")
+    assert opened(pcap(map(Packet, parts)))[1].endswith("of incomplete packets")
 
 
 def test_a_long_packet_of_the_card_is_cut_where_the_capture_cut_it() -> None:
@@ -300,10 +300,10 @@ LEFT_OUT: dict[str, tuple[int, Iterable[bytes]]] = {
     "1 packet of NFLOG without a packet in it": (239, [bytes(40)]),
     "1 packet of PKTAP with link type 258": (258, [struct.pack("<III", 12, 1, 258) + IP4[0]]),
     "1 packet whose IP version is neither 4 nor 6": (101, [b"\x50" + bytes(40)]),
-    "1 packet with an IPv4 header that contradicts itself": (101, [b"\x44" + IP4[0][1:]]),
-    "1 packet with a TCP header that contradicts itself": (101, [IP4[0][:32] + b"\x10" + IP4[0][33:]]),
-    "1 packet with a fragment that was cut off": (101, [fragmented(IP4[1], 24)[0][:-1]]),
-    "1 packet with an end inside of a header": (101, [IP4[0][:30]]),
+    "1 packet with an inconsistent IPv4 header": (101, [b"\x44" + IP4[0][1:]]),
+    "1 packet with an inconsistent TCP header": (101, [IP4[0][:32] + b"\x10" + IP4[0][33:]]),
+    "1 packet with a truncated fragment": (101, [fragmented(IP4[1], 24)[0][:-1]]),
+    "1 packet with a truncated header": (101, [IP4[0][:30]]),
     f"1 packet with more than {LAYERS_MAX} layers": (1, [stacked(40)]),
     f"1 packet with more than {LAYERS_MAX} IPv6 extension headers": (
         101,

@@ -85,7 +85,7 @@ def frame(kind: str, name: str, /, **fields: object) -> Frame:
 
 
 def strange() -> list[Record]:
-    """Faults, frames that break rules, bytes that are no frames, and text from strangers."""
+    """Faults, frames that break rules, bytes that are not frames, and text from strangers."""
     vote = {"term": 1, "seq": 1, "last_log_index": 0, "last_log_term": 0, "formation": False, "members": []}
     beat = {"term": 2, "seq": 1, "prev_log_index": 0, "prev_log_term": 0, "entries": [], "leader_commit": 0}
     refused = {"term": 3, "request_term": 2, "seq": 1, "success": False, "match_index": 0, "conflict_index": 4}
@@ -138,9 +138,9 @@ def test_captures_without_marks_show_who_fell_silent() -> None:
     beat = {"term": 2, "seq": 1, "prev_log_index": 0, "prev_log_term": 0, "entries": [], "leader_commit": 0}
     sent = Sent(0.1, 1, "n1", "n2", frame("APPEND_ENTRIES_REQ", "n1", **beat))
     records: list[Record] = [Opened(0.0, 1, "n1", "n2", None), sent, Closed(0.2, 1, "n1", "reset")]
-    assert turns(records) == [("n1", "leader of term 2"), ("n1", "ended all its connections")]
+    assert turns(records) == [("n1", "leader of term 2"), ("n1", "closed all its connections")]
     live = Marked(0.0, None, "live", "earlier frames were not seen")
-    assert turns([live, *records])[-1] == ("n1", "ended all its connections")
+    assert turns([live, *records])[-1] == ("n1", "closed all its connections")
     peers = Sent(0.4, 2, "n1", "n2", frame("PEER_LIST.peers", "n1", peers=[]))
     timeline = build_timeline(
         [*records, Opened(0.3, 2, "n1", "n2", None), peers, replace(sent, time=0.5, connection=2)]

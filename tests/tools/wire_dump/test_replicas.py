@@ -69,8 +69,8 @@ WRITES = {
     "it/a table 0[00000000-0000-0000-0000-000000000001] = 2",
     "timer STAMP of it/a at TIME: Do",
     "timer STAMP of it/a at TIME, every 3,600,000 ms: Do",
-    "session ID: owner '', last serial 1, used at TIME",
-    "replies of session ID up to serial 1",
+    "session ID: owner '', last sequence number 1, used at TIME",
+    "replies of session ID up to sequence number 1",
     "  serial 1: ok 7",
     "delete message STAMP from it/a to it/b",
     "dead letter STAMP from it/a to it/b at TIME: Do, error 'ZeroDivisionError: division by zero'",
@@ -94,7 +94,7 @@ WRITES = {
     "delete all jobs of it/a",
     "delete all timers of it/a",
     "delete actor it/a",
-    "delete replies of session ID up to serial 1",
+    "delete replies of session ID up to sequence number 1",
 }
 PLACEHOLDERS = {
     "Do": r"[\w.]+:Do\(script=\d+\)",

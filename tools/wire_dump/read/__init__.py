@@ -1,1 +1,1 @@
-"""From an input of any kind to events."""
+"""Reads any supported input format as a sequence of events."""

@@ -92,7 +92,7 @@ class Connections:
         self._open.clear()
         fragments = self._packets.fragments
         if lost := fragments.lost + fragments.waiting:
-            unread.add("IP fragments without the others of their packets", lost)
+            unread.add("IP fragments of incomplete packets", lost)
 
     def _segment(self, segment: Segment, nanoseconds: int, time: float) -> Iterator[Event]:
         source, target, flags = segment.source, segment.target, segment.flags

@@ -1,4 +1,4 @@
-"""`Input`, a stream of bytes that can be read once from start to end, and decompressed."""
+"""A sequential byte stream with transparent decompression."""
 
 from __future__ import annotations
 

@@ -106,7 +106,7 @@ class Packets:
                 kind, at = find(data, at)
         except (error, IndexError):
             cut = len(data) < size
-            raise NotRead("cut off within their headers" if cut else "with an end inside of a header") from None
+            raise NotRead("cut off within their headers" if cut else "with a truncated header") from None
         raise NotRead(f"with more than {LAYERS_MAX} layers")
 
     def _in_ipv4(self, data: bytes, at: int, size: int) -> _Content | None:
@@ -115,7 +115,7 @@ class Packets:
         # The network card fills in a length of 0 later: use the size of the captured packet.
         end = at + total if total else size
         if not 0x45 <= first <= 0x4F or end < start:
-            raise NotRead("with an IPv4 header that contradicts itself")
+            raise NotRead("with an inconsistent IPv4 header")
         if place & 0x3FFF:
             key = source + target + bytes((protocol,)) + identity.to_bytes(2)
             whole = self._whole(key, place & 0x1FFF, place & 0x2000, data[start:end], end - start)
@@ -146,7 +146,7 @@ class Packets:
 
     def _whole(self, key: bytes, place: int, more: int, part: bytes, size: int) -> bytes | None:
         if len(part) < size:
-            raise NotRead("with a fragment that was cut off")
+            raise NotRead("with a truncated fragment")
         return self.fragments.add(key, place * 8, part, is_last=not more)
 
 
@@ -166,7 +166,7 @@ def _tcp(data: bytes, at: int, end: int, source: bytes, target: bytes) -> Segmen
     source_port, target_port, sequence, acknowledged, offset, flags = _TCP_HEADER(data, at)
     start = at + (offset >> 4) * 4
     if start < at + 20 or end < start:
-        raise NotRead("with a TCP header that contradicts itself")
+        raise NotRead("with an inconsistent TCP header")
     content = data[start:end]
     return Segment(
         source + source_port,

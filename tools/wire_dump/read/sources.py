@@ -105,7 +105,9 @@ def source_of(
         if (compression := None if kind is Kind.RAW else compression_of(start)) is not None:
             inner = unpacked(data, compression)
             if inner is None or compression_of(start := inner.peek(PEEK_BYTES)) is not None:
-                raise SourceError(f"{path} is compressed ({compression}): decompress it into wire-dump -")
+                raise SourceError(
+                    f"{path} is compressed ({compression}): decompress it and pipe the result to `wire-dump -`"
+                )
             data = inner
     except OSError as error:
         raise SourceError(f"{path}: {error.strerror}") from None

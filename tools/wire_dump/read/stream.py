@@ -166,7 +166,7 @@ class Direction:
             return
         expected = "the header of a frame"
         if self._whole:
-            expected += ", 04 00 for the first of a connection"
+            expected += ", starting with 04 00 on a new connection"
         end = min(len(rest), HEAD_BYTES)
         yield Lost(self._base, expected, _shown(rest[:8]), rest[:EXCERPT_BYTES], 0, end, self._next)
         yield from self._stop(rest)

@@ -26,7 +26,7 @@ ABOUT: Final = {
     "type": "the type: its name, alias or number",
     "kind": 'the type with its form, such as "PEER_LIST.hello"',
     "name": "the frame's name: an actor's or the sender's",
-    "size": "bytes of the whole frame",
+    "size": "the frame's total size in bytes",
     "offset": "the frame's offset in the stream of its direction",
     "fate": "what the proxy did with it: passed, dropped, held …",
     "error": "the code of its error, such as BAD_PAYLOAD",

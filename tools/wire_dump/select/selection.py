@@ -54,7 +54,9 @@ class Watch:
         packets = self._source.unread.packets
         if self.is_unreadable or packets is None:
             return "no frame was found"
-        return "no frame was found: no TCP segment carries data" if packets else "there are no packets in it"
+        return (
+            "no frame was found: no TCP segment carries data" if packets else "the capture contains no packets"
+        )
 
 
 @contextmanager
