@@ -117,7 +117,11 @@ def _parser() -> argparse.ArgumentParser:
         help="the case's artifact directory, such as conformance-results/cases/E-06",
     )
     again.add_argument(
-        "--out", type=Path, default=Path("conformance-replay"), metavar="DIR", help="reports and artifacts"
+        "--out",
+        type=Path,
+        default=Path("conformance-replay"),
+        metavar="DIR",
+        help="directory for reports and artifacts",
     )
     again.add_argument(
         "--as-script",
@@ -180,7 +184,11 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         help="multiplier for all timeouts (default: 1 to 8, based on measured speed)",
     )
     run.add_argument(
-        "--out", type=Path, default=Path("conformance-results"), metavar="DIR", help="reports and artifacts"
+        "--out",
+        type=Path,
+        default=Path("conformance-results"),
+        metavar="DIR",
+        help="directory for reports and artifacts",
     )
     run.add_argument("--keep", action="store_true", help="also keep the artifacts of passed cases")
     run.add_argument("--fail-fast", action="store_true", help="stop at the first failure")

@@ -42,7 +42,7 @@ from conformance.wire.batch import (
     split_snapshot,
     stamp,
 )
-from conformance.wire.describe import response_text, stamp_text
+from conformance.wire.describe import response_text, revision_text
 from conformance.wire.message import Entry, message
 from conformance.wire.msgpack_reader import PackedError
 from conformance.wire.msgpack_writer import is_dict, is_list
@@ -231,8 +231,8 @@ async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
     store = Store()
     for each in _batches_for(n2):
         if not (each.stamp > store.stamp and each.stamp[:8] == (1).to_bytes(8) and store.apply(each)):
-            wanted = f"a batch after {stamp_text(store.stamp)}, with a higher revision that begins with 1"
-            raise ExpectationFailed(wanted, f"{stamp_text(each.stamp)} after {stamp_text(each.previous)}")
+            wanted = f"a batch after {revision_text(store.stamp)}, with a higher revision that begins with 1"
+            raise ExpectationFailed(wanted, f"{revision_text(each.stamp)} after {revision_text(each.previous)}")
         if not began - 1 <= each.time <= ended:
             raise ExpectationFailed(f"a time from {began} to {ended} (REQUEST-3)", f"{each.time}")
     keys = {
@@ -438,7 +438,7 @@ async def observer_sees_each_new_version(env: CaseEnv) -> None:
     other = await scripted.client()
     version, value = await observe(client, None)
     if (version, value) != (b"", 0):
-        raise ExpectationFailed("an empty version and 0", f"{stamp_text(version)} and {value!r}")
+        raise ExpectationFailed("an empty version and 0", f"{revision_text(version)} and {value!r}")
     other.connection.send(message("LOOKUP_REQ", COUNTER, id=1))
     (await other.connection.receive("LOOKUP_RES")).expect(found=True, replicated=True)
     for count in (1, 2):
@@ -451,8 +451,8 @@ async def observer_sees_each_new_version(env: CaseEnv) -> None:
             first = first._replace(data=shortest(first.data))
             expect_response(first, ok([later, pack(count)]), "the observer that has waited")
         if later <= version or value != count:
-            wanted = f"{count} and a version above {stamp_text(version)}"
-            raise ExpectationFailed(wanted, f"{value!r} and {stamp_text(later)}")
+            wanted = f"{count} and a version above {revision_text(version)}"
+            raise ExpectationFailed(wanted, f"{value!r} and {revision_text(later)}")
         version = later
     request = {"op": "keys", "name": "$counter", "prefix": "", "after": None}
     (await client.ask("$replicas", request)).expect(value={"keys": ["a"]})

@@ -61,7 +61,7 @@ def page(
         parts.append(f'<p class="verdict{bad}">{escape(str(verdict.result))}: {escape(verdict.text)}</p>')
     if verdict is not None and verdict.operations:
         parts.append("<h2>The operations that contradict each other</h2>")
-        parts.append("<p>The outcome of those marked with ? is unknown. No outcome makes the others fit.</p>")
+        parts.append("<p>Operations marked ? have an unknown outcome. No outcome resolves the conflict.</p>")
         parts.append(_picture(verdict.operations, marks, verdict))
         parts.append(_table(verdict.operations, verdict))
     heading = f"All {len(operations)} operations"

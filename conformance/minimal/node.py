@@ -114,7 +114,11 @@ class Node:
             case "$sleep", int() | float():
                 reply(code="ACTOR_FAILED", error_type="ValueError", text="expected 0 to 3600 seconds")
             case "$kv" | "$sleep", _:
-                reply(code="ACTOR_FAILED", error_type="UnhandledMessage", text=f"{actor} takes other messages")
+                reply(
+                    code="ACTOR_FAILED",
+                    error_type="UnhandledMessage",
+                    text=f"{actor} does not accept this message",
+                )
             case _:
                 reply(code="ACTOR_NOT_FOUND", text="this node has no such actor")
         return None

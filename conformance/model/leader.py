@@ -205,4 +205,4 @@ class Leadership:
         require(self.match[to] >= last, "TRANSFER-1", f"no TIMEOUT_NOW before {to.node_id} has entry {last}")
         require(server.commit_max >= last, "TRANSFER-1", f"no TIMEOUT_NOW before entry {last} is committed")
         self.successor = to
-        server.events.append("leadership handed over")
+        server.events.append("leadership transferred")

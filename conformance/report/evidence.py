@@ -60,7 +60,7 @@ class Evidence:
         if not is_store:
             yield from _frames(records, outcome)
         elif outcome["steps"]:
-            yield f"<h3>What has happened</h3><pre>{text(chr(10).join(outcome['steps']))}</pre>"
+            yield f"<h3>What happened</h3><pre>{text(chr(10).join(outcome['steps']))}</pre>"
         yield from self._picture(records, outcome, case)
         yield from _said(kept)
         for place in sorted(kept.glob("timeline*.html")):
@@ -68,8 +68,8 @@ class Evidence:
             yield f'<p>The clients\' operations: <a href="{link}">{link}</a></p>'
         beside = "the logs of nodes and clients" if is_store else "<code>wire.pcap</code> for Wireshark"
         yield (
-            f'<p>Kept in <a href="{text(outcome["artifacts"])}/">{text(outcome["artifacts"])}</a>, with '
-            f"{beside}. Again: <code>conformance replay "
+            f'<p>Saved in <a href="{text(outcome["artifacts"])}/">{text(outcome["artifacts"])}</a>, with '
+            f"{beside}. Rerun: <code>conformance replay "
             f"{text(shlex.quote(str(kept)))}</code></p>"
         )
 

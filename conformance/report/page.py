@@ -46,7 +46,7 @@ def _head(results: Json) -> Iterator[str]:
         "command": f"<code>{text(shlex.join(results['command']))}</code>",
         "cases": f"{played} of {results['selected']} selected{_chosen(results)}, in {results['seconds']:.1f} s",
         "declares": text(", ".join(results["capabilities"]) or "no capabilities"),
-        "seed": f"<code>{text(results['seed'])}</code>, bounds of time × {results['scale']:g}",
+        "seed": f"<code>{text(results['seed'])}</code>, timeouts × {results['scale']:g}",
         "ended": text(f"{results['ended']}, {results['system']}"),
     }
     yield '<dl class="facts">' + "".join(f"<dt>{k}</dt><dd>{v}</dd>" for k, v in facts.items()) + "</dl>"

@@ -148,9 +148,7 @@ class MixedStore(Store):
         """Only members must serve, so the verdict is about the others."""
         self.env.closing.push_async_callback(together, (node.kill() for node in absent))
         errors = "; ".join(sorted({admin.error for admin in self._admins.values()} - {""}))
-        self.env.untested.append(
-            f"{', '.join(sorted((node.name for node in absent)))} did not rejoin: {errors}"
-        )
+        self.env.untested.append(f"{', '.join(sorted(node.name for node in absent))} did not rejoin: {errors}")
         await together(client.close() for client in self.clients)
         self.nodes = [node for node in self.nodes if node not in absent]
         self.clients = [client for client in self.clients if client.node in {n.number for n in self.nodes}]

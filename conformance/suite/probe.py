@@ -139,7 +139,7 @@ class _Answer(NamedTuple):
     @property
     def last_words(self) -> str:
         lines = self.err.strip().splitlines()
-        return f"; its last words: {lines[-1][:200]}" if lines else ""
+        return f"; its last output: {lines[-1][:200]}" if lines else ""
 
 
 def _filled(command: Sequence[str]) -> list[str]:

@@ -45,13 +45,13 @@ _INTRODUCTION: Final = """\
 
 # What to read
 
-`conformance run --level core` checks the MUST rules, as far as the node declares
-[capabilities](launch.md#capabilities). The part `core` below is for a node without optional features:
-{words:,} of {total:,} words, with {rules} of {all} rules. Each capability adds its part. The words include
-tables and examples of bytes.
+`conformance run --level core` checks the MUST rules for the
+[capabilities](launch.md#capabilities) that a node declares. The `core` part below is enough for a node
+without optional features: {words:,} of {total:,} words, with {rules} of {all} rules. Each capability
+adds another part. Word counts include tables and byte examples.
 
-A rule is in the first part in which a case checks it. That does not change its level. No case
-of the level `core` checks the MUST rules under `unchecked`, but they bind, too. `background` binds no node.
+Each rule is listed under the first part that tests it, which does not affect its requirement level. The MUST
+rules under `unchecked` are mandatory even though no `core` case tests them. `background` is not normative.
 """
 
 

@@ -124,7 +124,7 @@ class _Fields:
         try:
             frame = reader.next_frame()
         except FrameError as error:
-            raise ValueError(f"'bytes' is no frame: {error}") from None
+            raise ValueError(f"'bytes' is not a frame: {error}") from None
         if frame is None or frame.size != len(data):
             size = "less" if frame is None else "more"
             raise ValueError(f"'bytes' is {size} than one frame: {len(data):,} bytes, {data[:16].hex(' ')} …")
@@ -144,4 +144,4 @@ def _line(time: float, fields: dict[str, Any], data: bytes | None = None) -> Ite
 
 
 def _no_number(name: str) -> Any:
-    raise ValueError(f"{name} is no JSON number")
+    raise ValueError(f"{name} is not a JSON number")

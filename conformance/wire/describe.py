@@ -32,8 +32,8 @@ __all__ = [
     "members_text",
     "queue_message_text",
     "response_text",
+    "revision_text",
     "said",
-    "stamp_text",
     "summary",
     "tree",
 ]
@@ -225,11 +225,11 @@ def queue_message_text(data: bytes) -> str:
         case ["report", bytes(stamp), serial, str(outcome), bytes(result)]:
             is_value = outcome in ("done", "rejected")
             text = encoded_text(result) if is_value else said(result.decode(errors="replace"))
-            return f"report job {stamp_text(stamp)} serial={said(serial)} {escaped(outcome)} {text}"
+            return f"report job {revision_text(stamp)} serial={said(serial)} {escaped(outcome)} {text}"
         case ["enqueue", bytes(stamp), [bytes(id), str(actor), bytes(job), *_]] if len(id) == 16:
-            return f"enqueue job {stamp_text(stamp)} {job_text(id, actor, job)}"
+            return f"enqueue job {revision_text(stamp)} {job_text(id, actor, job)}"
         case ["due", bytes(stamp)]:
-            return f"due job {stamp_text(stamp)}"
+            return f"due job {revision_text(stamp)}"
         case other:
             return said(other)
 
@@ -291,7 +291,7 @@ def _change_text(item: Any) -> str:
 def _attempt_text(attempt: Any) -> str:
     match attempt:
         case [bytes(stamp), serial, number, bytes(id), str(actor), bytes(job), _, _] if len(id) == 16:
-            name = f"job {stamp_text(stamp)} serial={said(serial)} attempt={said(number)}"
+            name = f"job {revision_text(stamp)} serial={said(serial)} attempt={said(number)}"
             return f"{name} {job_text(id, actor, job)}"
         case _:
             return said(attempt)
@@ -299,15 +299,15 @@ def _attempt_text(attempt: Any) -> str:
 
 def _version_text(version: bytes) -> str:
     """That of several actors is no stamp (REPLICA-11)."""
-    return id_text(version[1:]) if len(version) == 17 else stamp_text(version)
+    return id_text(version[1:]) if len(version) == 17 else revision_text(version)
 
 
 def _cursor_text(cursor: bytes) -> str:
     """Its position (CHANGES-2)."""
-    return stamp_text(cursor[-16:])
+    return revision_text(cursor[-16:])
 
 
-def stamp_text(stamp: bytes) -> str:
+def revision_text(stamp: bytes) -> str:
     """``41.7``: the two numbers of a stamp (REPLICA-4)."""
     return f"{int.from_bytes(stamp[:8])}.{int.from_bytes(stamp[8:])}" if stamp else "none"
 
@@ -373,7 +373,7 @@ def _batches(entries: Sequence[Entry], first: int) -> Iterable[str]:
             yield f"{index} (invalid)"
             continue
         writes = _counted(len(batch.ranges) + len(batch.keys), "write")
-        yield f"{index} ({stamp_text(batch.stamp)} after {stamp_text(batch.previous)}, {writes})"
+        yield f"{index} ({revision_text(batch.stamp)} after {revision_text(batch.previous)}, {writes})"
 
 
 def members_text(data: bytes) -> str:

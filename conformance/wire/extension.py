@@ -172,7 +172,9 @@ def _set(body: object) -> frozenset[Any]:
         if not is_hashable(element):
             raise InvalidBodyError("immutable elements", shown(element))
     if (distinct := count_of_distinct(elements)) != len(elements):
-        raise InvalidBodyError("no element twice", f"{len(elements)} elements, {distinct} of them distinct")
+        raise InvalidBodyError(
+            "no duplicate elements", f"{len(elements)} elements, {distinct} of them distinct"
+        )
     return frozenset(elements)
 
 

@@ -15,8 +15,8 @@ from conformance.wire.describe import (
     job_text,
     queue_message_text,
     response_text,
+    revision_text,
     said,
-    stamp_text,
 )
 from conformance.wire.message import Message
 from conformance.wire.msgpack_reader import PackedError
@@ -41,8 +41,8 @@ def batch_lines(message: Message) -> Iterator[str]:
         except ValueError as error:
             yield f"entry {index}: {escaped(str(error))}"
             continue
-        previous = stamp_text(batch.previous)
-        yield f"entry {index}: batch {stamp_text(batch.stamp)} after {previous}, at {_time(batch.time)}"
+        previous = revision_text(batch.previous)
+        yield f"entry {index}: batch {revision_text(batch.stamp)} after {previous}, at {_time(batch.time)}"
         yield from (f"  delete {_range(*each)}" for each in batch.ranges)
         for key, value in batch.keys.items():
             try:
@@ -60,7 +60,7 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
         return
     match key[:1]:
         case b"a":
-            yield f"{_key(key)}, version {stamp_text(value[:STAMP_BYTES])}"
+            yield f"{_key(key)}, version {revision_text(value[:STAMP_BYTES])}"
             for name, content in value_in(value[STAMP_BYTES:]).items():
                 text = f"table {content}" if isinstance(content, int) else encoded_text(content)
                 yield f"  {escaped(name)} = {text}"
@@ -79,7 +79,7 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
             time = _time(int.from_bytes(value[:TIME_BYTES]))
             if key.startswith(b"o") and detail is not None:  # JOB-5
                 text = _message(key, message, context) if message else "not taken"
-                yield f"{_key(key)} at {time}: outcome of job {stamp_text(detail[0])}: {text}"
+                yield f"{_key(key)} at {time}: outcome of job {revision_text(detail[0])}: {text}"
             else:
                 yield f"{_key(key)} at {time}: {_message(key, message, context)}{error}"
         case b"j":
@@ -90,7 +90,7 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
         case b"f":
             stamp, unindexed, forgotten = value_in(value)
             state = "complete" if unindexed is None else f"complete before {_text(unindexed[1:])}"
-            yield f"{_key(key)} since {stamp_text(stamp)}: {state}, forgotten {stamp_text(forgotten)}"
+            yield f"{_key(key)} since {revision_text(stamp)}: {state}, forgotten {revision_text(forgotten)}"
         case b"c":
             verb = {b"+": "changed", b"-": "deleted"}[value[:1]]
             yield f"{_key(key)}: {said(value[1:].decode())} {verb}"
@@ -141,21 +141,21 @@ def _key(key: bytes) -> str:
             return f"actor {_text(rest)}"
         case b"r" if key.startswith(_QUEUE, 1):
             table, row = _table(key)
-            return f"{table}[job {stamp_text(_unescaped(row[1:])[-STAMP_BYTES:])}]"
+            return f"{table}[job {revision_text(_unescaped(row[1:])[-STAMP_BYTES:])}]"
         case b"r":
             table, row = _table(key)
             return f"{table}[{_table_key(row)}]"
         case b"t":
             address, _, place = rest.partition(b"\0")
             due = _time(int.from_bytes(place[:TIME_BYTES]))
-            return f"timer {stamp_text(place[TIME_BYTES:])} of {_text(address)} at {due}"
+            return f"timer {revision_text(place[TIME_BYTES:])} of {_text(address)} at {due}"
         case b"o" | b"x":
             receiver, sender, stamp = rest.split(b"\0", 2)
             kind = "message" if key.startswith(b"o") else "dead letter"
-            return f"{kind} {stamp_text(stamp)} from {_text(sender)} to {_text(receiver)}"
+            return f"{kind} {revision_text(stamp)} from {_text(sender)} to {_text(receiver)}"
         case b"j" | b"c":
             name, stamp = rest.split(b"\0", 1)
-            return f"{'job' if key.startswith(b'j') else 'change'} {stamp_text(stamp)} of {_text(name)}"
+            return f"{'job' if key.startswith(b'j') else 'change'} {revision_text(stamp)} of {_text(name)}"
         case b"y":
             address, name = rest.split(b"\0", 1)
             return f"idempotency key {said(name.decode())} of {_text(address)}"
@@ -168,7 +168,7 @@ def _key(key: bytes) -> str:
         case b"m":
             return f"migration of {_text(rest)}"
         case b"n":
-            return f"namesakes of {_text(rest)}"
+            return f"name collisions of {_text(rest)}"
         case b"w":
             return "last erasure"
         case b"u":

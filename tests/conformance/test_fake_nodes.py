@@ -39,8 +39,8 @@ MISTAKES: Final = (
     ("accept_and_close", "E-01", "was closed by the node"),
     ("deaf", "E-01", "nothing more on the connection"),
     ("speaks_garbage", "E-01", "an incomplete frame: 48 54 54 50"),
-    ("exits_at_once", "E-01", "exit status 3; its last words: cannot do this today"),
-    ("never_ready", "E-01", "silence; its last words: thinking about it"),
+    ("exits_at_once", "E-01", "exit status 3; its last output: cannot do this today"),
+    ("never_ready", "E-01", "silence; its last output: thinking about it"),
     ("floods_stdout", "E-01", "printed more than READY to standard output: b'all is well"),
     ("two_ready_lines", "E-01", "printed more than READY to standard output: b'READY"),
     ("leaves_a_child", "E-01", "it left a process behind: "),
@@ -143,7 +143,10 @@ def test_untestable_command_is_reported_immediately(
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "got"),
-    [("never_ready", "got silence; its last words: thinking about it"), ("exits_at_once", "got exit status 3")],
+    [
+        ("never_ready", "got silence; its last output: thinking about it"),
+        ("exits_at_once", "got exit status 3"),
+    ],
 )
 def test_a_node_that_does_not_start_is_not_waited_for_in_every_case(
     tmp_path: Path, name: str, got: str, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

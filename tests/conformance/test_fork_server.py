@@ -138,7 +138,7 @@ async def test_a_signal_stops_only_the_node(
 def test_a_node_that_fails_has_its_status_and_its_last_words(
     command: list[str], server: ForkServer, tmp_path: Path
 ) -> None:
-    with pytest.raises(ExpectationFailed, match="exit status 1; its last words: cannot do this today"):
+    with pytest.raises(ExpectationFailed, match="exit status 1; its last output: cannot do this today"):
         asyncio.run(start([*command, "--fail"], tmp_path, server))
     assert server.can_start(command)
 

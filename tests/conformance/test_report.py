@@ -265,7 +265,7 @@ def test_recorded_input_can_be_replayed_to_another_node(folder: Path, capsys: An
     ("node", "command", "status", "said"),
     [
         ("n7", [], 64, "no connection to 'n7' in the trace; it has connections to n1"),
-        ("n1", fake_node("exits_at_once"), 1, "exit status 3; its last words: cannot do this today"),
+        ("n1", fake_node("exits_at_once"), 1, "exit status 3; its last output: cannot do this today"),
     ],
 )
 def test_a_script_needs_a_node(

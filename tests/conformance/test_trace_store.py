@@ -121,7 +121,7 @@ def test_a_file_that_ends_within_a_line_gives_what_is_before_it(tmp_path: Path) 
         ("{}", "no 't'"),
         ('{"t": "1"}', "'t' is '1'; expected int or float"),
         ('{"t": true}', "'t' is True; expected int or float"),
-        ('{"t": NaN}', "NaN is no JSON number"),
+        ('{"t": NaN}', "NaN is not a JSON number"),
         ('{"t": 1}', "no 'event'"),
         ('{"t": 1, "event": "flew"}', "event is 'flew'; expected one of opened, sent"),
         ('{"t": 1, "event": "closed", "conn": "1"}', "'conn' is '1'; expected int"),
@@ -140,7 +140,7 @@ def test_a_file_that_ends_within_a_line_gives_what_is_before_it(tmp_path: Path) 
         ),
         (
             SENT + '"passed", "bytes": "070000ffffffff"}',
-            "no frame: ",
+            "not a frame: ",
         ),
         (
             SENT + '"passed", "bytes": "0700000000000001"}',

@@ -140,7 +140,7 @@ def test_a_field_that_is_missing(kind: str) -> None:
     [
         ("", "FRAME-5", "", "a value", "the end", (0, 0)),
         ("c0 c0", "FRAME-5", "", "exactly one value", "1 bytes after it", (1, 2)),
-        ("82 a2 6964 07 a4 706f6e67 c1", "FRAME-5", "pong", "a value", "byte c1", (10, 11)),
+        ("82 a2 6964 07 a4 706f6e67 c1", "FRAME-5", "pong", "a value", "the reserved byte c1", (10, 11)),
         ("82 a2 6964 cd01", "PAYLOAD-6", "id", "the rest of a uint 16", "only 1 remaining bytes", (5, 6)),
         ("82 a2 6964 07 a4 70", "PAYLOAD-6", "(key 1)", "a str of 4 bytes", "only 1 remaining bytes", (5, 7)),
         ("81 a1 78 dd ffffffff", "PAYLOAD-6", "x", "4,294,967,295 elements as announced", "0 bytes", (3, 8)),
@@ -233,7 +233,7 @@ def test_fields_that_make_no_sense_together(told: str) -> None:
             [1, {"a": Ext(4, [1, 1])}],
             "message[1].a",
             Ext(4, [1, 1]),
-            "set with no element twice",
+            "set with no duplicate elements",
             "2 elements, 1",
         ),
         (
@@ -265,7 +265,7 @@ def test_fields_that_make_no_sense_together(told: str) -> None:
             "bin 00 01",
         ),
         (Ext(3, Raw(b"\x92\x01")), "message", Raw(b"\x92\x01"), "2 elements as announced", "1 bytes for them"),
-        (Ext(3, Raw(b"\x91\xc1")), "message[0]", Raw(b"\xc1"), "a value", "byte c1"),
+        (Ext(3, Raw(b"\x91\xc1")), "message[0]", Raw(b"\xc1"), "a value", "the reserved byte c1"),
     ],
 )
 def test_invalid_values_are_named(value: Any, path: str, bad: Any, expected: str, got: str) -> None:

@@ -121,7 +121,12 @@ def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         help="text, json, hex, fields=NAME,…",
     )
     parser.add_argument(
-        "-d", dest="detail", type=int, choices=range(5), default=1, help="0 types … 2 fields … 3 bytes"
+        "-d",
+        dest="detail",
+        type=int,
+        choices=range(5),
+        default=1,
+        help="detail level: 0 types, 1 key fields, 2 all fields, 3 bytes, 4 connections",
     )
     parser.add_argument("-t", dest="times", choices=["rel", "abs", "delta"], default="rel")
     parser.add_argument("--color", choices=["auto", "always", "never"], default="auto")

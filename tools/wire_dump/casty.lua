@@ -441,7 +441,7 @@ local KEYS = {
   a = "actor", r = "row", t = "timer", i = "time of timer", d = "due timer", o = "message", x = "dead letter",
   s = "session", p = "replies of session", k = "last token", j = "job of", y = "idempotency key of",
   f = "index of", c = "change of", l = "last change of", e = "expiry of", m = "migration of",
-  n = "namesakes of", u = "pause of", v = "line of", w = "last erasure",
+  n = "name collisions of", u = "pause of", v = "line of", w = "last erasure",
 }
 
 local function key_text(key)

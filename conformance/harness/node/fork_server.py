@@ -167,7 +167,7 @@ def _receive(server: socket.socket, wanted: int) -> int:
     """The number in the next message. Raises `OSError` if no message comes, or one of another kind."""
     data = server.recv(MESSAGE.size)
     if len(data) < MESSAGE.size:
-        raise ConnectionResetError("it has ended")
+        raise ConnectionResetError("it exited")
     kind, number = MESSAGE.unpack(data)
     if kind != wanted:
         raise ChildProcessError(f"the forked process exited with status {number}")

@@ -60,7 +60,7 @@ class Node:
     @property
     def process(self) -> NodeProcess:
         """The current process."""
-        assert self._process is not None, f"{self.node_id} does not run"
+        assert self._process is not None, f"{self.node_id} is not running"
         return self._process
 
     @property

@@ -98,7 +98,9 @@ class NodeProcess:
             async with asyncio.timeout(seconds):
                 return await _true_status(self.pid, await self._process.wait())
         except TimeoutError:
-            raise ExpectationFailed(f"the process to exit within {seconds:.1f} s", "it still runs") from None
+            raise ExpectationFailed(
+                f"the process to exit within {seconds:.1f} s", "it is still running"
+            ) from None
 
     async def end(self) -> list[str]:
         """Kills the group and returns the problems that were noticed, as texts."""
@@ -189,7 +191,7 @@ async def _true_status(pid: int, status: int) -> int:
 
 def _said(errors: Path) -> str:
     words = last_words(errors, 1)
-    return f"; its last words: {words[0][:200]}" if words else ""
+    return f"; its last output: {words[0][:200]}" if words else ""
 
 
 async def _end_group(process: Process) -> bool:

@@ -215,4 +215,4 @@ def _apply(plan: Plan, fault: Fault, rng: Random, *, is_frame: bool) -> None:
         case Throttle(rate):
             plan.rate = rate
             plan.piece = max(1, int(rate / TRICKLES_A_SECOND))
-            plan.note("throttled", f"{rate:g} bytes a second")
+            plan.note("throttled", f"{rate:g} bytes per second")

@@ -29,7 +29,7 @@ async def compact(play: Play, dice: Dice) -> None:
     await play.introspect({"op": "snapshot"})
     server = play.server
     play.compacted, server.causes.log, server.receiving = max(play.compacted, server.commit_max), "SNAP-9", None
-    server.events.append("log compacted wholly" if server.commit == len(server.log) else "log compacted")
+    server.events.append("log fully compacted" if server.commit == len(server.log) else "log compacted")
 
 
 async def kill(play: Play, dice: Dice) -> str:

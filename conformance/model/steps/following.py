@@ -128,7 +128,7 @@ async def snapshot(play: Play, dice: Dice) -> None:
     peer, reign = await leader(play, dice, change=0.15)
     if not reign.snapshot or dice.chance("other snapshot", 0.2):
         grow(play, dice, reign)
-        if dice.chance("snapshot of news", 0.7):
+        if dice.chance("snapshot of new entries", 0.7):
             play.world.commit(reign, len(reign.log))
         reign.snapshot, reign.offset = max(2, reign.commit - dice.pick("older", 0, 0, 0, 1, 2, 4)), 0
     covered = reign.log[: reign.snapshot]

@@ -147,7 +147,7 @@ def test_the_keys_of_operators_and_deploys_are_readable() -> None:
     keys = {b"morder": pack([None, None, 3, 0]), b"nLine": pack([["a:Line", "b:Line"]]), b"w": pack([1, 9])}
     assert list(batch_lines(append(Batch(b"", bytes(16), 0, [], keys).encode())))[1:] == [
         "  migration of order = [nil, nil, 3, 0]",
-        "  namesakes of Line = [['a:Line', 'b:Line']]",
+        "  name collisions of Line = [['a:Line', 'b:Line']]",
         "  last erasure = [1, 9]",
     ]
 
