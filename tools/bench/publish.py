@@ -60,7 +60,7 @@ def block_of(marker: str, sections: Mapping[str, Section]) -> Iterator[str]:
 
 
 def _rates(sections: Sequence[Section]) -> Iterator[str]:
-    yield "| work | a second | median | 99th percentile | CPU time of the leader |"
+    yield "| workload | throughput (ops/s) | median latency | p99 latency | leader CPU per op |"
     yield "|---|---|---|---|---|"
     for section in sections:
         for title, bars in section["panels"].items():
@@ -71,7 +71,7 @@ def _rates(sections: Sequence[Section]) -> Iterator[str]:
 
 
 def _figures(sections: Sequence[Section]) -> Iterator[str]:
-    yield "| what | measured |"
+    yield "| measurement | result |"
     yield "|---|---|"
     for section in sections:
         yield from (f"| {title} | {value} |" for title, value in section["figures"].items())

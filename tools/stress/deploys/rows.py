@@ -75,7 +75,7 @@ def dataclass_of(header: str, *fields: str) -> str:
 
 
 def message(version: Version, header: str, *handling: str) -> Version:
-    """Gives `Order` a type of message."""
+    """Gives `Order` a message type."""
     name = header.partition("(")[0]
     case = "\n            ".join([f"case {name}():", *(f"    {line}" for line in handling), "case Show():"])
     return (
@@ -230,7 +230,7 @@ ROWS: Final = {
         .edit('{"count": stored.get("count", 0)}', "stored"),
         old=STRICT,
     ),
-    "add an attribute whose first value differs each time": Row(
+    "add an attribute with a nondeterministic initial value": Row(
         NUMBERED, remedy=(migrating(NUMBERED, "Order", 'stored.setdefault("number", None)'),)
     ),
     "remove an attribute": Row(SHOP, old=COUNTED),
@@ -245,7 +245,7 @@ ROWS: Final = {
     "remove `migrate`": Row(
         PAID, old=renaming(PAID, "Order", "credit", "paid"), past=SHOP, remedy=(Migrate("order"), PAID)
     ),
-    "change a default or an argument of the constructor": Row(
+    "change a default or a constructor argument": Row(
         SHOP.edit("count=10", "count=20").edit('self.problem = ""', "self.problem = None")
     ),
     "turn a `dict` or a `Counter` into a `Table`": Row(
@@ -256,7 +256,7 @@ ROWS: Final = {
         remedy=(converting(MONEY, "Wallet", "cents", "isinstance({}, int)", "Money({})"),),
         undo=(converting(WITH_MONEY, "Wallet", "cents", "isinstance({}, Money)", "{}.cents"),),
     ),
-    "change the type or the fields of the keys of a `Table`": Row(
+    "change the type or fields of a `Table`'s keys": Row(
         BY_SHOP,
         old=KEYED,
         remedy=(migrating(BY_SHOP, "Customer", NEW_KEYS),),
@@ -270,7 +270,7 @@ ROWS: Final = {
         RECEIPT.after("name: str", "cents: int = 0").edit("Receipt(cart.customer", "Receipt(cart.customer, 1"),
         old=RECEIPT,
     ),
-    "add a field whose default differs each time": Row(
+    "add a field with a nondeterministic default": Row(
         RECEIPT_WITH_ID,
         old=RECEIPT,
         remedy=(migrating(RECEIPT_WITH_ID, "Receipt", 'stored.setdefault("id", UUID(int=0))'),),
@@ -312,7 +312,7 @@ ROWS: Final = {
         old=BY_CHANNEL,
         remedy=(BY_CHANNEL.after("phone = auto()", "app = auto()"),),
     ),
-    "add a type of message": Row(
+    "add a message type": Row(
         trying_out(
             message(SHOP, "Address(Request[str])", "ctx.reply(self.cart.address)"),
             'assert await order.ask(Address()) == "Rome"',
@@ -328,15 +328,15 @@ ROWS: Final = {
     ),
     "add a field with a default to a reply": Row(WITH_TOTAL),
     "rename a field of a reply": Row(REASON, remedy=(Clients(READS_BOTH), READS_BOTH)),
-    "set a timer with a new type of message": Row(REMINDED, undo=(REMINDING, SHOP)),
-    "remove a type of message": Row(SHOP, old=REMINDED, remedy=(REMINDING, SHOP)),
-    "add a class of jobs": Row(SCREENED, undo=(SCREENING, SHOP), orders_may_wait=True),
+    "set a timer with a new message type": Row(REMINDED, undo=(REMINDING, SHOP)),
+    "remove a message type": Row(SHOP, old=REMINDED, remedy=(REMINDING, SHOP)),
+    "add a job class": Row(SCREENED, undo=(SCREENING, SHOP), orders_may_wait=True),
     "add a field with a default to a job": Row(
         EXPRESS.edit("self.cart.address)", "self.cart.address, is_express=True)"),
         undo=(EXPRESS, SHOP),
         orders_may_wait=True,
     ),
-    "change the result of a job": Row(
+    "change a job's result type": Row(
         LABELLED,
         remedy=(
             LABELLED.edit("Call[tuple[str, str]]", "Call[str | tuple[str, str]]").edit(
@@ -345,14 +345,14 @@ ROWS: Final = {
             ),
         ),
     ),
-    "move the class of a job to another module": Row(SHOP.move("Jobs")),
-    "rename the class of a job": Row(
+    "move a job class to another module": Row(SHOP.move("Jobs")),
+    "rename a job class": Row(
         PAY := SHOP.edit("Charge", "Pay"), remedy=(keeping_name(PAY, "Pay", "shop:Charge"),)
     ),
-    "remove a class of jobs": Row(SHOP, old=SCREENED, remedy=(SCREENING, SHOP)),
-    "add a class of actors": Row(REPORTED, undo=(RETIRED,)),
-    "rename a class of actors": Row(SHOP.edit("Wallet", "Account")),
-    "remove a class of actors": Row(SHOP, old=REPORTED, remedy=(RETIRED,)),
+    "remove a job class": Row(SHOP, old=SCREENED, remedy=(SCREENING, SHOP)),
+    "add an actor class": Row(REPORTED, undo=(RETIRED,)),
+    "rename an actor class": Row(SHOP.edit("Wallet", "Account")),
+    "remove an actor class": Row(SHOP, old=REPORTED, remedy=(RETIRED,)),
     "split an actor": Row(
         SPLIT.edit("self.is_split = False", "self.is_split = True"),
         remedy=(SPLITTING, SPLIT),
