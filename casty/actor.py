@@ -410,7 +410,9 @@ class ActorRef[M](ABC):
         return self
 
     def __str__(self) -> str:
-        return self.address if self.node_id is None else f"{self.address} on node {self.node_id}"
+        if self.node_id is None:
+            return self.address
+        return f"{self.address} on node {self.node_id}"
 
     def __repr__(self) -> str:
         return f"<ActorRef {self}>"

@@ -35,7 +35,9 @@ class DeadLetter:
     @property
     def location(self) -> str:
         """The receiver's address and node, formatted as in log messages."""
-        return self.address if self.node_id is None else f"{self.address} on node {self.node_id}"
+        if self.node_id is None:
+            return self.address
+        return f"{self.address} on node {self.node_id}"
 
 
 class DeadLetters:

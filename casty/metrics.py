@@ -72,8 +72,6 @@ class Collector(BaseCollector):
         return self.collect()
 
     def _sample(self) -> Sample:
-        return (
-            collect_actor_metrics(self._registry, {})
-            if self._parts is None
-            else collect_node_metrics(self._parts)
-        )
+        if self._parts is None:
+            return collect_actor_metrics(self._registry, {})
+        return collect_node_metrics(self._parts)

@@ -34,7 +34,9 @@ def packable(text: str) -> str:
 
 def printable(text: str) -> str:
     """Escape newlines and other unprintable characters."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
 def shown(value: object) -> str:

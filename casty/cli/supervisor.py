@@ -113,7 +113,10 @@ class _Supervisor:
         is_late = time.monotonic() >= deadline
         # A process that starts after SIGTERM may do the cleanup of its parent. Only an orphan gets SIGTERM.
         only_children = bool(self._terminated) and not is_late
-        targets = _descendants(only_children=only_children) if self._adopts else [-self._process.pid]
+        if self._adopts:
+            targets = _descendants(only_children=only_children)
+        else:
+            targets = [-self._process.pid]
         if is_late:
             killed = [pid for pid in targets if _send(pid, signal.SIGKILL)]
             if not killed or time.monotonic() > deadline + STOP_SECONDS:

@@ -287,7 +287,9 @@ class MembershipMixin(ClusterSystem):
     def members(self) -> tuple[Member, ...]:
         """The cluster's members as known to this node; empty until the cluster has formed. Thread-safe."""
         raft = self._parts.raft_host.raft
-        return members_of(raft, self._parts.node, self._parts.mesh) if raft is not None else ()
+        if raft is None:
+            return ()
+        return members_of(raft, self._parts.node, self._parts.mesh)
 
     async def change_members(
         self,
@@ -664,7 +666,10 @@ class SnapshotMixin(ClusterSystem):
 def _parameter_types(callback: ApplyCallback) -> tuple[Any, ...]:
     """Return the callback's parameter annotations, or an empty tuple if they cannot be resolved."""
     try:
-        hints = typing.get_type_hints(callback if inspect.isroutine(callback) else type(callback).__call__)
+        if inspect.isroutine(callback):
+            hints = typing.get_type_hints(callback)
+        else:
+            hints = typing.get_type_hints(type(callback).__call__)
         return tuple(hints[name] for name in inspect.signature(callback).parameters if name in hints)
     except Exception:  # an annotation may be any expression, also one that only type checkers can resolve
         return ()

@@ -69,7 +69,10 @@ class Probe:
             return f"it cannot apply the log: {host.health.blocked_reason}"
         if not self._commits:
             return "it has not caught up with a leader since it started"
-        applied = host.applier.last_applied if host.applier.is_active else host.applier.in_store.value
+        if host.applier.is_active:
+            applied = host.applier.last_applied
+        else:
+            applied = host.applier.in_store.value
         if applied < self._commits[0]:
             return f"it is catching up: {raft.leader_commit - applied:,} entries are not applied yet"
         return self._check.not_ready_reason or None

@@ -271,7 +271,11 @@ class Singletons:
                     f"no node is running singleton {name} after {timeout:g} s; "
                     f"the message was not handled ({type(message).__qualname__})"
                 )
-            await asyncio.wait([change], timeout=PAUSE_SECONDS if left is None else min(left, PAUSE_SECONDS))
+            if left is None:
+                wait_seconds = PAUSE_SECONDS
+            else:
+                wait_seconds = min(left, PAUSE_SECONDS)
+            await asyncio.wait([change], timeout=wait_seconds)
 
 
 def _lease_of(name: str) -> str:

@@ -325,7 +325,10 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         """
         checked_flag("browse", browse)
         names = [checked_text("each of hosts", host) for host in ([hosts] if isinstance(hosts, str) else hosts)]
-        where = http_address(str(address) if isinstance(address, int) else checked_text("address", address))
+        if isinstance(address, int):
+            where = http_address(str(address))
+        else:
+            where = http_address(checked_text("address", address))
         self._require_open()
         self._registry.bind()
         port = HttpPort(self._parts, names, browse=browse)

@@ -134,7 +134,10 @@ class Proposals:
         self._check_overload(seconds)
         try:
             self._disks.admit(len(data))
-            await self._append(data, None if seconds is None else self._node.loop.time() + seconds)
+            deadline = None
+            if seconds is not None:
+                deadline = self._node.loop.time() + seconds
+            await self._append(data, deadline)
         except (DiskFullError, OverloadedError):
             raise
         except NotExecutedError:

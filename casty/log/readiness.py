@@ -237,7 +237,10 @@ def diagnosis(
 def _describe_quorum(me: ServerId, here: Collection[ServerId], configuration: Configuration) -> str:
     quorum = quorum_of(configuration)
     there = [voter for voter in quorum.voters if voter in here]
-    needed = "" if quorum.reached(set(there)) else f", and {quorum} are needed to elect a leader"
+    if quorum.reached(set(there)):
+        needed = ""
+    else:
+        needed = f", and {quorum} are needed to elect a leader"
     if me in quorum.voters:
         what = "a member"
     elif me in configuration.servers:

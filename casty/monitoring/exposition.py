@@ -82,7 +82,10 @@ class Exposition:
             arguments = taken, texts, self._collected
             threading.Thread(target=_collect, args=arguments, name="casty-metrics", daemon=True).start()
             await asyncio.wait([self._collected], timeout=COLLECT_SECONDS)
-        problem = self._collected.result() if self._collected.done() else "has not returned in time"
+        if self._collected.done():
+            problem = self._collected.result()
+        else:
+            problem = "has not returned in time"
         if problem:
             text = f"/metrics is missing application metrics, because a collector {problem}"
             self._log.warning(text, key=("collector",))

@@ -249,7 +249,9 @@ class HttpPort:
                 return await self._metrics()
             if path == "/top":
                 return _json(top_rows(await self._parts.replicas.top()))
-            return _json(self._status() if path == "/status" else await self._cluster())
+            if path == "/status":
+                return _json(self._status())
+            return _json(await self._cluster())
         finally:
             self._paused_until[path] = now() + min(PAUSE_FACTOR * (now() - began), PAUSE_SECONDS_MAX)
 

@@ -182,7 +182,10 @@ def collect_node_metrics(parts: Parts) -> Sample:
     sample["node_info"] = {labels: 1}
     failures = Counter[tuple[str, ...]]()
     for (kind, cause), count in parts.replicas.telemetry.failures.items():
-        failures["" if kind is None else class_label(kind), cause] += count
+        kind_label = ""
+        if kind is not None:
+            kind_label = class_label(kind)
+        failures[kind_label, cause] += count
     sample["replicated_failures_total"] = failures
     sample["loop_lag_seconds"] = parts.loop_lag
     sample["certificate_expiry_timestamp_seconds"] = now.get("expires") or {}

@@ -125,7 +125,9 @@ class Report:
     @property
     def listed(self) -> tuple[Listed, ...]:
         """All servers of the configuration. During a change, one node id may have an old and a new server."""
-        return tuple(starmap(Listed, self.newest["members"])) if self.newest is not None else ()
+        if self.newest is None:
+            return ()
+        return tuple(starmap(Listed, self.newest["members"]))
 
     @property
     def members(self) -> dict[str, Listed]:
@@ -300,11 +302,9 @@ class Report:
         if refusing := status.get("memory", {}).get("refusing"):
             return f"it refuses messages that add data, because {refusing}"
         leader = self.members.get(self.leader)
-        return (
-            "its leader is not applying commands"
-            if leader and State.STUCK in self.problems_of(leader)
-            else None
-        )
+        if leader and State.STUCK in self.problems_of(leader):
+            return "its leader is not applying commands"
+        return None
 
     @property
     def exit_status(self) -> int:
@@ -378,7 +378,10 @@ def table(report: Report, *, is_coloured: bool) -> Iterator[str]:
     """Yield the lines of the status table, optionally showing unhealthy members in red."""
     cells = rows(report)
     for row, line in zip(cells, aligned(cells), strict=True):
-        yield f"{RED}{line}{END}" if is_coloured and row[0] in report.problems else line
+        if is_coloured and row[0] in report.problems:
+            yield f"{RED}{line}{END}"
+        else:
+            yield line
 
 
 def _row(report: Report, node_id: str) -> tuple[str, ...]:
@@ -440,11 +443,9 @@ def job_rows(classes: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
     def cell(statistics: Mapping[str, Any], key: str) -> str:
         if key != "age":
             return _number(statistics[key])
-        return (
-            duration(statistics[key])
-            if statistics["waiting"] + statistics["running"] + statistics["paused"]
-            else "-"
-        )
+        if statistics["waiting"] + statistics["running"] + statistics["paused"]:
+            return duration(statistics[key])
+        return "-"
 
     lines = [(name, *(cell(of, key) for key in JOB_NUMBERS.values())) for name, of in classes.items()]
     return [("CLASS", *JOB_NUMBERS), *lines]
@@ -514,7 +515,9 @@ def pause_warnings(paused: Mapping[str, str], options: str) -> Iterator[str]:
     """Describe each paused actor type and the command that resumes it."""
     for name, cause in paused.items():
         what = f"Actors of type {name!r} are" if name else "All replicated actors are"
-        why = ", because the cluster was restored from a backup" if cause == BY_RESTORE else ""
+        why = ""
+        if cause == BY_RESTORE:
+            why = ", because the cluster was restored from a backup"
         command = f"casty actors resume {shlex.quote(name)}" if name else "casty actors resume"
         effect = "Their timers, outgoing messages and jobs wait until you run"
         yield f"{what} paused{why}. {effect}:\n  {command}{options}"
@@ -563,7 +566,10 @@ def several_clusters(report: Report) -> str | None:
     for cluster_id, answers in report.clusters.items():
         nodes = ", ".join(f"{status['node']} ({status['address']})" for status in answers)
         commit = max(status["commit"] for status in answers)
-        leads = "has a leader" if any(status["role"] == "leader" for status in answers) else "has no leader"
+        if any(status["role"] == "leader" for status in answers):
+            leads = "has a leader"
+        else:
+            leads = "has no leader"
         lines.append(f"  {cluster_id.hex()[:8]} {leads}, and is at entry {commit:,}: {nodes}")
     advice = "Check the seeds. After a recovery, stop the nodes that still have their old directories."
     return "\n".join([*lines, advice])
@@ -581,15 +587,18 @@ def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
     lag = report.lag(node_id)
     match state:
         case State.BEHIND:
-            return f"Its lag is {lag:,}. Wait until that is 0." if lag < LONG else "Wait until its lag is 0."
+            if lag < LONG:
+                return f"Its lag is {lag:,}. Wait until that is 0."
+            return "Wait until its lag is 0."
         case State.CUT_OFF:
             return _sentence(status.get("stale") or status["outlook"] or "it has no connection with the leader")
         case State.DUPLICATE:
             address = report.members[node_id].address
             duplicates = " and ".join(sorted({status["address"], *report.duplicates_of(node_id)} - {address}))
-            which = (
-                f"the one at {duplicates}" if duplicates else "the other one, which announces the same address"
-            )
+            if duplicates:
+                which = f"the one at {duplicates}"
+            else:
+                which = "the other one, which announces the same address"
             return f"The member is at {address}. Stop {which}."
         case State.HANGS:
             return f"A write has not finished in {status['writing']:,.0f} s. Check the disk."

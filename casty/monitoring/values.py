@@ -75,7 +75,9 @@ def _extension(code: int, body: Any) -> str:
             items = "{" + _text(body)[1:-1] + "}" if body else ""
             return f"frozenset({items})" if code == p.EXT_FROZENSET else items or "set()"
         case p.EXT_DEQUE:
-            return f"deque({_text(body[0])}{'' if body[1] is None else f', maxlen={body[1]}'})"
+            if body[1] is None:
+                return f"deque({_text(body[0])})"
+            return f"deque({_text(body[0])}, maxlen={body[1]})"
         case p.EXT_DEFAULTDICT:
             return f"defaultdict({body[0]}, {_text(body[1])})"
         case p.EXT_COUNTER:

@@ -226,7 +226,9 @@ class AdmissionControl:
 
     def _buffered(self, connection: Connection) -> int:
         quota = connection.quota
-        waiting = self._waiting.get(quota.identity, {}).get(connection) if self._waiting else None
+        waiting = None
+        if self._waiting:
+            waiting = self._waiting.get(quota.identity, {}).get(connection)
         return connection.buffered_bytes + quota.unsent_bytes + (len(waiting.payload) if waiting else 0)
 
     # ----------------------------------------------------------------------------------------------- frames
@@ -277,6 +279,7 @@ class AdmissionControl:
         if is_for_actor and name[:1] == "$":
             return self._admit_call(connection, frame, cast("ActorMessage | AskRequest", message))
         if kind == p.PEER_LIST and isinstance(message, Peers) and connection.role < MEMBER:
+            # Only members are trusted to announce the addresses of other nodes.
             return Peers(message.node_id, (), leaving=message.leaving, client_of=message.client_of)
         return message
 
@@ -429,5 +432,8 @@ def _listed(value: object) -> str:
 
 def _who(connection: Connection) -> str:
     caller = connection.caller
-    certificate = "no certificate" if caller is None else f"certificate {caller.name!r}, {caller.role}"
+    if caller is None:
+        certificate = "no certificate"
+    else:
+        certificate = f"certificate {caller.name!r}, {caller.role}"
     return f"node {connection.node_id} at {connection.peer_host} ({certificate})"

@@ -346,6 +346,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
                 if not has_more:
                     break
                 if count == FRAMES_MAX and self.dial is None:
+                    # Yield to the event loop, so that one busy peer cannot starve the others.
                     self._is_throttled = True
                     self._read_or_wait()
                     self._loop.call_soon(self._end_throttle)

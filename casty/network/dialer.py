@@ -149,7 +149,10 @@ def describe_failure(address: Address, error: Exception) -> str:
 
 def _reason(error: Exception) -> str:
     """Return the operating system's error message, which asyncio hides behind "Connect call failed"."""
-    said = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+    if isinstance(error, OSError) and error.strerror:
+        said = error.strerror
+    else:
+        said = str(error)
     if isinstance(error, OSError) and error.errno and said.startswith("Connect call failed"):
         return os.strerror(error.errno)
     return said or type(error).__name__
@@ -206,12 +209,14 @@ async def first_of[T](
                 return won[0]
     finally:
         for task in running:
+            # An attempt may succeed despite being cancelled, and its result must not leak.
             task.add_done_callback(partial(_discard_result, discard))
             task.cancel()
         try:
             if running:
                 await asyncio.wait(running)
         except asyncio.CancelledError:
+            # The cancellation replaces the return value, so the caller never gets the winner.
             for result in won:
                 discard(result)
             raise

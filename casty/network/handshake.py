@@ -87,6 +87,7 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
     mismatch = cluster_mismatch(hello.node_id, hello.cluster_id, cluster_id, "HELLO-4")
     if mismatch is not None:
         return mismatch
+    # Check this before the node id, which also matches when a node dials itself.
     if hello.boot_id == me.boot_id:
         return ProtocolError("SELF_CONNECTION", "HELLO-6", f"node {me.node_id} dialed itself")
     if hello.node_id == me.node_id and not hello.light:
@@ -246,7 +247,11 @@ class Handshakes:
         if connection.role is MEMBER or (hello.light and connection.dial is None):
             return
         me = self._node.identity
-        members = {*self._cluster.member_ids, *([me.node_id] if me.member else self._members_met)}
+        members = set(self._cluster.member_ids)
+        if me.member:
+            members.add(me.node_id)
+        else:
+            members.update(self._members_met)
         is_taken = hello.node_id in members
         higher = (other for other in self._routes.all() if other.is_open and other.role > connection.role)
         if is_taken or any(hello.node_id == each.node_id or hello.boot_id == each.boot_id for each in higher):

@@ -144,10 +144,13 @@ class Mesh:
             logger.warning(
                 "listening on %s without TLS: anyone who can reach it can join the cluster", address.host
             )
+        tls_context = None
+        if self.certificates is not None:
+            tls_context = self.certificates.for_accepting
         self.listener = Listener(
             lambda: Connection(self),
             self.admission,
-            tls=self.certificates.for_accepting if self.certificates is not None else None,
+            tls=tls_context,
             tls_seconds=HELLO_SECONDS,
         )
         return await self.listener.listen(address)
@@ -385,16 +388,18 @@ class Mesh:
             self.address_book.arrived(connection.server)
         for observer in self._observers:
             observer.peer_up(connection)
-        self.refusals.forget_stale(
-            connection.node_id, str(connection.dial.address) if connection.dial is not None else ""
-        )
+        dialed_address = ""
+        if connection.dial is not None:
+            dialed_address = str(connection.dial.address)
+        self.refusals.forget_stale(connection.node_id, dialed_address)
         if connection.dial is None:
             self.await_dial(connection.node_id)
         else:
             self.refusals.forget(connection.dial.address)
             self._log.reset("dial", connection.dial.address)
             self._announce_route(connection, lane)
-        text = f"{'accepted' if connection.dial is None else 'reached'} node {connection.node_id} ({lane} lane)"
+        verb = "accepted" if connection.dial is None else "reached"
+        text = f"{verb} node {connection.node_id} ({lane} lane)"
         self._log.info(text, key=("open", text), burst=FLAPS_MAX, peer=connection.peer)
         self._dial_due()
 
@@ -434,7 +439,10 @@ class Mesh:
             ):
                 continue
             self.routes.reverse[node_id, lane] = connection
-            level = logging.INFO if connection.hello is not None and connection.hello.member else logging.DEBUG
+            if connection.hello is not None and connection.hello.member:
+                level = logging.INFO
+            else:
+                level = logging.DEBUG
             text = f"node {node_id} cannot be dialed; using its incoming connection instead"
             self._log.log(level, text, key=("reverse", node_id), peer=node_id)
             self._announce_route(connection, lane)
@@ -488,6 +496,7 @@ class Mesh:
         except ProtocolError as fault:
             if fault.code not in KEEPS_CONNECTION:
                 raise
+            # Never answer an error with an error: two nodes could exchange them forever.
             self._complain(connection, fault, about=fault.rule, silently=frame.type == p.ERROR)
             if fault.rule == "PAYLOAD-6":
                 self._answer_ask(connection, frame, fault)
@@ -572,7 +581,8 @@ class Mesh:
         """Handle an ERROR sent in response to this node's hello, without replying (spec ERROR-1)."""
         said = self._refusal_in(frame)
         where = connection.location
-        text = f"{where} refuses this node: {shown_error(said) if said else 'it gives no reason'}"
+        explanation = shown_error(said) if said else "it gives no reason"
+        text = f"{where} refuses this node: {explanation}"
         connection.has_failed = True
         self.refusals.record_problem(where, text)
         code = said.code if said is not None else ""

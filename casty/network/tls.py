@@ -202,7 +202,10 @@ class Certificates:
         which = min(reversed(due), key=expires.__getitem__)
         end = expires[which]
         days = (end - now) / DAY_SECONDS
-        what = "a TLS certificate that" if which == "node" else "a TLS certificate whose authority"
+        if which == "node":
+            what = "a TLS certificate that"
+        else:
+            what = "a TLS certificate whose authority"
         when = f"expires in less than {int(days) + 1} d" if days > 0 else "has expired"
         date = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(end))
         return f"has {what} {when} ({date})"

@@ -388,6 +388,7 @@ class Cell(TreeNode["Cell"]):
             if waiting is not None and not (torn_down and self.host.loop.is_closed()):
                 waiting.fail(ActorStoppedError(f"actor {self.ref} was stopped while handling {kind}"))
             raise exc
+        # An ApplicationError is a valid answer to an ask, so it bypasses supervision.
         if asker is not None and isinstance(exc, ApplicationError):
             self.host.record_application_error(self.kind)
             if waiting is not None:
@@ -395,6 +396,7 @@ class Cell(TreeNode["Cell"]):
             return
         self.host.record_failure(self.kind)
         exc = explain_hook_error(exc, hook)
+        # Fail the ask first, so that the caller does not wait for `on_error` or a restart.
         if waiting is not None:
             waiting.fail(for_asker(exc, self.ref.node_id, self.ref.address, kind))
         observer = platform.current().failure_observer

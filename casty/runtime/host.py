@@ -113,7 +113,9 @@ class Host[C]:
         self, operation: Operation, ref: ActorRef[Any], message: object
     ) -> AbstractContextManager[object]:
         """Return the interceptor's context manager for an operation, or a no-op if there is none."""
-        return nullcontext() if self.tracing is None else self.tracing.around(operation, ref, message)
+        if self.tracing is None:
+            return nullcontext()
+        return self.tracing.around(operation, ref, message)
 
     def exit_with(self, exc: BaseException) -> None:
         """Schedule an actor's KeyboardInterrupt or SystemExit to be raised from the event loop.

@@ -239,7 +239,10 @@ class CheckedAsk(LocalAsk):
             kind = type(value).__qualname__
             text = "actor %s replied to %s with a %s that cannot be copied: %s"
             logger.error(text, self._actor, asked, kind, text_of(error), exc_info=for_log(error))
-            why = text_of(error) if isinstance(error, SerializationError) else text_of(error, repr)
+            if isinstance(error, SerializationError):
+                why = text_of(error)
+            else:
+                why = text_of(error, repr)
             self.fail(ResultLostError(f"the message was handled, but the reply cannot be copied: {why}"))
             if isinstance(error, EXIT_EXCEPTIONS):
                 raise_from_loop(error)

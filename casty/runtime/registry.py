@@ -131,6 +131,7 @@ class Registry(Host["Cell"]):
         set_context(instance, MessageContext(cell, None))
         if self._admitted is not None:
             self._admitted(cell.generic_kind)
+        # Register last, so that a failure above does not leave the name taken.
         self._cells[address] = cell
         if parent is not None:
             parent.add_child(cell)

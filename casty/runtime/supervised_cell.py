@@ -108,7 +108,10 @@ class SupervisedCell(Cell):
         has_started = self.actor is not NO_INSTANCE
         if has_started and not self.is_open:
             delay = 0.0  # a stopping actor has little time to drain its mailbox
-        self._log(fault, f"will restart in {delay:.2g} s" if delay else "will restart")
+        if delay:
+            self._log(fault, f"will restart in {delay:.2g} s")
+        else:
+            self._log(fault, "will restart")
         was_open = self.is_open
         await self._stop_instance()
         if delay and self.has_work and self.is_open == was_open:

@@ -175,6 +175,7 @@ def _read(view: memoryview, chain: Chain, used: int, begin: int = 0) -> Record |
     length, kind, checksum, seal = _HEADER.unpack_from(view, position)
     if not length | kind | checksum | seal:
         return _blank_header(view, chain)
+    # Verify the header before trusting its length; a corrupt length could pass for a truncated write.
     expected = chain.seal(view[position : position + _FRONT.size], offset)
     if seal != expected:
         return Damage(offset, False, f"header checksum is {seal:08x}; expected {expected:08x}")

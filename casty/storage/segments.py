@@ -70,6 +70,7 @@ class EntryIndex:
         with self._lock:
             if extents:
                 extents[-1] = extents[-1]._replace(end=self._end)
+            # These entries overwrite the log from `first_index` on, which makes later extents obsolete.
             while extents and extents[-1].first_index >= first_index:
                 extents.pop()
             extents.append(Extent(first_index, number, before))
@@ -170,6 +171,7 @@ class SegmentedLog:
         """
         payload = pack(changes)
         end = self._segment.chain.offset + len(payload) + 2 * ALIGNMENT_BYTES
+        # Rolling over an empty segment would not help: the record is too large for the next one as well.
         rolls = end > self._sizes.segment_bytes_max and self._segment.holds_changes
         if self._ends_after and self._ends_after <= before.covered_index:
             self._ends_after = Index(0)
@@ -224,7 +226,10 @@ class SegmentedLog:
     def discard(self, metadata: Metadata) -> list[str]:
         """Forget the segments without live entries. Return their names, oldest first, for deletion."""
         empty = metadata.first_index > metadata.last_index
-        needed = self._segment.number if empty else self._entry_index.segment_of(metadata.first_index)
+        if empty:
+            needed = self._segment.number
+        else:
+            needed = self._entry_index.segment_of(metadata.first_index)
         self._entry_index.discard(metadata.first_index)
         names = [closed_name(number) for number in range(self._oldest, needed)]
         self._oldest = needed

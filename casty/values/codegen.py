@@ -152,7 +152,10 @@ def _decoder_lines(
         if key in defaults:
             yield f"if marked{at} in fields:"
             yield f"    fields[key{at}] = unmarked(marked{at}, fields.pop(marked{at}))"
-    yield f"if len(fields) != {len(codec.keys)}{' + (UNSET in fields)' if is_pydantic else ''}:"
+    expected_length = str(len(codec.keys))
+    if is_pydantic:
+        expected_length += " + (UNSET in fields)"
+    yield f"if len(fields) != {expected_length}:"
     yield "    return fallback(fields)"
     if codec.keys:
         yield "try:"

@@ -208,7 +208,10 @@ class DataclassCodec:
         unknown = [key for key in fields if key not in self.names]
         made = [key for key in self._varying if key not in fields]
         if unknown or made:
-            why = f"does not know {listed(unknown)}" if unknown else f"makes a new default for {listed(made)}"
+            if unknown:
+                why = f"does not know {listed(unknown)}"
+            else:
+                why = f"makes a new default for {listed(made)}"
             raise SerializationError(
                 f"{self.name} has the fields {listed(fields)} in the command, and {listed(self.keys)} "
                 f"on this node, which {why}"

@@ -114,7 +114,9 @@ def _identity(key: object) -> object:
     if kind is Decimal:
         return (kind, content.as_tuple()) if content.is_nan() else key
     if kind is complex:
-        return key if content == content else (kind, _identity(content.real), _identity(content.imag))
+        if content == content:
+            return key
+        return (kind, _identity(content.real), _identity(content.imag))
     if kind in (datetime, time):
         return with_sendable_zone(content)
     if kind is tuple or is_named_tuple(kind):

@@ -344,7 +344,10 @@ def _open(data: bytes, at: int) -> tuple[int, int, int]:
         return count, start, 0
     width = _EXT_WIDTHS.get(byte, 0)
     start = at + 2 + width
-    length = int.from_bytes(data[at + 1 : at + 1 + width]) if width else _FIXEXT_LENGTHS[byte]
+    if width:
+        length = int.from_bytes(data[at + 1 : at + 1 + width])
+    else:
+        length = _FIXEXT_LENGTHS[byte]
     code = data[start - 1]
     if code == 0xFF:
         raise TimestampError
@@ -398,7 +401,10 @@ def decoding_cost(data: bytes, limit: int) -> int:
             else:
                 width = _EXT_WIDTHS.get(byte, 0)
                 start = at + 2 + width
-                at = start + (int.from_bytes(data[at + 1 : start - 1]) if width else _FIXEXT_LENGTHS[byte])
+                if width:
+                    at = start + int.from_bytes(data[at + 1 : start - 1])
+                else:
+                    at = start + _FIXEXT_LENGTHS[byte]
                 if at <= end:
                     code = data[start - 1]
                     cost += factor * _EXTENSION_COST + (at - start) // _COPIED_BYTES

@@ -199,7 +199,9 @@ class Schema(NamedTuple):
             content: Any = unpack(data)  # any malformed structure raises one of the errors caught below
             machines, types, *more = content
             classes, migrating, members = more or (dict[str, Any](), list[str](), dict[str, Any]())
-            shapes = None if types is None else {str(name): _shape(kind) for name, kind in types.items()}
+            shapes = None
+            if types is not None:
+                shapes = {str(name): _shape(kind) for name, kind in types.items()}
             actors = {str(name): ClassSchema.of(actor) for name, actor in classes.items()}
             names = {str(name): frozenset(map(str, each)) for name, each in members.items()}
             return cls(frozenset(map(str, machines)), shapes, actors, frozenset(map(str, migrating)), names)

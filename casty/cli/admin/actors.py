@@ -88,7 +88,10 @@ async def _jobs(system: DistributedActorSystem, arguments: argparse.Namespace) -
 
 
 def _print(answer: Message, lines: Callable[[Message], Iterator[str]], arguments: argparse.Namespace) -> None:
-    print(json.dumps(answer) if arguments.json else "\n".join(map(printable, lines(answer))))
+    if arguments.json:
+        print(json.dumps(answer))
+    else:
+        print("\n".join(map(printable, lines(answer))))
 
 
 async def _list(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
@@ -97,7 +100,10 @@ async def _list(system: DistributedActorSystem, arguments: argparse.Namespace) -
     async for key in system.keys(arguments.name, prefix=arguments.prefix, timeout=arguments.timeout):
         address = address_of(arguments.name, key)
         count = count + 1
-        print(json.dumps(address) if arguments.json else printable(address))
+        if arguments.json:
+            print(json.dumps(address))
+        else:
+            print(printable(address))
     if not count:
         complain(f"casty actors: no stored actor has the prefix {f'{arguments.name}/{arguments.prefix}'!r}")
 
@@ -148,8 +154,13 @@ def _actor_lines(actor: Message, options: str) -> Iterator[str]:
 def _state_lines(actor: Message) -> Iterator[str]:
     yield f"{actor['actor']}, version {actor['version']}"
     for name, value in actor["attributes"].items():
-        note = "  # kept for another version of the class" if name.endswith(UNKNOWN_SUFFIX) else ""
-        text = value if isinstance(value, str) else f"Table with {counted(value['size'], 'row')}"
+        note = ""
+        if name.endswith(UNKNOWN_SUFFIX):
+            note = "  # kept for another version of the class"
+        if isinstance(value, str):
+            text = value
+        else:
+            text = f"Table with {counted(value['size'], 'row')}"
         yield f"  {name.removesuffix(UNKNOWN_SUFFIX)} = {text}{note}"
         if not isinstance(value, str):
             yield from (f"    {key}: {row}" for key, row in value["rows"])
@@ -165,9 +176,15 @@ def _state_lines(actor: Message) -> Iterator[str]:
 def _top_lines(top: Message) -> Iterator[str]:
     tables = top_rows(top)
     yield f"The busiest actors on {top['node']}, in the last minute:"
-    yield from aligned(tables["busiest"]) if top["busiest"] else ["None."]
+    if top["busiest"]:
+        yield from aligned(tables["busiest"])
+    else:
+        yield "None."
     yield from ("", "The largest actors, with their rows and timers:")
-    yield from aligned(tables["largest"]) if top["largest"] else ["None."]
+    if top["largest"]:
+        yield from aligned(tables["largest"])
+    else:
+        yield "None."
 
 
 def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:
@@ -175,7 +192,10 @@ def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:
     if outbox["channels"]:
         yield from ("", "Waiting messages (the oldest for each sender and receiver):")
     for item in outbox["channels"]:
-        what = f"timer of {item['receiver']}, due" if item["timer"] else f"{_route(item)}, sent"
+        if item["timer"]:
+            what = f"timer of {item['receiver']}, due"
+        else:
+            what = f"{_route(item)}, sent"
         behind = f", {item['size'] - 1:,} more behind it" if item["size"] > 1 else ""
         yield f"  {item['id']}  {what} {item['time']}{behind}"
         yield f"    {clipped(item['message'])}"

@@ -245,7 +245,9 @@ def _files(data_dir: Path) -> list[Path]:
 
 def _segments(data_dir: Path) -> list[Path]:
     """Return the log segment files in a data directory, if there are any."""
-    return [file for file in _files(data_dir) if file.suffix in (".open", ".log")] if data_dir.is_dir() else []
+    if not data_dir.is_dir():
+        return []
+    return [file for file in _files(data_dir) if file.suffix in (".open", ".log")]
 
 
 def _chown(paths: Iterable[Path], owner: os.stat_result) -> None:

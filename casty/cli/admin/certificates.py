@@ -111,7 +111,10 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
         name = f"Casty authority {os.urandom(4).hex()}"
         period = (now - BACKDATE, now + timedelta(AUTHORITY_DAYS))
         pem = Authority.new(name, _key(own / f"{number}.key"), period).certificate.public_bytes(Encoding.PEM)
-        _write(trusted, (trusted.read_bytes() + b"\n" if trusted.exists() else b"") + pem)
+        existing = b""
+        if trusted.exists():
+            existing = trusted.read_bytes() + b"\n"
+        _write(trusted, existing + pem)
         _write(own / f"{number}.pem", pem)
         yield f"{trusted}: trusts a new authority. Keep {own} secret; no node needs it"
     pem = (own / f"{number}.pem").read_bytes()

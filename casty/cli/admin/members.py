@@ -55,7 +55,10 @@ def loss_of_tolerance(report: Report, leaving: Collection[str]) -> str | None:
     spare_before = sum(map(report.counts, before)) - majority(len(before))
     if working - needed >= spare_before and len(after) - needed >= len(before) - majority(len(before)):
         return None
-    outcome = f"{working - needed or 'none'} may fail" if working >= needed else "it accepts no commands"
+    if working >= needed:
+        outcome = f"{working - needed or 'none'} may fail"
+    else:
+        outcome = "it accepts no commands"
     voters = f"{working} of {len(after)} voters and needs {needed}"
     return f"This lowers the fault tolerance. Afterwards the cluster has {voters}: {outcome}."
 

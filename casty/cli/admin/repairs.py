@@ -171,7 +171,10 @@ async def _change_all(
 
 
 def _print(answer: Message, lines: Iterable[str], arguments: argparse.Namespace) -> None:
-    print(json.dumps(answer) if arguments.json else "\n".join(map(printable, lines)))
+    if arguments.json:
+        print(json.dumps(answer))
+    else:
+        print("\n".join(map(printable, lines)))
 
 
 async def _confirm(warning: str, arguments: argparse.Namespace) -> None:
@@ -196,7 +199,9 @@ async def _delete(system: DistributedActorSystem, arguments: argparse.Namespace)
     total = (await ask(system, {"op": "count", **selection}, arguments.timeout))["actors"]
     what = name if prefix is None else f"{name}/{prefix}*"
     if not total:
-        hint = "; --prefix '' selects all actors of a type" if prefix is None and not has_key(name) else ""
+        hint = ""
+        if prefix is None and not has_key(name):
+            hint = "; --prefix '' selects all actors of a type"
         raise ActorNotFoundError(f"no replicated actor {what!r} is stored{hint}")
     await _confirm(
         f"This deletes {counted(total, 'actor')} permanently, with all rows and timers: {what}", arguments
@@ -213,7 +218,12 @@ async def _change_letters(system: DistributedActorSystem, arguments: argparse.Na
     found = await ask(system, {"op": "count", **selection}, arguments.timeout)
     if arguments.drop_all and found["letters"]:
         await _confirm(f"This deletes {counted(found['letters'], 'dead letter')} permanently.", arguments)
-    op, done = ("drop_all", "dropped") if arguments.drop_all else ("retry_all", "queued for retry")
+    if arguments.drop_all:
+        op = "drop_all"
+        done = "dropped"
+    else:
+        op = "retry_all"
+        done = "queued for retry"
     await _change_all(
         system, {"op": op, "until": found["until"], **selection}, found["letters"], done, arguments
     )
@@ -321,5 +331,8 @@ def _lease_lines(answer: Message) -> list[str]:
     ]
     if not rows:
         return ["No lease is held."]
-    more = [f"… and {answer['count'] - len(rows):,} more"] if answer["count"] > len(rows) else []
+    if answer["count"] > len(rows):
+        more = [f"… and {answer['count'] - len(rows):,} more"]
+    else:
+        more = []
     return [*aligned([("LEASE", "HOLDER", "TOKEN", "DURATION"), *rows]), *more]

@@ -63,7 +63,10 @@ async def show_status(system: DistributedActorSystem, arguments: argparse.Namesp
     while True:
         report = await fetch_report(system)
         text = render_status(report, arguments)
-        print(_page(text) if arguments.watch and not arguments.json else text, flush=True)
+        if arguments.watch and not arguments.json:
+            print(_page(text), flush=True)
+        else:
+            print(text, flush=True)
         if not arguments.watch:
             return report.exit_status
         await asyncio.sleep(WATCH_SECONDS)

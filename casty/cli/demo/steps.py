@@ -185,7 +185,10 @@ class _Demo:
         base = self._statuses[victim]["snapshot"]
         if compact and base == 0:
             raise DemoFailedError(f"{victim} caught up, but not through a snapshot")
-        self._view.event(f"{victim} {how}{f' that ends at entry {base}' if compact else ''}", "good")
+        description = f"{victim} {how}"
+        if compact:
+            description += f" that ends at entry {base}"
+        self._view.event(description, "good")
 
     async def _compact(self) -> None:
         """Compact the running nodes' logs, so that the killed node needs a snapshot to catch up."""

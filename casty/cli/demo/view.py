@@ -145,4 +145,6 @@ class LiveView:
 def open_view(*, plain: bool) -> View:
     """Return the live view on a wide enough terminal, and the plain view otherwise."""
     is_wide = shutil.get_terminal_size((100, 30)).columns >= _WIDTH_MIN
-    return LiveView(sys.stdout) if is_wide and is_live() and not plain else PlainView(sys.stdout)
+    if is_wide and is_live() and not plain:
+        return LiveView(sys.stdout)
+    return PlainView(sys.stdout)

@@ -116,7 +116,10 @@ class LocalCluster:
         match words:
             case ["kill" | "stop" as verb, *names]:
                 for node in self._named(names) or [await self.leader()]:
-                    await self.end(node, signal.SIGKILL if verb == "kill" else signal.SIGTERM)
+                    if verb == "kill":
+                        await self.end(node, signal.SIGKILL)
+                    else:
+                        await self.end(node, signal.SIGTERM)
             case ["start", *names]:
                 await self.start(self._named(names) or [node for node in self.nodes if not node.runs])
             case ["restart", *names]:
@@ -212,7 +215,10 @@ class LocalCluster:
             await asyncio.sleep(5 * POLL_SECONDS)
             node = await self._leading()
             if node is not known:
-                self._show("dev", f"{node.name} leads" if node is not None else "there is no leader")
+                if node is not None:
+                    self._show("dev", f"{node.name} leads")
+                else:
+                    self._show("dev", "there is no leader")
                 known = node
 
     async def end(self, node: LocalNode, number: signal.Signals) -> None:

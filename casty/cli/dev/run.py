@@ -130,7 +130,10 @@ class _Run:
     def _show(self, name: str, line: str) -> None:
         if self._is_stopping and name == "dev":
             return
-        label = f"\x1b[{COLORS.get(name, 32)}m{name} |\x1b[0m" if is_coloured() else f"{name} |"
+        if is_coloured():
+            label = f"\x1b[{COLORS.get(name, 32)}m{name} |\x1b[0m"
+        else:
+            label = f"{name} |"
         try:
             print(label, _DATE.sub("", line), flush=True)
         except OSError:  # the reader has gone

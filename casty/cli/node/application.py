@@ -83,7 +83,9 @@ def load(name: str, argument: str) -> Application:
             f"{name} must take one argument, the {argument}, not {inspect.signature(setup)}"
         ) from None
     if inspect.isgeneratorfunction(plain := inspect.unwrap(setup)) or inspect.isasyncgenfunction(plain):
-        hint = "; open and close resources in on_start and on_stop of an actor" if argument == "system" else ""
+        hint = ""
+        if argument == "system":
+            hint = "; open and close resources in on_start and on_stop of an actor"
         raise ValueError(f"{name} must not yield{hint}")
     if not isinstance(options, dict):
         raise ValueError(f"{OPTIONS} in {module.__file__} must be a dict, not {type(options).__name__}")

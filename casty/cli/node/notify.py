@@ -36,12 +36,17 @@ async def report_to_systemd(health: Callable[[], NodeHealth], must_wait: Callabl
     began = time()
     has_started = False
     watchdog = os.environ.get("WATCHDOG_USEC", "")
-    seconds = min(1.0, int(watchdog) / 2e6) if watchdog.isdecimal() and int(watchdog) else 1.0
+    seconds = 1.0
+    if watchdog.isdecimal() and int(watchdog):
+        seconds = min(1.0, int(watchdog) / 2e6)
     try:
         while True:
             if not has_started:
                 has_started = not must_wait(time() - began)
-                notify("READY=1" if has_started else "EXTEND_TIMEOUT_USEC=60000000")
+                if has_started:
+                    notify("READY=1")
+                else:
+                    notify("EXTEND_TIMEOUT_USEC=60000000")
             now = health()
             reason = " ".join(now.reason.split())
             state = "STATUS=ready" if now.is_ready else f"STATUS=not ready: {reason}"

@@ -311,7 +311,9 @@ class Settings:
 
     def certificate(self) -> Caller | None:
         """Return the identity in this process's certificate, or None without TLS. Raises ssl.SSLError."""
-        return None if self.tls is None else Certificates(self.tls, lambda text, is_trouble: None).own
+        if self.tls is None:
+            return None
+        return Certificates(self.tls, lambda text, is_trouble: None).own
 
     def certified_id(self) -> str | None:
         """Generate a node id that the certificate permits (spec HELLO-9).

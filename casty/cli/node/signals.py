@@ -68,7 +68,10 @@ def _restore_default_handlers() -> None:
     for number in NUMBERS:
         handler = signal.getsignal(number)
         if handler is _exit_process or isinstance(handler, _Handler):
-            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+            if number == signal.SIGINT:
+                signal.signal(number, signal.default_int_handler)
+            else:
+                signal.signal(number, signal.SIG_DFL)
 
 
 os.register_at_fork(after_in_child=_restore_default_handlers)

@@ -202,7 +202,10 @@ class Applier:
             self._fail(unreadable(index, entry, str(problem)), problem)
             return
         if proposal is not None:
-            proposal.end(None if has_effect else NotExecutedError("the preceding batch was not applied"))
+            if has_effect:
+                proposal.end(None)
+            else:
+                proposal.end(NotExecutedError("the preceding batch was not applied"))
 
     def _skip(self, index: Index, entry: Entry, proposal: Proposal | None) -> None:
         """Skip an entry that is listed in the `skip_entries` option (spec COMMIT-5)."""

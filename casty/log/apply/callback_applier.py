@@ -216,6 +216,8 @@ class CallbackApplier:
         time = asyncio.get_running_loop().time
         for number, entry in enumerate(item.entries, item.first_index):
             index = Index(number)
+            # The callback's state must be captured at the same index as the copy of the store, so take the
+            # snapshot before applying a later entry.
             if self._store_copy is not None and self._store_copy.last_index < index:
                 await self._take_snapshot(self._store_copy)
             if entry.kind is EntryKind.COMMAND and not is_batch(entry) and not self._sources.skips.names(index):

@@ -70,7 +70,10 @@ class Skips:
         name = self._names[index]
         here = name_of(index, entry)
         if entry.kind is not EntryKind.COMMAND or name != here:
-            what = here if entry.kind is EntryKind.COMMAND else f"not a command but a {entry.kind} entry"
+            if entry.kind is EntryKind.COMMAND:
+                what = here
+            else:
+                what = f"not a command but a {entry.kind} entry"
             msg = f"skip_entries names {name}, but entry {index} is {what} on this node; nothing was skipped"
             raise ValueError(msg)
 

@@ -127,7 +127,10 @@ class DiskQuota(MeshObserver):
         self._is_measuring = True
         space = None
         with contextlib.suppress(OSError, RuntimeError):  # RuntimeError: cannot start a thread
-            space = storage.space() if platform.current().disk else await run_in_thread(storage.space)
+            if platform.current().disk:
+                space = storage.space()
+            else:
+                space = await run_in_thread(storage.space)
         self._is_measuring = False
         if space is not None and not space.total:  # some file systems do not report a size
             space = None
@@ -173,7 +176,10 @@ class DiskQuota(MeshObserver):
         if space is not None:
             states = {"is_low": space.room < space.warning, "is_full": space.room < 0}
             usage = {**space._asdict(), "reserve": space.reserve, **states}
-        return {"space": usage, "fsync": None if writer is None else max(writer.slowest, *self._slowest)}
+        slowest_fsync = None
+        if writer is not None:
+            slowest_fsync = max(writer.slowest, *self._slowest)
+        return {"space": usage, "fsync": slowest_fsync}
 
     # ------------------------------------------------------------------------------------------- compacting
 

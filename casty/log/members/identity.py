@@ -69,7 +69,9 @@ class ClusterIdentity(MeshObserver):
     @property
     def member_ids(self) -> list[NodeId]:
         """The node ids in the configuration, sorted."""
-        return sorted({server.node_id for server in self.configuration.servers}) if self.configuration else []
+        if not self.configuration:
+            return []
+        return sorted({server.node_id for server in self.configuration.servers})
 
     @property
     def gets_log(self) -> bool:
@@ -122,12 +124,15 @@ class ClusterIdentity(MeshObserver):
             return hello._replace(client_of=self.bound_cluster_id)
         ancestors = self.configuration.ancestors if self.configuration is not None else b""
         options = self._node.options
+        frame_max = None
+        if options.max_frame_size < p.FRAME_BYTES_MAX:
+            frame_max = options.max_frame_size
         return hello._replace(
             ancestors=ancestors,
             volatile=options.directory is None,
             clock=wall_clock(),
             crashes=self._crashes.recent(),
-            frame_max=options.max_frame_size if options.max_frame_size < p.FRAME_BYTES_MAX else None,
+            frame_max=frame_max,
         )
 
     @property

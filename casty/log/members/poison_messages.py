@@ -140,9 +140,10 @@ class PoisonDetector(MeshObserver):
         """Set the crash marker until `leave` is called, or return False if the message is quarantined."""
         if message_id in self._quarantined:
             return False
-        self._marker[0] = (
-            message_id if self._suspects.pop(message_id, None) is None else message_id | _WAS_SUSPECT
-        )
+        if self._suspects.pop(message_id, None) is None:
+            self._marker[0] = message_id
+        else:
+            self._marker[0] = message_id | _WAS_SUSPECT
         return True
 
     def leave(self) -> None:

@@ -80,7 +80,9 @@ class MemberSchemas:
 
     @property
     def _servers(self) -> frozenset[ServerId]:
-        return self._configuration.servers if self._configuration is not None else frozenset()
+        if self._configuration is None:
+            return frozenset()
+        return self._configuration.servers
 
     def _find_members(self) -> None:
         known = sorted(self._servers & self._schemas.keys())
@@ -88,7 +90,10 @@ class MemberSchemas:
         self._other_types = None
         self.may_differ = True
         unable = [name for name, each in self.members.items() if each is None or STORE not in each.machines]
-        self.batch_refusal = f"replicated actors are not supported by {', '.join(unable)}" if unable else ""
+        if unable:
+            self.batch_refusal = f"replicated actors are not supported by {', '.join(unable)}"
+        else:
+            self.batch_refusal = ""
 
     @property
     def knows_all(self) -> bool:

@@ -220,9 +220,12 @@ def outbox_status(data: SortedMap, now: Millis) -> Report:
     """Count outbox messages, timers and dead letters, and report the oldest unpaused message's age."""
     parts = chain.from_iterable(starmap(data.parts, Pauses.of(data).free_ranges(OUTBOX)))
     oldest = min((min(values) for _, values in parts if values), default=None)
+    age = 0.0
+    if oldest is not None:
+        age = max(0, now - store_keys.time_of(oldest)) / 1000
     return {
         "waiting": data.count(OUTBOX),
-        "age": 0.0 if oldest is None else max(0, now - store_keys.time_of(oldest)) / 1000,
+        "age": age,
         "timers": data.count(TIMERS) - data.count(QUEUE_TIMERS),
         "dead": data.count(DEAD),
     }

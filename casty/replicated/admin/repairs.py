@@ -244,8 +244,13 @@ class Repairs(PipelineObserver):
     def pending_state_begins(self) -> None:
         if not (pauses := self._pipeline.pending.pauses):
             return
-        what = "all replicated actors" if ALL in pauses else f"the actors {', '.join(map(shown, pauses))}"
-        why = ", because the cluster was restored from a backup" if pauses.get(ALL) == BY_RESTORE else ""
+        if ALL in pauses:
+            what = "all replicated actors"
+        else:
+            what = f"the actors {', '.join(map(shown, pauses))}"
+        why = ""
+        if pauses.get(ALL) == BY_RESTORE:
+            why = ", because the cluster was restored from a backup"
         command = "casty actors resume" if ALL in pauses else "casty actors resume NAME"
         if self._node.log_limiter.allow(("paused", what), "", self._node.loop.time()) is not None:
             text = "the timers, sent messages and jobs of %s are paused%s; run `%s` to resume them"
@@ -297,10 +302,8 @@ def _job_key_of(key: bytes, value: bytes) -> bytes | None:
     """Return the store key of the job that a message or dead letter belongs to, or None if there is none."""
     receiver, sender = Channel.of(key)
     if key.startswith(DEAD):
-        return (
-            store_keys.job_key(sender, key[-REVISION_BYTES:])
-            if receiver != sender and is_reserved(receiver)
-            else None
-        )
+        if receiver != sender and is_reserved(receiver):
+            return store_keys.job_key(sender, key[-REVISION_BYTES:])
+        return None
     end = OutboxMessage.decode(value).job
     return None if end is None else store_keys.job_key(receiver, end.revision)

@@ -157,6 +157,7 @@ class Feeds:
             self._executor.check_query(self._view(), name, query)
         except UnreadableError as error:
             return failure(error.kind, str(error))
+        # Deriving the id from all of these invalidates a cursor when any of them changes.
         feed = ids.derive(self._cluster_id(), name, switch.revision, ids.fingerprint(query))[:_FEED_BYTES]
         last = data.get(last_change_key(name)) or _NO_REVISION
         cursor = Cursor(feed, last, _NO_REVISION) if known is None else Cursor.decode(known)
@@ -199,6 +200,7 @@ class Feeds:
         address = store_keys.address_of(name, key)
         response: Response | None
         if value.startswith(DELETED):
+            # A reader that started after the deletion never saw the actor.
             is_news = cursor.position > cursor.start and data.get(store_keys.actor_key(address)) is None
             response = Response(GONE) if is_news else None
         else:

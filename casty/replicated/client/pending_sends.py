@@ -38,7 +38,10 @@ class PendingSends:
         If the endpoint is not running, record a dead letter and return None.
         """
         if not self._endpoint.is_started or self._endpoint.is_ending:
-            why = "the sender has shut down" if self._endpoint.is_ending else "this node has not started"
+            if self._endpoint.is_ending:
+                why = "the sender has shut down"
+            else:
+                why = "this node has not started"
             self._report_lost(DeadLetter(message, address, None, why))
             return None
         await self._slots.acquire()

@@ -162,7 +162,9 @@ class ActorClient:
         endpoint = self._endpoint
         endpoint.check_loop()
         data = self.messages.encode(message)
-        context = None if endpoint.tracing is None else encode_context(endpoint.tracing, self.replies)
+        context = None
+        if endpoint.tracing is not None:
+            context = encode_context(endpoint.tracing, self.replies)
         check_size(len(data) + len(context or b""), endpoint.wire.frame_bytes_max)
         return data, context
 

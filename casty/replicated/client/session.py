@@ -290,7 +290,10 @@ class SessionClient:
         self._waiting.clear()
         for call in list(self._open.values()):
             text = f"the message may have taken effect, but there was no reply before shutdown: {error}"
-            self._finish(call, CommitUncertainError(text) if call.may_have_effect else error)
+            if call.may_have_effect:
+                self._finish(call, CommitUncertainError(text))
+            else:
+                self._finish(call, error)
         self._deadline.cancel()
         self._pause_timer.cancel()
         session = self._session

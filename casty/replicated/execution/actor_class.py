@@ -168,7 +168,9 @@ class ActorClass:
         try:
             return self._codec.encode(value)
         except SerializationError as error:
-            hint = "; a Table must be a top-level attribute" if Table.__module__ in str(error) else ""
+            hint = ""
+            if Table.__module__ in str(error):
+                hint = "; a Table must be a top-level attribute"
             text = f"attribute {name!r} of {self.kind.__qualname__} cannot be saved: {error}{hint}"
             raise SerializationError(text) from None
 
@@ -181,7 +183,10 @@ class ActorClass:
             samples[sample] += count
             if present_place != place:
                 kind, value = sample
-                what = f"the value of {value!r} has" if isinstance(value, Enum) else "its fields have"
+                if isinstance(value, Enum):
+                    what = f"the value of {value!r} has"
+                else:
+                    what = "its fields have"
                 fault = f"its keys contain {kind.__qualname__}, and {what} changed"
         return samples, fault
 
@@ -208,7 +213,10 @@ class ActorClass:
                 declared = kind.metadata_for(value)
             samples = state_of(value).samples() if value.__class__ is Table else None
             if declared or samples:
-                counted = [(*self._encode_sample(each), samples[each]) for each in samples] if samples else []
+                if samples:
+                    counted = [(*self._encode_sample(each), samples[each]) for each in samples]
+                else:
+                    counted = []
                 metadata[key.removesuffix(UNKNOWN_SUFFIX)] = declared, counted
         return metadata
 
@@ -223,7 +231,10 @@ class ActorClass:
         """Build the error for a `receive` that added or deleted an attribute."""
         added = sorted(values.keys() - self.attributes)
         deleted = sorted(self.attributes - values.keys())
-        what = f"added the attribute {listed(added)}" if added else f"deleted the attribute {listed(deleted)}"
+        if added:
+            what = f"added the attribute {listed(added)}"
+        else:
+            what = f"deleted the attribute {listed(deleted)}"
         remedy = "the constructor must set all attributes; use None for one that has no value"
         return TypeError(f"{self.kind.__qualname__} has {what}: {remedy}")
 

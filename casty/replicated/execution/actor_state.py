@@ -239,7 +239,10 @@ class ActorState:
             if type(number) is int and number not in attributes.values():
                 invocation.writes.delete_prefix(store_keys.table_prefix(invocation.address, number))
         metadata = self._metadata_for(values, unusual)
-        data = pack(attributes | {METADATA: metadata} if metadata else attributes)
+        if metadata:
+            data = pack(attributes | {METADATA: metadata})
+        else:
+            data = pack(attributes)
         if (
             self._is_converted
             and (size := len(data) + invocation.writes.size()) > invocation.environment.bytes_max

@@ -99,7 +99,9 @@ class AttributeType:
 
 def _name_of(hint: object) -> str:
     """Return a type's name without modules, so that moving a class does not change it."""
-    return hint.__qualname__ if isinstance(hint, type) else re.sub(r"(\w+\.)+", "", repr(hint))
+    if isinstance(hint, type):
+        return hint.__qualname__
+    return re.sub(r"(\w+\.)+", "", repr(hint))
 
 
 def _kind_of(cls: type) -> str:

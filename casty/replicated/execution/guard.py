@@ -80,6 +80,7 @@ class Guard:
             if not limit.place:
                 raise
         else:
+            # User code may have caught the interruption. Its result is discarded all the same.
             if not limit.place:
                 return result
         finally:

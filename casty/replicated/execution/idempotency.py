@@ -63,6 +63,7 @@ def run_once(
     first = None if stored is None else IdempotencyRecord.decode(stored)
     if first is not None and first.expires > view.now:
         is_same = first.is_erased or first.message == message
+        # Equal messages can have different encodings, so differing bytes do not prove reuse.
         if is_same or executor.are_equal(view, address, first.message, message):
             return Result(first.status, first.data, Writes())
         text = f"idempotency key {key!r} was already used with another message; use a new key for each request"

@@ -73,7 +73,10 @@ class Migration:
             raise self._mismatch_error(mismatches)
         kept = [key for name, key in keys.items() if name in unread and name not in values]
         if looks_renamed([*(keys.get(name, name) for name in values), *kept], self._class.attributes):
-            remedy = "define" if self._class.migrate is None else "rename or remove the old attributes in"
+            if self._class.migrate is None:
+                remedy = "define"
+            else:
+                remedy = "rename or remove the old attributes in"
             raise self._error(f"that looks like a rename, so {remedy} {_MIGRATE}")
         is_converted |= not names.issuperset(values)
         new = self._class.attributes - values.keys()

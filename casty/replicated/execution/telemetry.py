@@ -111,7 +111,10 @@ class Telemetry:
         """Count and trace a failure in the current context."""
         actor_class = self._classes.get(actor_type_of(address))
         kind, _, text = error.partition(": ")
-        self.failures[None if actor_class is None else actor_class.kind, CAUSES.get(kind, OTHER_CAUSE)] += 1
+        actor_kind = None
+        if actor_class is not None:
+            actor_kind = actor_class.kind
+        self.failures[actor_kind, CAUSES.get(kind, OTHER_CAUSE)] += 1
         meter = self._node.registry.meter
         if actor_class is not None and meter is not None:
             totals = meter.totals[actor_class.kind]

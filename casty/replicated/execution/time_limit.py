@@ -251,7 +251,10 @@ class TimeLimit(SliceObserver):
     def interrupt(self, frame: FrameType, *, is_busy: bool = False) -> None:
         """Raise TimeLimitExceeded if that is safe in `frame`. `is_busy` means it is looping or blocked."""
         file = frame.f_code.co_filename
-        is_safe = file.startswith(_VALUES) if _is_casty(file) else is_busy or not _is_python(file)
+        if _is_casty(file):
+            is_safe = file.startswith(_VALUES)
+        else:
+            is_safe = is_busy or not _is_python(file)
         if not (self._is_running and is_safe) or self._is_protected_import(frame):
             return
         if not self.place and self._tool_id is not None:

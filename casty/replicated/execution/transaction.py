@@ -120,7 +120,10 @@ class Transaction:
     def check_ask(self, address: str) -> None:
         """Raise ReentrancyError if the actor is already running, or if asks are nested too deeply."""
         if address in self._running or len(self._running) >= DEPTH_MAX:
-            why = "it is running" if address in self._running else f"asks nest at most {DEPTH_MAX} deep"
+            if address in self._running:
+                why = "it is running"
+            else:
+                why = f"asks nest at most {DEPTH_MAX} deep"
             chain = " → ".join([*self._running, address])
             raise ReentrancyError(f"{address} cannot be asked, because {why}: {chain}; use send")
 

@@ -86,7 +86,10 @@ class ClientWrites:
         try:
             if isinstance(request, MessageRequest):
                 return self._run_message(frame, request)
-            data = self._open(frame.caller) if frame.requests.kind == OPEN else self._close(frame)
+            if frame.requests.kind == OPEN:
+                data = self._open(frame.caller)
+            else:
+                data = self._close(frame)
             self._pipeline.answer(frame.caller, (request.id, OK, data))
         except CastyError as error:
             self._refuse(frame.caller, request.id, error)

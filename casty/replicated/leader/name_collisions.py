@@ -60,6 +60,7 @@ class NameCollisions(PipelineObserver):
                 pipeline.commit(writes, Priority.EXEMPT)
                 has_news = True
         if has_news:
+            # Nothing awaits this future. Retrieve its exception so that asyncio does not log it.
             pipeline.change(lambda pending: None).add_done_callback(lambda it: it.cancelled() or it.exception())
 
     def answer(self, data: SortedMap, name: str) -> dict[str, Any]:

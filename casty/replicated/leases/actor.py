@@ -39,7 +39,10 @@ class LeaseActor(SystemActor):
         is_owner = not ctx.is_new and sender is not None and sender.name == self.owner
         match msg:
             case ["look"]:
-                ctx.reply(None if ctx.is_new else [self.token, self.holder, self.store, self.boot])
+                if ctx.is_new:
+                    ctx.reply(None)
+                else:
+                    ctx.reply([self.token, self.holder, self.store, self.boot])
             case ["take", int(seen), str(holder), bytes(store), bytes(boot), int(millis)] if sender is not None:
                 _check_take(ctx.key, holder, store, boot, millis, is_member=sender.is_member)
                 # A data directory is locked by one process at a time, so the earlier process has exited.

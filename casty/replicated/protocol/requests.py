@@ -253,9 +253,9 @@ def decode_answers(data: bytes) -> list[Answer]:
 def _unpacked(data: bytes) -> object:
     """Unpack a payload. Invalid or too expensive data is returned as is, and fails the caller's check."""
     try:
-        return (
-            data if len(data) > FRAME_BYTES and decoding_cost(data, _WEIGHT_MAX) > _WEIGHT_MAX else unpack(data)
-        )
+        if len(data) > FRAME_BYTES and decoding_cost(data, _WEIGHT_MAX) > _WEIGHT_MAX:
+            return data
+        return unpack(data)
     except Exception:
         return data
 

@@ -247,7 +247,10 @@ class Caller:
             self._send_frame()
         is_unread = out is not None and out.is_paused and not out.is_closed
         if is_unread or self.share.unsent_bytes:
-            self.share.record_unsent(sum([len(data) for _, _, data in self._unsent]) if is_unread else 0)
+            if is_unread:
+                self.share.record_unsent(sum([len(data) for _, _, data in self._unsent]))
+            else:
+                self.share.record_unsent(0)
         if not is_unread:
             self._unsent.clear()
         elif not self._waits_for_reader:

@@ -181,6 +181,7 @@ class Scheduler:
                 self._throttled[step] = kind, end + late + min(late, THROTTLE_SECONDS_MAX)
             elif has_more:
                 sources[step] = None
+            # Remove and reinsert the kind to move it to the back of the rotation.
             self._turns.pop(kind, None)
             if sources and kind not in paused:
                 self._turns[kind] = None

@@ -202,9 +202,9 @@ class AdminService(Service):
         if key is None:
             return False
         repairs = self._engine.repairs
-        return await self._engine.pipeline.change(
-            partial(repairs.send_again if is_retry else repairs.drop, key)
-        )
+        if is_retry:
+            return await self._engine.pipeline.change(partial(repairs.send_again, key))
+        return await self._engine.pipeline.change(partial(repairs.drop, key))
 
     async def _find(self, name: str, spaces: tuple[bytes, ...]) -> bytes | None:
         revision = store_keys.revision_of(name)

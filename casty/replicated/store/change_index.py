@@ -65,6 +65,7 @@ def add_changes(
     data: SortedMap, names: set[bytes], writes: Writes, now: int, revisions: Iterator[bytes]
 ) -> None:
     """Extend a transaction's writes so that each changed actor moves to the end of its index."""
+    # Iterate over a copy, because the loop adds to `writes`.
     for actor, record in [item for item in writes.keys.items() if item[0].startswith(ACTORS)]:
         name, _, key = actor[len(ACTORS) :].partition(b"/")
         if name not in names:
@@ -74,6 +75,7 @@ def add_changes(
             continue
         prefix = b"%b%b\0" % (CHANGES, name)
         last = LAST_CHANGES + name
+        # A deleted actor has no record to take a revision from.
         revision = next(revisions) if record is None else store_keys.version_of(record)
         if before is not None:
             writes.keys[prefix + store_keys.version_of(before)] = None

@@ -63,7 +63,9 @@ class LogClock:
     def ahead_seconds(self) -> float:
         """How far the time of the store is ahead of the voters' clocks."""
         agreed = self._agreed_time()
-        return 0.0 if agreed is None else max(0.0, self._continued(self._platform.uptime()) - agreed)
+        if agreed is None:
+            return 0.0
+        return max(0.0, self._continued(self._platform.uptime()) - agreed)
 
     def _continued(self, uptime: float) -> float:
         return self._least and self._least + AHEAD_RATE * (uptime - self._least_at)

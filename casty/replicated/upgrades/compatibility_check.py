@@ -164,7 +164,9 @@ class CompatibilityCheck(MeshObserver):
     @property
     def _others(self) -> frozenset[ServerId]:
         configuration = self._host.cluster.configuration
-        return frozenset() if configuration is None else configuration.servers - {self._node.server}
+        if configuration is None:
+            return frozenset()
+        return configuration.servers - {self._node.server}
 
     def _has_same_code(self, server: ServerId | None) -> bool:
         return server is not None and self._code is not None and self._codes.get(server) == self._code

@@ -155,6 +155,7 @@ class Migrations(PipelineObserver):
         key = _first_key(pending.data, name, migration.key or b"")
         if key is None:
             return migration._replace(key=None, row=None), Writes()
+        # Appending a zero byte gives the smallest key that sorts after this one.
         after = migration._replace(key=key + b"\0", row=None)
         subject = self._reader.subject(pending.data, key)
         if subject is None or actor_type_of(subject.actor) != name:

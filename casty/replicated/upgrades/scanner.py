@@ -232,7 +232,10 @@ class StoreScanner:
                 return at, Writes()
             raise self._stop(view.data, subject, str(error)) from None
         except BaseException as error:  # the user's code may raise anything
-            text = str(error) if isinstance(error, UnreadableError | CastyError | TypeError) else line_of(error)
+            if isinstance(error, UnreadableError | CastyError | TypeError):
+                text = str(error)
+            else:
+                text = line_of(error)
             if key.startswith(IDEMPOTENCY):
                 text += "; this idempotency key eventually expires by itself"
             raise UnreadableError("", text if actor in text else f"{actor}: {text}", actor) from None
@@ -376,7 +379,9 @@ def _read_actor(invocation: Invocation, actor_class: ActorClass, at: bytes) -> b
 
 
 def _sent(key: bytes, value: bytes) -> OutboxMessage | DeadLetterRecord:
-    return OutboxMessage.decode(value) if key.startswith(OUTBOX) else DeadLetterRecord.decode(value)
+    if key.startswith(OUTBOX):
+        return OutboxMessage.decode(value)
+    return DeadLetterRecord.decode(value)
 
 
 def _is_awaited(invocation: Invocation, revision: bytes) -> bool:
