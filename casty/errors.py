@@ -138,7 +138,9 @@ class ActorFailedError(CastyError):
         self.actor = actor
         self.message_type = message_type
         where = f" on node {node_id}" if node_id is not None else ""
-        who = f" (actor {actor}, message {message_type})" if actor is not None else ""
+        who = ""
+        if actor is not None:
+            who = f" (actor {actor}, message {message_type})"
         what = f"{error_type}: {message}" if message else error_type
         super().__init__(f"{what}{where}{who}")
 

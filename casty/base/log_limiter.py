@@ -56,7 +56,9 @@ class LogLimiter:
         more = last.more
         self._last[key] = _LastMessage(state, now)
         self._last.move_to_end(key)
-        return f" (and {more} more times in the last {seconds / 60:.0f} min)" if more else ""
+        if more:
+            return f" (and {more} more times in the last {seconds / 60:.0f} min)"
+        return ""
 
     def reset(self, *beginning: object) -> None:
         """Forget all keys with the given prefix, so that their next message is logged."""

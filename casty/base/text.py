@@ -15,7 +15,9 @@ CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 def clipped(text: str) -> str:
     """Truncate a long string, marking the cut with an ellipsis."""
-    return text if len(text) <= 2 * SHOWN_MAX else f"{text[: 2 * SHOWN_MAX]}…"
+    if len(text) <= 2 * SHOWN_MAX:
+        return text
+    return f"{text[: 2 * SHOWN_MAX]}…"
 
 
 def text_of(thing: object, form: Callable[[object], str] = str) -> str:

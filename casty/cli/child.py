@@ -134,7 +134,10 @@ class Child(asyncio.SubprocessProtocol):
         if not self.ready.done():
             self.ready.set_result(None)
         if not self.ended.done():
-            self.ended.set_result(-signal.SIGKILL if self._status is None else self._status)
+            if self._status is None:
+                self.ended.set_result(-signal.SIGKILL)
+            else:
+                self.ended.set_result(self._status)
 
     def process_exited(self) -> None:
         if self.pid and self._transport.get_returncode():  # the supervisor itself was killed

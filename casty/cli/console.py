@@ -121,7 +121,9 @@ def json_text(value: Any) -> str:
     """Format a value as one line of JSON, escaping characters that standard output cannot encode."""
     is_unicode = codecs.lookup(sys.stdout.encoding or "ascii").name.startswith("utf")
     text = json.dumps(value, ensure_ascii=not is_unicode)
-    return json.dumps(value) if is_unicode and _SURROGATE.search(text) else text
+    if is_unicode and _SURROGATE.search(text):
+        return json.dumps(value)
+    return text
 
 
 def argument(text: str) -> str:

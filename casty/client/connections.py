@@ -168,7 +168,10 @@ class Connections:
             connection.out.check_progress()
             is_awaited = connection.pinged_at is not None or connection.hello is None
             target.silent_checks = target.silent_checks + 1 if is_awaited else 0
-            quiet = BUSY_PING_SECONDS if self._calls.waits_on(connection) else IDLE_PING_SECONDS
+            if self._calls.waits_on(connection):
+                quiet = BUSY_PING_SECONDS
+            else:
+                quiet = IDLE_PING_SECONDS
             if target.silent_checks >= SUSPECT_CHECKS:
                 target.problem = f"{target.address} does not answer"
             if target.silent_checks >= DEAD_CHECKS:
@@ -216,7 +219,9 @@ class Connections:
             self._endpoint.create_task(self._dial(target))
 
     async def _dial(self, target: _Target) -> None:
-        context = self._certificates.for_dialing() if self._certificates is not None else None
+        context = None
+        if self._certificates is not None:
+            context = self._certificates.for_dialing()
         target.problem = target.problem or f"{target.address} has not answered yet"
         try:
             transport = await self._dialer.connect(target.address, DEAD_CHECKS * CHECK_SECONDS, context)
@@ -239,7 +244,9 @@ class Connections:
         self._search()
 
     def _record_problem(self, target: _Target, text: str, is_refused: bool) -> None:
-        host = target.connection.peer_host if target.connection is not None else ""
+        host = ""
+        if target.connection is not None:
+            host = target.connection.peer_host
         target.problem = text
         target.is_refused = is_refused and not self._dialer.has_untried(target.address, host)
         level = logging.WARNING if is_refused else logging.INFO

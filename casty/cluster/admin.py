@@ -192,7 +192,10 @@ class LeaderCalls:
             if result == Result.REFUSED:
                 raise ChangeRefusedError(answer["reason"])
             call.is_certain = was_certain and result == Result.BUSY
-            call.reason = answer["reason"] if result == Result.UNCERTAIN or leader == target else reason
+            if result == Result.UNCERTAIN or leader == target:
+                call.reason = answer["reason"]
+            else:
+                call.reason = reason
             target = leader if leader != target else None
         raise NotExecutedError(call.reason)
 
@@ -230,7 +233,9 @@ class LeaderCalls:
             outcome = Outcome(None, Result.UNCERTAIN, str(error))
         leader = raft.leader.node_id if raft.leader is not None else None
         has_no_leader = outcome.result is Result.BUSY and leader is None
-        return _answer(outcome.result, "there is no leader" if has_no_leader else outcome.reason, leader)
+        if has_no_leader:
+            return _answer(outcome.result, "there is no leader", leader)
+        return _answer(outcome.result, outcome.reason, leader)
 
 
 def _answer(result: Result, reason: str, leader: str | None = None) -> dict[str, Any]:

@@ -275,7 +275,9 @@ class ElectionMixin(ClusterSystem):
             StorageError: Raft has failed on this node.
             SystemStoppedError: The node has shut down.
         """
-        target = checked_node_id(checked_text("to", to)) if to is not None else None
+        target = None
+        if to is not None:
+            target = checked_node_id(checked_text("to", to))
         seconds = checked_seconds("timeout", timeout)
         await self._parts.leader_calls.transfer(target, seconds)
 
@@ -607,7 +609,9 @@ class ReplicatedActorsMixin(ClusterSystem):
             StorageError: Raft has failed on this node.
             SystemStoppedError: The node has shut down.
         """
-        strategy = checked_strategy(supervision) if supervision is not None else None
+        strategy = None
+        if supervision is not None:
+            strategy = checked_strategy(supervision)
         checked_callable("make", make)
         return await self._parts.singletons.add(
             checked_name("singleton", name), make, checked_duration(duration), strategy

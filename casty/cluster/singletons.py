@@ -233,7 +233,9 @@ class Singletons:
             return None
         holder = NodeId(grant.holder)
         if holder != self._node.known_as:
-            return self._remote.ref(holder, name) if self._remote.reaches(holder) else None
+            if self._remote.reaches(holder):
+                return self._remote.ref(holder, name)
+            return None
         cell = self._node.registry.find(name)
         return cell.ref if cell is not None and cell.is_open else None
 

@@ -85,7 +85,10 @@ class RaftLoop:
             if has_more:
                 self._run_soon()
             deadline = self.raft.deadline
-            self._timer.set(self._loop, None if deadline is None else deadline / 1000)
+            if deadline is None:
+                self._timer.set(self._loop, None)
+            else:
+                self._timer.set(self._loop, deadline / 1000)
 
     def _step(self) -> bool:
         """Process the queued events, and return whether lagging followers need another step."""

@@ -290,7 +290,10 @@ def _table_row(row: list[bytes | int]) -> Row:
 
 
 def _timer_row(timer: Item) -> Row:
-    repeats = f"every {timer['interval'] / 1000:,g} s" if timer["interval"] else "no"
+    if timer["interval"]:
+        repeats = f"every {timer['interval'] / 1000:,g} s"
+    else:
+        repeats = "no"
     return [timer["id"], time_text(timer["time"]), repeats, value_text(timer["message"])]
 
 

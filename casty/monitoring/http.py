@@ -109,7 +109,9 @@ class HttpPort:
 
     def __init__(self, parts: Parts, hosts: Collection[str], *, browse: bool) -> None:
         advertise = parts.node.options.advertise
-        self._hosts = {*hosts, *([advertise.host] if advertise else [])}
+        self._hosts = set(hosts)
+        if advertise:
+            self._hosts.add(advertise.host)
         self._slots = Slots[asyncio.Task[Any]]()
         self._parts = parts
         self._browser = StoreBrowser(parts.replicas) if browse else None

@@ -295,7 +295,9 @@ class Report:
             return "it accepts no commands"
         if self.leader is None:
             is_silent = self.problems.get(self.known_leader or "") is State.UNREACHABLE
-            return "its leader does not answer" if is_silent else "an election is in progress"
+            if is_silent:
+                return "its leader does not answer"
+            return "an election is in progress"
         status = self.nodes[self.leader] or {}
         if refusing := status.get("refusing"):
             return f"it accepts no commands, because {refusing}"
@@ -514,22 +516,34 @@ def _notes(report: Report) -> Iterator[str]:
 def pause_warnings(paused: Mapping[str, str], options: str) -> Iterator[str]:
     """Describe each paused actor type and the command that resumes it."""
     for name, cause in paused.items():
-        what = f"Actors of type {name!r} are" if name else "All replicated actors are"
+        if name:
+            what = f"Actors of type {name!r} are"
+        else:
+            what = "All replicated actors are"
         why = ""
         if cause == BY_RESTORE:
             why = ", because the cluster was restored from a backup"
-        command = f"casty actors resume {shlex.quote(name)}" if name else "casty actors resume"
+        if name:
+            command = f"casty actors resume {shlex.quote(name)}"
+        else:
+            command = "casty actors resume"
         effect = "Their timers, outgoing messages and jobs wait until you run"
         yield f"{what} paused{why}. {effect}:\n  {command}{options}"
 
 
 def outbox_summary(outbox: Mapping[str, Any]) -> str:
     """Describe the outbox: its size, its oldest message and timer, and its dead letters."""
-    age = f" (the oldest for {outbox['age']:,.0f} s)" if outbox["age"] else ""
+    if outbox["age"]:
+        age = f" (the oldest for {outbox['age']:,.0f} s)"
+    else:
+        age = ""
     waiting = counted(outbox["waiting"], "waiting message")
     dead = counted(outbox["dead"], "dead letter")
     overdue = outbox.get("overdue", 0)
-    timer = f" A timer is {duration(overdue)} overdue." if overdue >= 1 else ""
+    if overdue >= 1:
+        timer = f" A timer is {duration(overdue)} overdue."
+    else:
+        timer = ""
     return f"The outbox has {waiting}{age} and {dead}.{timer}"
 
 

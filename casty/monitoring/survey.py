@@ -85,7 +85,10 @@ class _Survey:
         return {each: answers[each] for each in sorted(answers) if answers[each] or each in members}
 
     async def _ask(self, node_id: str, via: str, answers: dict[str, Status | None]) -> None:
-        request = {"op": "status"} if via == node_id else {"op": "status", "of": node_id}
+        if via == node_id:
+            request = {"op": "status"}
+        else:
+            request = {"op": "status", "of": node_id}
         with contextlib.suppress(CastyError, TimeoutError):
             async with asyncio.timeout(ANSWER_SECONDS):
                 answer = await ask_with_retry(self._parts, via, request, ANSWER_SECONDS)

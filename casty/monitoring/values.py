@@ -73,7 +73,9 @@ def _extension(code: int, body: Any) -> str:
             return f"({_text(body)[1:-1]}{trailing_comma})"
         case p.EXT_SET | p.EXT_FROZENSET:
             items = "{" + _text(body)[1:-1] + "}" if body else ""
-            return f"frozenset({items})" if code == p.EXT_FROZENSET else items or "set()"
+            if code == p.EXT_FROZENSET:
+                return f"frozenset({items})"
+            return items or "set()"
         case p.EXT_DEQUE:
             if body[1] is None:
                 return f"deque({_text(body[0])})"

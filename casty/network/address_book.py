@@ -326,7 +326,9 @@ class AddressBook:
     def is_being_reached(self, node_id: NodeId) -> bool:
         """Return whether the first attempt to dial the node is still in flight."""
         peer = self._peers.get(node_id)
-        attempts = self._attempts.get(Dial(peer.address, "actor")) if peer is not None else None
+        attempts = None
+        if peer is not None:
+            attempts = self._attempts.get(Dial(peer.address, "actor"))
         return attempts is not None and attempts.in_flight and attempts.failures == 0
 
     @property
@@ -371,7 +373,10 @@ class AddressBook:
     def _addresses_of(self, server: ServerId) -> list[Address]:
         """Return the addresses to try for a server whose node id another process may be using."""
         peer = self._peers.get(server.node_id)
-        targets = self._last_addresses.get(server), peer.other_address if peer is not None else None
+        other_address = None
+        if peer is not None:
+            other_address = peer.other_address
+        targets = self._last_addresses.get(server), other_address
         return [address for address in targets if address is not None]
 
     def _rank(self, peer: Peer) -> tuple[bool, bool]:

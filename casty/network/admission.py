@@ -316,7 +316,9 @@ class AdmissionControl:
 
     def _answer(self, connection: Connection, frame: Frame, code: str, text: str) -> bool:
         """Send an error response to a rejected ask. Return False if the frame is not an ask."""
-        number = self._node.wire.ask_id(frame) if frame.type == p.ASK_REQ else None
+        number = None
+        if frame.type == p.ASK_REQ:
+            number = self._node.wire.ask_id(frame)
         if number is not None:
             kind = "OverloadedError" if code == "MAILBOX_FULL" else None
             connection.send(self._node.wire.encode(AskResponse(number, None, code, kind, text)))

@@ -54,7 +54,10 @@ class Dialer:
         stage = f"looking up {address.host}"
         try:
             async with asyncio.timeout(seconds):
-                targets = [via] if via else self._in_order(address, await self.resolve(address))
+                if via:
+                    targets = [via]
+                else:
+                    targets = self._in_order(address, await self.resolve(address))
                 stage = f"connecting to {', '.join(target.host for target in targets)}"
                 attempts = [partial(self._attempt, address, target, context) for target in targets]
                 return await first_of(attempts, NEXT_AFTER, _abort)

@@ -65,7 +65,10 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
         )
         return ProtocolError("VERSION_MISMATCH", "HELLO-4", text)
     if hello.light and hello.requests != REQUESTS_VERSION:
-        theirs = "of Casty 0.2" if hello.requests is None else f"version {hello.requests}"
+        if hello.requests is None:
+            theirs = "of Casty 0.2"
+        else:
+            theirs = f"version {hello.requests}"
         text = (
             f"{hello.node_id} uses the request format {theirs}, but {me.node_id} uses version "
             f"{REQUESTS_VERSION}: use one version of Casty for both"

@@ -228,7 +228,9 @@ class Mesh:
         self._dial_timer.set(self.node.loop, self.address_book.next_due())
 
     async def _dial(self, dial: Dial) -> None:
-        context = self.certificates.for_dialing() if self.certificates is not None else None
+        context = None
+        if self.certificates is not None:
+            context = self.certificates.for_dialing()
         try:
             transport = await self._dialer.connect(dial.address, CONNECT_SECONDS, context, dial.via)
             attach_protocol(transport, Connection(self, dial))
@@ -511,7 +513,9 @@ class Mesh:
 
     def _answer_ask(self, connection: Connection, frame: Frame, fault: ProtocolError) -> None:
         """Reject an ask whose message is nested too deeply, so its caller need not time out (spec MSG-3)."""
-        number = self.node.wire.ask_id(frame) if frame.type == p.ASK_REQ else None
+        number = None
+        if frame.type == p.ASK_REQ:
+            number = self.node.wire.ask_id(frame)
         if number is not None:
             response = AskResponse(number, code="BAD_MESSAGE", error_type="SerializationError", text=fault.text)
             connection.send(self.node.wire.encode(response))
@@ -632,13 +636,19 @@ class Mesh:
         where = connection.location
         connection.has_failed = True
         if fault.code == "CERTIFICATE_MISMATCH":
-            self.node.refused["role" if fault.rule == "HELLO-14" else "certificate"] += 1
+            if fault.rule == "HELLO-14":
+                self.node.refused["role"] += 1
+            else:
+                self.node.refused["certificate"] += 1
         said = ErrorFrame(fault.code, fault.rule, fault.text[:FAULT_CHARS_MAX])
         peer = connection.node_id or where or "an unknown peer"
         text = f"closing the connection with {peer}: {shown_error(said)}"
         if connection.hello is None:
             self.refusals.record_problem(where, f"this node refuses {where}: {shown_error(said)}")
-        about = ("dial", where) if connection.dial is not None else ("closing", where)
+        if connection.dial is not None:
+            about = ("dial", where)
+        else:
+            about = ("closing", where)
         self._log.log(level_of(fault.code), text, key=(*about, fault.code), peer=connection.peer)
         connection.send(self.node.wire.encode(said))
         connection.close()

@@ -206,7 +206,10 @@ class Certificates:
             what = "a TLS certificate that"
         else:
             what = "a TLS certificate whose authority"
-        when = f"expires in less than {int(days) + 1} d" if days > 0 else "has expired"
+        if days > 0:
+            when = f"expires in less than {int(days) + 1} d"
+        else:
+            when = "has expired"
         date = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(end))
         return f"has {what} {when} ({date})"
 

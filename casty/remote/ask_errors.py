@@ -84,7 +84,9 @@ def application_error(codec: ValueCodec, text: str, data: bytes) -> ApplicationE
         error = codec.decode(data)
     except SerializationError:
         return ApplicationError(text)
-    return error if isinstance(error, ApplicationError) else ApplicationError(text)
+    if isinstance(error, ApplicationError):
+        return error
+    return ApplicationError(text)
 
 
 def add_context(error: CastyError, node_id: NodeId, address: str, message_type: str) -> CastyError:

@@ -151,7 +151,10 @@ class Lookups(MeshObserver):
                 return done.result()
             asked = {each.node_id for each in self.mesh.routes.to_all("actor") if each.role is MEMBER}
             nodes = ", ".join(sorted(asked))
-            where = f"here or on {nodes}" if nodes else "here, and no other node is connected"
+            if nodes:
+                where = f"here or on {nodes}"
+            else:
+                where = "here, and no other node is connected"
             why: list[str] = []
             if not nodes and node.start_finished.is_set():
                 refusals = self.mesh.refusals

@@ -219,7 +219,10 @@ class RemoteAsker:
     def _unsendable(self, value: object, problem: BaseException) -> AskResponse:
         """Log that a reply cannot be encoded, and build the error response to send instead (spec MSG-8)."""
         is_expected = isinstance(problem, (SerializationError, MessageTooLargeError))
-        what = text_of(problem) if is_expected else f"it raised {text_of(problem, repr)}"
+        if is_expected:
+            what = text_of(problem)
+        else:
+            what = f"it raised {text_of(problem, repr)}"
         asked = self.message_type.__qualname__
         kind = type(value).__qualname__
         asker = self.connection.node_id
@@ -523,7 +526,9 @@ class RemoteMessaging(MeshObserver):
 
     def _on_ask_request(self, connection: Connection, message: AskRequest) -> None:
         actor, number, timeout_ms, content = message
-        deadline = None if timeout_ms is None else connection.heard_at + timeout_ms / 1000
+        deadline = None
+        if timeout_ms is not None:
+            deadline = connection.heard_at + timeout_ms / 1000
         asker = RemoteAsker(self.node, connection, number, actor, type(content), deadline)
         if isinstance(content, Undecodable):
             asker.fail(content.error)

@@ -214,7 +214,9 @@ class Cell(TreeNode["Cell"]):
 
     def stopped_error(self) -> ActorStoppedError:
         """Build the error for a message to a stopped actor, including the cause while it is still known."""
-        why = self._stop_report.faults_text() if self._stop_report is not None else ""
+        why = ""
+        if self._stop_report is not None:
+            why = self._stop_report.faults_text()
         text = f"actor {self.ref} has stopped"
         if why:
             text += f": {why}"
@@ -380,7 +382,10 @@ class Cell(TreeNode["Cell"]):
         `hook` raised the exception; for `receive`, `kind` is the class name of the message.
         """
         exc = safe_exception(exc)
-        where = f"receive of {kind}" if kind else getattr(hook, "__name__", "a hook")
+        if kind:
+            where = f"receive of {kind}"
+        else:
+            where = getattr(hook, "__name__", "a hook")
         waiting = asker if asker is not None and not asker.done() else None
         torn_down = is_torn_down(exc, self.task)
         if torn_down or is_cancelled(exc) or isinstance(exc, EXIT_EXCEPTIONS):
@@ -600,7 +605,10 @@ class Cell(TreeNode["Cell"]):
     def _log_slow_stop(self) -> None:
         """Log an actor's failure early, because slow children or `on_stop` are delaying the final report."""
         left = [str(child.ref) for child in self.children]
-        what = f"its children {', '.join(left[:10])}" if left else "its on_stop"
+        if left:
+            what = f"its children {', '.join(left[:10])}"
+        else:
+            what = "its on_stop"
         logger.warning(
             "actor %s failed (%s) and has not stopped after %g s: waiting for %s",
             self.ref,

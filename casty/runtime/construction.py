@@ -104,7 +104,10 @@ def _check(kind: type[Actor[Any]]) -> None:
         except (TypeError, ValueError):
             continue  # a callable without a readable signature
         try:
-            signature.bind(*(("self",) if is_bound else ()), *parameters)
+            if is_bound:
+                signature.bind("self", *parameters)
+            else:
+                signature.bind(*parameters)
         except TypeError as error:
             raise TypeError(
                 f"{where} cannot be called with ({', '.join(parameters)}): {error}; "

@@ -153,7 +153,9 @@ class Host[C]:
             self.meter.totals[kind].application_errors += 1
 
     def on_node(self) -> str:
-        return "" if self.system.node_id is None else f" on node {self.system.node_id}"
+        if self.system.node_id is None:
+            return ""
+        return f" on node {self.system.node_id}"
 
     def record_unwanted_reply(self, actor: ActorRef[Any], kind: type[Actor[Any]], *, is_second: bool) -> None:
         """Count a late reply, or warn about a duplicate reply once per actor class."""

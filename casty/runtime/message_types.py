@@ -31,7 +31,9 @@ def message_hint(actor_class: Any) -> object:
     """Return an actor class's message type as a type hint, or `Any` if it cannot be resolved."""
     try:
         hint = _message_argument(actor_class)
-        return _evaluate(hint, actor_class) if isinstance(hint, (str, ForwardRef)) else hint
+        if isinstance(hint, (str, ForwardRef)):
+            return _evaluate(hint, actor_class)
+        return hint
     except _AnythingError:
         return Any
 

@@ -100,7 +100,9 @@ class SupervisedCell(Cell):
 
         Return False if the actor must stop instead: it failed too often, or is stopping with an empty mailbox.
         """
-        delay = self._next_delay(self.host.loop.time()) if self.has_work else None
+        delay = None
+        if self.has_work:
+            delay = self._next_delay(self.host.loop.time())
         if delay is None:
             return False
         if self.host.meter is not None:

@@ -124,7 +124,10 @@ class ValueDecoder:
         try:
             codec = self._find(body[0])
         except UnknownTypeError as error:
-            fields = f"; the command has the fields {listed(body[1])}" if self._exact else ""
+            if self._exact:
+                fields = f"; the command has the fields {listed(body[1])}"
+            else:
+                fields = ""
             codec = self._moved(body[0], UnknownTypeError(f"{error}{fields}"))
         built = self._records.get(codec.name)
         if built is None or built[0] is not codec:

@@ -58,7 +58,9 @@ def check_of(hint: Any, aliases: tuple[object, ...] = ()) -> Check:
             return _ANY
         return check_of(value, (*aliases, origin))
     if isinstance(hint, NewType) or origin is Annotated:
-        return check_of(arguments[0] if arguments else hint.__supertype__, aliases)
+        if arguments:
+            return check_of(arguments[0], aliases)
+        return check_of(hint.__supertype__, aliases)
     if origin is Literal:
         return Check(lambda value: value in arguments, is_deep=True)
     parts = [check_of(argument, aliases) for argument in arguments]

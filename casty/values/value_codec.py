@@ -382,7 +382,9 @@ def _is_plain(value: Any) -> bool:
 
 
 def _shown_key(key: object) -> str:
-    return shown(key) if type(key) in _PACKED_AS_THEY_ARE else type(key).__name__
+    if type(key) in _PACKED_AS_THEY_ARE:
+        return shown(key)
+    return type(key).__name__
 
 
 def _type_name(cls: type) -> str:

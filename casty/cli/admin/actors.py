@@ -168,7 +168,9 @@ def _state_lines(actor: Message) -> Iterator[str]:
     if actor["timers"]:
         yield from ("", f"{counted(actor['timer_count'], 'timer')}:")
     for timer in actor["timers"]:
-        again = f", then every {timer['interval'] / 1000:,g} s" if timer["interval"] else ""
+        again = ""
+        if timer["interval"]:
+            again = f", then every {timer['interval'] / 1000:,g} s"
         yield f"  {timer['id']}  at {timer['time']}{again}: {clipped(timer['message'])}"
     yield from _more("  ", actor["timer_count"] - len(actor["timers"]))
 
@@ -196,7 +198,10 @@ def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:
             what = f"timer of {item['receiver']}, due"
         else:
             what = f"{_route(item)}, sent"
-        behind = f", {item['size'] - 1:,} more behind it" if item["size"] > 1 else ""
+        if item["size"] > 1:
+            behind = f", {item['size'] - 1:,} more behind it"
+        else:
+            behind = ""
         yield f"  {item['id']}  {what} {item['time']}{behind}"
         yield f"    {clipped(item['message'])}"
         why = "its receiver is paused" if item.get("held") else item["problem"]

@@ -134,13 +134,18 @@ def run_offline(arguments: argparse.Namespace) -> int:
     try:
         if arguments.command == "backup":
             return verify(absolute(arguments.file, "the file"))
-        return _restore(arguments) if arguments.command == "restore" else _recover(arguments)
+        if arguments.command == "restore":
+            return _restore(arguments)
+        return _recover(arguments)
     except ValueError as error:
         status = EXIT_USAGE
         text = str(error)
     except OSError as error:  # also a StorageError, whose text names the file
         status = EXIT_CONFIG
-        text = f"{error.filename}: {error.strerror}" if error.filename else str(error)
+        if error.filename:
+            text = f"{error.filename}: {error.strerror}"
+        else:
+            text = str(error)
     complain(f"casty {arguments.command}: {text}")
     return status
 

@@ -162,7 +162,10 @@ async def _change_all(
         if answer["next"] is None:
             break
         start = answer["next"]
-    more = "" if is_exact else ", and perhaps more in an attempt that got no answer"
+    if is_exact:
+        more = ""
+    else:
+        more = ", and perhaps more in an attempt that got no answer"
     _print(
         {"op": request["op"], "count": count, "exact": is_exact},
         [f"{counted(count, thing)} {done}{more}"],
@@ -195,7 +198,10 @@ async def _delete(system: DistributedActorSystem, arguments: argparse.Namespace)
         raise ChangeRefusedError(
             f"{name!r} is a built-in actor; see `casty actors jobs` and `casty actors leases`"
         )
-    selection = {"actor": name} if prefix is None else {"name": name, "prefix": prefix}
+    if prefix is None:
+        selection = {"actor": name}
+    else:
+        selection = {"name": name, "prefix": prefix}
     total = (await ask(system, {"op": "count", **selection}, arguments.timeout))["actors"]
     what = name if prefix is None else f"{name}/{prefix}*"
     if not total:
@@ -264,7 +270,9 @@ async def _migrate(system: DistributedActorSystem, arguments: argparse.Namespace
     while not answer.get("ended"):
         if "refusal" in answer:
             raise _failure(answer["refusal"], was_retried=was_retried)
-        waits = f"; blocked: {printable(answer['problem'])}" if answer["problem"] else ""
+        waits = ""
+        if answer["problem"]:
+            waits = f"; blocked: {printable(answer['problem'])}"
         progress = f"{answer['done'] + answer['skipped']:,} of about {answer['total']:,}{waits}"
         if sys.stderr.isatty():
             print(f"\x1b[K{progress}", end="\r", file=sys.stderr, flush=True)

@@ -116,7 +116,10 @@ async def _report_clusters(arguments: argparse.Namespace, settings: Settings, se
         async with _client(arguments, settings, [seed]) as system:
             await _find(system, 1)
             for node_id, status in (await fetch_report(system)).nodes.items():
-                nodes[f"{node_id} (via {seed})" if node_id in nodes else node_id] = status
+                if node_id in nodes:
+                    nodes[f"{node_id} (via {seed})"] = status
+                else:
+                    nodes[node_id] = status
     report = Report(nodes)
     if arguments.command != "status":
         raise ChangeRefusedError(f"nothing was done. {several_clusters(report) or 'Check the seeds.'}")

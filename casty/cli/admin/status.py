@@ -96,4 +96,6 @@ async def wait_for_restart(system: DistributedActorSystem, node_id: str, options
 def _page(text: str) -> str:
     """Add a timestamp to a `--watch` report and, on a terminal, escape codes to redraw without flicker."""
     text = f"{time.strftime('%H:%M:%S')}, every {WATCH_SECONDS:g} s; press Ctrl-C to stop\n\n{text}\n"
-    return "\x1b[H" + text.replace("\n", "\x1b[K\n") + "\x1b[J" if is_live() else text
+    if is_live():
+        return "\x1b[H" + text.replace("\n", "\x1b[K\n") + "\x1b[J"
+    return text

@@ -50,7 +50,10 @@ async def report_to_systemd(health: Callable[[], NodeHealth], must_wait: Callabl
             now = health()
             reason = " ".join(now.reason.split())
             state = "STATUS=ready" if now.is_ready else f"STATUS=not ready: {reason}"
-            notify(f"{state}\nWATCHDOG=1" if now.is_live else state)
+            if now.is_live:
+                notify(f"{state}\nWATCHDOG=1")
+            else:
+                notify(state)
             await asyncio.sleep(seconds)
     finally:
         notify("STOPPING=1")

@@ -50,7 +50,10 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
     try:
         settings = settings_from(arguments, dict(os.environ))
         process.start_logging(settings)
-        app = load(settings.app, "system") if settings.app is not None else None
+        if settings.app is not None:
+            app = load(settings.app, "system")
+        else:
+            app = None
         system = create_system(settings, app.options if app is not None else {})
     except SetupError as error:
         return error.report("node")

@@ -152,7 +152,9 @@ class Setting:
     @property
     def flag(self) -> str:
         """The setting's name on the command line."""
-        return "APP" if self.name == "app" else f"--{self.name.replace('_', '-')}"
+        if self.name == "app":
+            return "APP"
+        return f"--{self.name.replace('_', '-')}"
 
     @property
     def variable(self) -> str:

@@ -307,7 +307,9 @@ class CallbackApplier:
     async def _data_with(self, store: Iterator[bytes] | None) -> SnapshotData:
         # Omit unused callback state, so that a later version without the callback can restore the snapshot.
         is_needed = self._has_state or (store is None and self._callbacks.apply is not None)
-        return SnapshotData(store, await self._callbacks.create() if is_needed else None)
+        if is_needed:
+            return SnapshotData(store, await self._callbacks.create())
+        return SnapshotData(store, None)
 
     async def _restore(self, snapshot: Snapshot) -> None:
         index = snapshot.last_included_index

@@ -83,7 +83,9 @@ class Callbacks:
         """Call the user's `create` callback, and return state that another thread can write out."""
         assert self._snapshots is not None, "callers check `has_snapshots` first"
         made = self._snapshots.create()
-        return _capture(await made if inspect.isawaitable(made) else made)
+        if inspect.isawaitable(made):
+            return _capture(await made)
+        return _capture(made)
 
     async def restore(self, read: Read, state: Extent) -> None:
         """Pass the state in a snapshot to the user's `restore` callback."""
@@ -92,7 +94,10 @@ class Callbacks:
         if self._snapshots.takes_chunks:
             await run_in_thread(_restore_chunks, restore, read_chunks(read, *state))
             return
-        done = restore(await run_in_thread(read, *state) if state.size else b"")
+        if state.size:
+            done = restore(await run_in_thread(read, *state))
+        else:
+            done = restore(b"")
         if inspect.isawaitable(done):
             await done
 

@@ -316,7 +316,9 @@ class LogStorage:
     @property
     def damage(self) -> str | None:
         """A description of the log corruption found by the scrubber, or None."""
-        return self.storage.damage if isinstance(self.storage, FileStorage) else None
+        if isinstance(self.storage, FileStorage):
+            return self.storage.damage
+        return None
 
     def require_open(self) -> Storage:
         """Return the storage, or raise StorageError if it is closed."""

@@ -145,7 +145,10 @@ class DiskQuota(MeshObserver):
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         if message.clock is not None and connection.server in self._health.voters:
             assert connection.server is not None, "it is a voter"
-            room = inf if message.room is None else message.room - (message.shortfall or 0)
+            if message.room is None:
+                room = inf
+            else:
+                room = message.room - (message.shortfall or 0)
             self._set_limit(connection.server, self._marks[0] + room, message.margin or 0)
 
     def _set_limit(self, server: ServerId, limit: float, margin: int) -> None:
@@ -218,7 +221,10 @@ class DiskQuota(MeshObserver):
         if self._spent + cost > self._least and cost > self._headroom(me) and self.space is not None:
             self._compact()
             if not self._full_voters(COST * ENTRY_BYTES):
-                free = 0 if self._snapshotter.is_busy else self._headroom(me) + self.space.reserve
+                if self._snapshotter.is_busy:
+                    free: float = 0
+                else:
+                    free = self._headroom(me) + self.space.reserve
                 costs = [
                     each for each in accumulate(COST * size_of(e) for e in request.entries) if each <= free
                 ]

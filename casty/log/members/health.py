@@ -147,7 +147,10 @@ class Health(MeshObserver):
     def peer_up(self, connection: Connection) -> None:
         hello, server = connection.hello, connection.server
         if hello is not None and hello.member and server is not None and server not in self._reports:
-            self._reports[server] = None if hello.clock is None else Report(self._offset(hello.clock))
+            if hello.clock is None:
+                self._reports[server] = None
+            else:
+                self._reports[server] = Report(self._offset(hello.clock))
         if hello is not None and hello.member and not self.is_ready and self._space is not None:
             self.report(*self._space)
 

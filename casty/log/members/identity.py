@@ -122,7 +122,10 @@ class ClusterIdentity(MeshObserver):
         """Fill in the optional cluster and clock fields of this node's handshake message."""
         if not hello.member:
             return hello._replace(client_of=self.bound_cluster_id)
-        ancestors = self.configuration.ancestors if self.configuration is not None else b""
+        if self.configuration is not None:
+            ancestors = self.configuration.ancestors
+        else:
+            ancestors = b""
         options = self._node.options
         frame_max = None
         if options.max_frame_size < p.FRAME_BYTES_MAX:
@@ -177,7 +180,9 @@ class ClusterIdentity(MeshObserver):
             text = f"node {hello.node_id} is in a cluster, but its peer must first reach its own seeds"
             raise ProtocolError("CLUSTER_MISMATCH", "CLIENT-1", text)
         if self.cluster_id is None and hello.member and theirs is not None:
-            seed = dial.address if dial is not None and dial.address in seeds else None
+            seed = None
+            if dial is not None and dial.address in seeds:
+                seed = dial.address
             # Members also dial back unknown peers, so for them only a dial to a seed counts.
             is_dialed = (dial if is_client else seed) is not None
             self.binding.meet(hello, seed, is_dialed=is_dialed, has_leader=self.leader_id is not None)
@@ -255,7 +260,9 @@ class ClusterIdentity(MeshObserver):
         """Close connections to nodes that have joined another cluster (spec MEMBERS-15)."""
         clusters = self._mesh.routes.clusters()  # an id that came on one connection counts for all
         for connection in self._mesh.routes.all():
-            theirs = clusters.get(connection.server) if connection.server is not None else None
+            theirs = None
+            if connection.server is not None:
+                theirs = clusters.get(connection.server)
             mismatch = cluster_mismatch(connection.node_id, theirs, self.cluster_id, "MEMBERS-15")
             if mismatch is not None and connection.is_open:
                 self._mesh.close_with_error(connection, mismatch)

@@ -61,7 +61,10 @@ class LeaderPolicy:
         mine = health.condition
         raft = self._loop.raft
         has_committed = raft is not None and raft.log.term_at(raft.commit_index) == raft.term
-        self._unready_ticks = self._unready_ticks + 1 if mine.is_unready and has_committed else 0
+        if mine.is_unready and has_committed:
+            self._unready_ticks += 1
+        else:
+            self._unready_ticks = 0
 
         def is_better(server: ServerId) -> bool:
             has_callback = self._compatibility.has_callback(server)

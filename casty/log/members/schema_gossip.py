@@ -43,7 +43,9 @@ class SchemaGossip(MeshObserver):
         commands = message.commands
         if commands is not None or not connection.has_listed:
             connection.has_listed = True
-            schema = None if commands is None else _schema_in(commands, connection.node_id)
+            schema = None
+            if commands is not None:
+                schema = _schema_in(commands, connection.node_id)
             self._compatibility.learn(connection.server, schema, crc32(commands or b""))
 
 

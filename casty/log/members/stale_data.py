@@ -146,7 +146,9 @@ def _staleness_reason(
             return _describe_regression(had, known) if had < known.revision else None
     if len(boots) and len(boots) < BOOTS_MAX:
         return f"its history does not include boot {known.boot_id.hex()[:8]}"
-    return _describe_regression(revision, known) if revision <= known.revision else None
+    if revision <= known.revision:
+        return _describe_regression(revision, known)
+    return None
 
 
 def _describe_regression(revision: int, known: PeerRevision) -> str:

@@ -76,7 +76,9 @@ class StaleDataGuard(MeshObserver):
 
     def with_revisions(self, write: Write) -> Write:
         """Piggyback any changed peer revisions on a log write."""
-        peers = self.detector.to_write() if self._log_storage.writer is not None else None
+        peers = None
+        if self._log_storage.writer is not None:
+            peers = self.detector.to_write()
         return write if peers is None else write._replace(peers=peers)
 
     def save_revisions(self) -> None:

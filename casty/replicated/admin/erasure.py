@@ -66,7 +66,9 @@ class ErasureWatermark(NamedTuple):
     @classmethod
     def find(cls, data: SortedMap) -> ErasureWatermark | None:
         value = data.get(ERASURE)
-        return None if value is None else cls(*cast("list[Any]", unpack(value)))
+        if value is None:
+            return None
+        return cls(*cast("list[Any]", unpack(value)))
 
 
 type Erase = Callable[[bytes, bytes], Writes | None]

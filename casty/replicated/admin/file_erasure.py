@@ -93,7 +93,9 @@ class FileErasure:
             self._blocked_reason = ""
             self._steps = 0
             return
-        self._blocked_reason = f"it still has {', '.join(names[:3])}{' and more' if names[3:] else ''}"
+        self._blocked_reason = f"it still has {', '.join(names[:3])}"
+        if len(names) > 3:
+            self._blocked_reason += " and more"
         if host.snapshots.backups:
             self._blocked_reason += "; a backup is being copied"
         raft = host.raft

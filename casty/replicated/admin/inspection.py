@@ -94,7 +94,10 @@ def actor_types(data: SortedMap) -> list[str]:
         head, slash, _ = key.partition(b"/")
         names.add(head.removeprefix(ACTORS).decode())
         # "cart-item/1" sorts between "cart" and "cart/1", so only a key with a slash allows a jump.
-        key = data.first(ACTORS, end_of(head + slash) if slash else key + b"\0")
+        if slash:
+            key = data.first(ACTORS, end_of(head + slash))
+        else:
+            key = data.first(ACTORS, key + b"\0")
     return sorted(names.difference(store_keys.BUILT_IN))
 
 
@@ -152,7 +155,9 @@ def actor_jobs(data: SortedMap, address: str, now: Millis) -> Listing[Item]:
             "sender": address,
         }
         record = data.get(store_keys.actor_key(queue))
-        job = StoredQueue(data, queue, record).find(revision) if record else None
+        job = None
+        if record:
+            job = StoredQueue(data, queue, record).find(revision)
         if job is not None:
             return item | job_item(job, now)
         if failed_job(data, queue, address, revision) is not None:
@@ -246,7 +251,10 @@ def key_page(data: SortedMap, name: str, prefix: str, after: str | None) -> Repo
     """Return a page of an actor type's keys that start with `prefix` and sort after `after`."""
     head = store_keys.actor_key(f"{name}/")
     first = head + prefix.encode()
-    start = first if after is None else max(first, head + after.encode() + b"\0")
+    if after is None:
+        start = first
+    else:
+        start = max(first, head + after.encode() + b"\0")
     keys = [key[len(head) :].decode() for key, _ in islice(data.items(start, end_of(first)), PAGE_SIZE)]
     has_empty_key = after is None and not prefix and data.get(store_keys.actor_key(name)) is not None
     return {"keys": ["", *keys] if has_empty_key else keys}
@@ -324,7 +332,10 @@ def _channels(data: SortedMap, problems: Mapping[bytes, str]) -> list[Item]:
     prefixes = dict.fromkeys(islice(problems, ITEMS_MAX))
     start = OUTBOX
     while len(prefixes) < CHANNELS_MAX and (key := data.first(OUTBOX, start)) is not None:
-        prefixes[key if key in problems else key[:-REVISION_BYTES]] = None
+        if key in problems:
+            prefixes[key] = None
+        else:
+            prefixes[key[:-REVISION_BYTES]] = None
         start = end_of(key[:-REVISION_BYTES])
     firsts = [(prefix, key, data.get(key) or b"") for prefix in prefixes if (key := data.first(prefix))]
     firsts.sort(key=lambda first: (first[0] not in problems, store_keys.time_of(first[2])))

@@ -161,7 +161,10 @@ class Repairs(PipelineObserver):
         head = actor_type_of(address)
         attributes, notes = store_keys.split_record(record)
         known = self._registry.classes[head].types if head in self._registry.classes else {}
-        stored_name = name + UNKNOWN_SUFFIX if name + UNKNOWN_SUFFIX in attributes else name
+        if name + UNKNOWN_SUFFIX in attributes:
+            stored_name = name + UNKNOWN_SUFFIX
+        else:
+            stored_name = name
         old = attributes.get(stored_name)
         if old is None and name not in known:
             names = {*known, *(each.removesuffix(UNKNOWN_SUFFIX) for each in attributes)}
@@ -306,4 +309,6 @@ def _job_key_of(key: bytes, value: bytes) -> bytes | None:
             return store_keys.job_key(sender, key[-REVISION_BYTES:])
         return None
     end = OutboxMessage.decode(value).job
-    return None if end is None else store_keys.job_key(receiver, end.revision)
+    if end is None:
+        return None
+    return store_keys.job_key(receiver, end.revision)

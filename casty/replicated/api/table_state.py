@@ -148,7 +148,9 @@ class TableState[K, V]:
 
     def stored_prefix(self) -> bytes | None:
         """Return the store prefix of the table's rows, or None if the table is new or was cleared."""
-        return None if self._rows is None or self._is_cleared else self._rows.prefix
+        if self._rows is None or self._is_cleared:
+            return None
+        return self._rows.prefix
 
     def fault(self) -> str:
         """Describe how the key encoding has changed, or return "". If it has, only `as_dict` is reliable."""

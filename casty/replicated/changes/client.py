@@ -25,7 +25,9 @@ def read_changes(
     if not is_query(query):
         raise TypeError(f"changes() takes a Query, not a {type(query).__qualname__}; subclass casty.Query")
     try:
-        cursor = None if after is None else bytes.fromhex(checked_text("after", after))
+        cursor = None
+        if after is not None:
+            cursor = bytes.fromhex(checked_text("after", after))
     except ValueError:
         raise ValueError(f"after must be the cursor of an item, or None, not {shown(after)}") from None
     return _items(client, name, query, cursor)

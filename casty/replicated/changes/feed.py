@@ -160,7 +160,10 @@ class Feeds:
         # Deriving the id from all of these invalidates a cursor when any of them changes.
         feed = ids.derive(self._cluster_id(), name, switch.revision, ids.fingerprint(query))[:_FEED_BYTES]
         last = data.get(last_change_key(name)) or _NO_REVISION
-        cursor = Cursor(feed, last, _NO_REVISION) if known is None else Cursor.decode(known)
+        if known is None:
+            cursor = Cursor(feed, last, _NO_REVISION)
+        else:
+            cursor = Cursor.decode(known)
         if cursor.feed != feed or len(cursor.start) != REVISION_BYTES:
             text = "the cursor belongs to another query or predates a restore"
             return failure(CURSOR_EXPIRED, text)

@@ -88,7 +88,10 @@ class Largest:
             if some:  # the last actor may have more keys
                 last = some[-1][0]
                 kept = dict(sizes.most_common(LISTED))
-                sizes = Counter(kept | {last: sizes[last]} if last in sizes else kept)
+                if last in sizes:
+                    sizes = Counter(kept | {last: sizes[last]})
+                else:
+                    sizes = Counter(kept)
             return bool(some)
 
         while await self._scheduler.run(Kind.QUERIES, step):

@@ -64,7 +64,9 @@ class AttributeType:
         if cls is Table and (fault := state_of(value).fault()):
             return fault
         if cls is self.cls:
-            return self._row_mismatch(value) if self.declared and note != self.declared else None
+            if self.declared and note != self.declared:
+                return self._row_mismatch(value)
+            return None
         is_other_mapping = Table in (cls, self.cls) and cls in _MAPPINGS and self.cls in _MAPPINGS
         if not is_other_mapping and (note == self.kind or self._fits(cls)):
             return None
@@ -94,7 +96,9 @@ class AttributeType:
             converted = cast("Any", self.cls)(content)
         except TypeError:  # a Table supports only certain key types
             return None
-        return None if self.mismatch(converted, "") else cast("object", converted)
+        if self.mismatch(converted, ""):
+            return None
+        return cast("object", converted)
 
 
 def _name_of(hint: object) -> str:
@@ -106,7 +110,9 @@ def _name_of(hint: object) -> str:
 
 def _kind_of(cls: type) -> str:
     """Return the name by which types are compared. Dataclasses share one, as they may form a union."""
-    return cls.__name__ if cls in _BUILT_IN or issubclass(cls, Enum) else "object"
+    if cls in _BUILT_IN or issubclass(cls, Enum):
+        return cls.__name__
+    return "object"
 
 
 def shared_object(attributes: Mapping[str, object]) -> str | None:

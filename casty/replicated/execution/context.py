@@ -65,7 +65,10 @@ class ActorContext(ReplicatedContext[Any]):
         self._invocation.stop_actor()
 
     def send_after(self, delay: float | timedelta, msg: Any) -> Timer:
-        seconds = max(0.0, delay.total_seconds()) if isinstance(delay, timedelta) else delay
+        if isinstance(delay, timedelta):
+            seconds = max(0.0, delay.total_seconds())
+        else:
+            seconds = delay
         return Effects(self._invocation).start_timer(ONCE, *self._due("delay", seconds, 0.0), msg)
 
     def send_at(self, time: datetime, msg: Any) -> Timer:

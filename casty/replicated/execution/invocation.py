@@ -222,7 +222,9 @@ class Invocation:
 
     def around(self, operation: Operation, ref: ActorRef[Any], value: object) -> AbstractContextManager[object]:
         tracing = self.environment.tracing
-        return _UNTRACED if tracing is None else tracing.around(operation, ref, value)
+        if tracing is None:
+            return _UNTRACED
+        return tracing.around(operation, ref, value)
 
 
 def checked_address(ref: ReplicatedRef[Any]) -> str:

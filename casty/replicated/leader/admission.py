@@ -40,7 +40,9 @@ def priority_of(address: str, client_message: bytes | None = None) -> Priority:
         return Priority.CLEANUP
     if not is_take(client_message):
         return Priority.EXEMPT
-    return Priority.ESSENTIAL if address.startswith(f"{LEASES}$") else Priority.LEASE
+    if address.startswith(f"{LEASES}$"):
+        return Priority.ESSENTIAL
+    return Priority.LEASE
 
 
 class DiskAllowance(NamedTuple):

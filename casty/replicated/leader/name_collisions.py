@@ -22,7 +22,9 @@ from casty.values.relocation import Relocations, find_collisions
 
 def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
     stored = data.get(NAME_COLLISIONS + qualname.encode())
-    return [] if stored is None else cast("list[list[str]]", unpack(stored))
+    if stored is None:
+        return []
+    return cast("list[list[str]]", unpack(stored))
 
 
 class NameCollisions(PipelineObserver):

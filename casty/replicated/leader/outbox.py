@@ -60,7 +60,10 @@ class Outbox(Delivery):
         channel = Channel.of(key)
         if self._pipeline.pending.pauses.holds(channel.receiver):  # its name may have a million channels
             name, slash, _ = channel.receiver.partition("/")
-            self._unseen = end_of(OUTBOX + f"{name}/".encode() if slash else store_keys.prefix_of(OUTBOX, name))
+            if slash:
+                self._unseen = end_of(OUTBOX + f"{name}/".encode())
+            else:
+                self._unseen = end_of(store_keys.prefix_of(OUTBOX, name))
         self.message_sent(channel)
         return True
 

@@ -119,7 +119,9 @@ class Sessions:
     def find(self, session_id: bytes, owner: str) -> Session | None:
         """Return the session with this id, or None if it does not exist or has a different owner."""
         session = self._open.get(session_id)
-        return session if session is not None and session.owner == owner else None
+        if session is not None and session.owner == owner:
+            return session
+        return None
 
     def close(self, session: Session) -> None:
         del self._open[session.id]

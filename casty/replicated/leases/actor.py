@@ -49,7 +49,10 @@ class LeaseActor(SystemActor):
                 is_earlier_boot = is_owner and seen == self.token and store == self.store and boot != self.boot
                 if ctx.is_new or is_earlier_boot:
                     self._grant(self.context.new_token(), sender.name, holder, store, boot, millis)
-                ctx.reply(self.token if ctx.is_new or is_earlier_boot else 0)
+                if ctx.is_new or is_earlier_boot:
+                    ctx.reply(self.token)
+                else:
+                    ctx.reply(0)
             case ["renew", int(token)]:
                 is_held = is_owner and token == self.token
                 ctx.reply(is_held)

@@ -205,7 +205,10 @@ class LeaseClient:
         except CastyError:
             raise  # some Casty errors are also TimeoutErrors, and must not be rewritten below
         except TimeoutError:
-            why = f"node {holders[-1]} has it" if holders else "no leader has granted it"
+            if holders:
+                why = f"node {holders[-1]} has it"
+            else:
+                why = "no leader has granted it"
             raise TimeoutError(f"this node did not get the lease {name!r} in {timeout:g} s: {why}") from None
         token, deadlines = taken
         if self._ended is not None:

@@ -158,7 +158,10 @@ class Scheduler:
             if now >= min(end, self._worked_at + IDLE_SECONDS):
                 del self._throttled[step]
                 self.add(kind, step)
-        self._throttle_timer.set(loop, now + IDLE_SECONDS if self._throttled else None)
+        if self._throttled:
+            self._throttle_timer.set(loop, now + IDLE_SECONDS)
+        else:
+            self._throttle_timer.set(loop, None)
 
     def _run_turn(self, kind: Kind, end: float) -> int:
         """Give the next source of `kind` its turn, and return the number of steps that it ran."""

@@ -82,7 +82,10 @@ class Dispatcher(MeshObserver, PipelineObserver):
         weight_max = None
         if size > CHEAP_BYTES_MAX and share.weight_max is not None:
             sizes = [len(part) for item in requests.items for part in item if type(part) is bytes]
-            weight_max = share.weight_max if max(sizes, default=0) > CHEAP_BYTES_MAX else None
+            if max(sizes, default=0) > CHEAP_BYTES_MAX:
+                weight_max = share.weight_max
+            else:
+                weight_max = None
         frame = QueuedFrame(caller, requests, usage, held, self._clock.now(), weight_max=weight_max)
         error = self._refusal(frame)
         usage.add(held)

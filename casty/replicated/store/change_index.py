@@ -44,7 +44,9 @@ class FeedState(NamedTuple):
     @classmethod
     def find(cls, data: SortedMap, name: str) -> FeedState | None:
         value = data.get(feed_state_key(name))
-        return None if value is None else cls(*cast("list[Any]", unpack(value)))
+        if value is None:
+            return None
+        return cls(*cast("list[Any]", unpack(value)))
 
 
 def feed_state_key(name: str) -> bytes:

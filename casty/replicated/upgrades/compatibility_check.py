@@ -410,7 +410,9 @@ class CompatibilityCheck(MeshObserver):
 
 def describe_unreadable(finding: dict[str, Any]) -> str:
     """Describe a group of unreadable records, for example "2 of the actors of 'order' (Order): ..."."""
-    of = repr(finding["name"]) + (f" ({finding['class']})" if finding["class"] else "")
+    of = repr(finding["name"])
+    if finding["class"]:
+        of += f" ({finding['class']})"
     return f"{finding['count']:,} of the {finding['kind']} of {of}: {finding['example']}"
 
 

@@ -180,7 +180,10 @@ def _first_key(data: SortedMap, name: str, start: bytes) -> bytes | None:
             prefixes = [space + QUEUES.encode()] if space in (OUTBOX, DEAD) else []
         own = [] if space == ROWS else store_keys.ranges_with(space, name, "")
         for low, high in sorted([*own, *((prefix, end_of(prefix)) for prefix in prefixes)]):
-            key = data.first(space, max(low, start) if start.startswith(space) else low)
+            if start.startswith(space):
+                key = data.first(space, max(low, start))
+            else:
+                key = data.first(space, low)
             if key is not None and key < high:
                 return key
     return None

@@ -191,10 +191,17 @@ class StoreScanner:
         if value is None:
             return None
         space = key[:1]
-        address = key[1:].decode() if space == ACTORS else store_keys.address_in(key)
+        if space == ACTORS:
+            address = key[1:].decode()
+        else:
+            address = store_keys.address_in(key)
         name, job_class = split_address(address)
         if not is_reserved(name) and name not in self._retired:
-            return Subject(name, KINDS[space], address, store_keys.actor_key(address) if space == ROWS else key)
+            if space == ROWS:
+                record_key = store_keys.actor_key(address)
+            else:
+                record_key = key
+            return Subject(name, KINDS[space], address, record_key)
         if name == job_messages.NAME and space == ROWS:
             queue = StoredQueue.at(data, address)
             job = queue.find(queue.revision_in(value))
@@ -268,7 +275,9 @@ class StoreScanner:
     def _reencode(self, invocation: Invocation, stored: bytes, decode: Callable[[bytes], object]) -> bytes:
         """Decode a value and return it re-encoded, or unchanged if the invocation is read-only."""
         value = decode(stored)
-        return stored if invocation.is_read_only else self._states.encode(value)
+        if invocation.is_read_only:
+            return stored
+        return self._states.encode(value)
 
     def _message(self, invocation: Invocation, message: bytes, *, is_stored: bool = True) -> bytes:
         decode = partial(self._registry.decode, invocation, is_stored=is_stored)
