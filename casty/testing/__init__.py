@@ -1,4 +1,4 @@
-"""Tests of actors and clusters in virtual time."""
+"""Tools for testing actors and clusters in virtual time."""
 
 from casty.testing.backups import check_backup
 from casty.testing.cluster import Cluster

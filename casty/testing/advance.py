@@ -1,7 +1,7 @@
-"""`idle_seconds`: how much time `Cluster.advance` may skip.
+"""Work out how much time `Cluster.advance` can skip.
 
-Heartbeats make a virtual day cost minutes. But timers and jobs follow the wall clocks, and heartbeats do not.
-So the wall clocks jump while the cluster has nothing to do, and all other time passes as usual.
+Simulating a day of heartbeats takes minutes. Timers and jobs follow the wall clock, whereas heartbeats
+follow the monotonic clock, so we can move just the wall clocks forward whenever the cluster is idle.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from casty.replicated.store.pending import View
 from casty.values.packing import unpack
 
 SETTLE_SECONDS: Final = TICK_SECONDS + 0.05
-"""In this time, the members tell each other their new clocks."""
+"""Time for the members to exchange their clock readings after a jump."""
 
 QUIET_SECONDS: Final = 0.05
-"""Sent messages and the results of jobs have arrived if the store has not changed for so long."""
+"""Once the store has been unchanged for this long, messages and job results are assumed to have arrived."""
 
-TAKE_SECONDS: Final = 15.0
-"""A worker takes a job within this time, also after a failover. Otherwise there is no worker."""
+CLAIM_SECONDS: Final = 15.0
+"""If no worker claims a job within this time, which allows for a failover, assume that it has no worker."""
 
 
 def idle_seconds(leader: Engine) -> float:
-    """The time until a timer is due or a key expires; 0 while a job runs, or while a worker may take one."""
+    """Return the seconds until the next timer or key expiry, or 0 if a job is running or about to start."""
     view = View(leader.pipeline.pending.data, leader.clock.now())  # `next_time` is ahead of the store, too
     for key, _ in view.data.with_prefix(store_keys.actor_key(PREFIX)):
         answer = leader.executor.run(view, key[len(store_keys.ACTORS) :].decode(), STATUS, None)
         status = Status(*cast("list[Any]", unpack(answer.data)))
-        if status.running or (status.since is not None and view.now - status.since < 1000 * TAKE_SECONDS):
+        if status.running or (status.since is not None and view.now - status.since < 1000 * CLAIM_SECONDS):
             return 0.0
     expiry = view.data.first(store_keys.EXPIRY)
     expires = inf if expiry is None else store_keys.time_of(expiry[len(store_keys.EXPIRY) :])

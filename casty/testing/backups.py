@@ -1,4 +1,4 @@
-"""`check_backup`: whether a new version of the program can read the replicated actors in a backup."""
+"""Check that a new application version can read the replicated actors in a backup."""
 
 from __future__ import annotations
 
@@ -22,25 +22,37 @@ from casty.testing.virtual_time import ADDRESS, run
 
 
 def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
-    """Loads all replicated actors in a file of `casty backup` with the classes that `setup` declares.
+    """Check that the application's current classes can read everything in a backup.
 
-    `setup` is as for `Cluster.start`, and runs in virtual time. The check reads each actor with all its rows,
-    and each timer, waiting message, dead letter and idempotency key of such an actor, with its reply. It reads
-    each job that is open or a dead letter, and checks that its actor still takes its `Done` and `Failed`. It
-    calls constructors and `migrate`, but never `receive` or a handler. For the state of an apply callback it
-    checks only that there are snapshot callbacks. It holds the stored bytes in memory, and one actor at a time.
+    The check loads every replicated actor with its table rows, timers, queued messages, dead letters, and
+    idempotency keys with their replies. It also loads every unfinished or dead-lettered job and verifies
+    that the job's actor still accepts its `Done` and `Failed` messages. If the backup holds the state of an
+    apply callback, it verifies only that snapshot callbacks are registered.
 
-    Returns how many "actors", "timers", "waiting messages", "dead letters", "idempotency keys" and "jobs" it
-    has read. Raises AssertionError if one cannot be read, or if `setup` neither declares nor retires a stored
-    name. Raises what `setup` raises, OSError if the file is missing or no intact backup, and RuntimeError in a
-    running event loop.
+    Constructors and `migrate` are called, but `receive` and job handlers are not. The stored bytes are held
+    in memory, and actors are decoded one at a time. Exceptions from `setup` propagate.
+
+    Args:
+        file: Path of a file written by ``casty backup``.
+        setup: Function that declares the application's actor types on the system it is given. It may be
+            async, and runs in virtual time.
+
+    Returns:
+        The number of records read, under the keys "actors", "timers", "waiting messages", "dead letters",
+        "idempotency keys" and "jobs".
+
+    Raises:
+        AssertionError: A record is unreadable, or `setup` neither declares nor retires a stored actor type.
+        OSError: The file is missing, corrupt, or not a backup.
+        RuntimeError: An event loop is already running in this thread.
     """
     has_callback_state, data = _read(Path(file))
 
     async def main() -> tuple[ScanResult, bool]:
         system = DistributedActorSystem(ADDRESS, 0, [], 1)
         try:
-            if inspect.isawaitable(done := setup(system)):
+            done = setup(system)
+            if inspect.isawaitable(done):
                 await done
             parts = parts_of(system)
             findings = ScanResult(parts.replicas.reader)
@@ -63,7 +75,8 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
 
 def _problems(findings: ScanResult) -> Iterator[str]:
     for (name, kind), failed in sorted(findings.failed.items()):
-        stored, examples = findings.read[name, kind], findings.examples[name, kind]
+        stored = findings.read[name, kind]
+        examples = findings.examples[name, kind]
         if examples == [NO_CLASS]:
             yield f"{name!r} has stored {kind} ({stored:,}): {NO_CLASS}"
         else:
@@ -72,8 +85,9 @@ def _problems(findings: ScanResult) -> Iterator[str]:
 
 
 def _read(path: Path) -> tuple[bool, SortedMap]:
-    """Whether a backup has a state of the apply callback, and the data of its store."""
-    read, store = snapshots.data_reader(path), Store()
+    """Return whether the backup contains apply callback state, and the contents of its replicated store."""
+    read = snapshots.data_reader(path)
+    store = Store()
     contents = read_contents(read, snapshots.read_file(path)[0].size)
     store.load(read_chunks(read, *contents.store))()
     return contents.callback is not None, store.data

@@ -1,4 +1,4 @@
-"""`Cluster`: real nodes in one test, in virtual time, with disks in memory. Nodes can be killed and cut off."""
+"""Run real nodes inside one test, with virtual time, in-memory disks and a simulated network."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ READY_SECONDS = 60.0
 POLL_SECONDS = 0.01
 FAKE_CONCURRENCY = 1000
 SHARED_OPTIONS = "cluster", "context"
-"""Those that must be the same on all nodes, also on that of the test."""
+"""Options that must be the same on every node, including the test's own."""
 
 type Setup = Callable[[DistributedActorSystem], object]
 """Prepares a node before it starts. May be async."""
@@ -36,17 +36,21 @@ type _SetUp = Callable[[DistributedActorSystem], Awaitable[None]]
 
 
 class Cluster:
-    """A cluster for tests. Use it in `casty.testing.run`, or take the fixture `cluster` of pytest.
+    """A simulated cluster whose nodes a test can kill, restart and partition.
 
-    ```python
-    system = await cluster.start(3, lambda system: system.replicate("orders", Orders))
-    await system.ref("orders", Orders).ask(Put("x", 1))
-    await cluster.kill(await cluster.leader())
-    await system.ref("orders", Orders).ask(Put("x", 2))
-    ```
+    Create one inside `casty.testing.run`, or use the `cluster` pytest fixture. The nodes are named n1, n2
+    and so on. Each has its own event loop, threads and in-memory disk. Files survive when a node is killed.
 
-    The nodes are called n1, n2 and so on. Each has its own event loop, threads and disk. The disk keeps its
-    files when the node is killed.
+    Example:
+        >>> from casty.testing import Cluster, run
+        >>> async def main():
+        ...     cluster = Cluster()
+        ...     await cluster.start(3)
+        ...     old_leader = await cluster.leader()
+        ...     await cluster.kill(old_leader)
+        ...     return await cluster.leader() != old_leader
+        >>> run(main)
+        True
     """
 
     def __init__(self) -> None:
@@ -57,22 +61,30 @@ class Cluster:
     async def start(
         self, size: int = 3, setup: Setup = lambda system: None, **options: Any
     ) -> DistributedActorSystem:
-        """Starts the nodes, and returns when the cluster has formed.
+        """Start the nodes and wait for the cluster to form.
 
-        The result is the test's own node, which is connected to all others, but no member. `setup` is called
-        with each new system before it starts, also after a restart: call `replicate`, `spawn` and `singleton`
-        there. `options` are those of `DistributedActorSystem`, for the members. The test's node gets `cluster`
-        and `context`, too, because all nodes must share these.
+        An exception from `setup`, or from starting a node, fails the test.
 
-        Raises what `setup` or the start of a node raises, and RuntimeError outside of virtual time or if the
-        cluster was started before.
+        Args:
+            size: Number of members.
+            setup: Called with each member's system before it starts, and again on every restart. Call
+                `replicate`, `spawn` and `singleton` here. May be async.
+            **options: `DistributedActorSystem` options for the members. `cluster` and `context` also apply
+                to the test's node, because all nodes must agree on them.
+
+        Returns:
+            The test's own node: a non-member node that is connected to every member.
+
+        Raises:
+            RuntimeError: The caller is not running in virtual time, or the cluster was already started.
+            TimeoutError: The cluster did not form within a minute of virtual time.
         """
         process = platform.current()
         if not isinstance(process, Process):
             msg = "a Cluster needs virtual time: call it in casty.testing.run(), or use the fixture `cluster`"
             raise RuntimeError(msg)
         if self._nodes is not None:
-            msg = "this cluster was started before; create another Cluster"
+            msg = "this cluster has already been started; create another Cluster"
             raise RuntimeError(msg)
         self._nodes = nodes = _Nodes(process.host, size, partial(self._set_up, setup), options)
         process.at_end.callback(nodes.end)
@@ -82,11 +94,13 @@ class Cluster:
         for job in self._fakes:
             self._add_fake(client, job)
         entered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._client = asyncio.create_task(_keep(client, entered), name="the test's node")
+        self._client = asyncio.create_task(_run_until_canceled(client, entered), name="the test's node")
         await entered
         await self.wait_ready()
         reaches = parts_of(client).remote.reaches
-        await self._until(lambda: all(reaches(NodeId(name)) for name in nodes.names), "the test reaches all")
+        await self._until(
+            lambda: all(reaches(NodeId(name)) for name in nodes.names), "connections to all nodes"
+        )
         return client
 
     async def _set_up(self, setup: Setup, system: DistributedActorSystem) -> None:
@@ -97,32 +111,53 @@ class Cluster:
             parts_of(system).workers.retire(job)
 
     def connect(self, **options: Unpack[ClientOptions]) -> Client:
-        """A new light client of this cluster, on the test's computer. `options` are those of `casty.connect`.
+        """Create a client for this cluster on the test's simulated host.
 
-        By default its name is "client", and it has the `cluster` and `context` of the members. Raises the
-        errors of `casty.connect`, and RuntimeError before the start.
+        Args:
+            **options: `casty.connect` options. `name` defaults to "client"; `cluster` and `context` default
+                to the members' values.
+
+        Returns:
+            A new client, for use with ``async with``.
+
+        Raises:
+            TypeError: An option is unknown or has the wrong type.
+            ValueError: An option has an invalid value.
+            RuntimeError: The cluster has not been started.
         """
         nodes = self.computers
         merged: dict[str, Any] = {"name": "client", **nodes.shared, **options}
         return Client(nodes.seeds, **merged)
 
     async def wait_ready(self) -> None:
-        """Waits until all nodes run and are ready. Raises TimeoutError if that takes longer than a minute."""
+        """Wait until every node is running and ready.
+
+        Raises:
+            TimeoutError: A node was not ready within a minute of virtual time.
+        """
         await asyncio.gather(*map(self._wait_ready, self.computers.names))
 
     @property
     def systems(self) -> Mapping[str, DistributedActorSystem]:
-        """The nodes that run, by name, to read their properties. Use `run_on` to call their methods."""
+        """The systems of the running nodes, by name.
+
+        You can read their properties directly, but must call their methods through `run_on`.
+        """
         nodes = self.computers
         running = ((nodes.name_of(host), program.system) for host, program in nodes.programs.items())
         return {name: system for name, system in running if system is not None}
 
     async def leader(self) -> str:
-        """The name of the node that leads, as a majority says. Waits until there is one.
+        """Wait until a majority of the nodes agree on a leader.
 
-        Raises TimeoutError if none is elected, for example because too many nodes are missing.
+        Returns:
+            The leader's name, such as "n2".
+
+        Raises:
+            TimeoutError: No leader was elected within a minute of virtual time, for example because too
+                many nodes are down.
         """
-        return await self._until(self._leader, "a node leads")
+        return await self._until(self._leader, "a leader")
 
     def _leader(self) -> str | None:
         named = [str(system.leader_id) for system in self.systems.values()]
@@ -130,14 +165,24 @@ class Cluster:
         return next((name for name in leading if 2 * named.count(name) > len(self.computers.hosts)), None)
 
     async def run_on[T](self, node: str, function: Callable[[DistributedActorSystem], Awaitable[T]]) -> T:
-        """Calls the function on a node, with its system and in its event loop, and returns the result.
+        """Run an async function in a node's event loop.
 
-        Raises what the function raises, SystemStoppedError if the node ends before, and ValueError if no such
-        node runs.
+        Args:
+            node: Name of the node.
+            function: Called with the node's system. Its exceptions propagate to the caller.
+
+        Returns:
+            The function's result.
+
+        Raises:
+            SystemStoppedError: The node stopped before the function returned.
+            ValueError: The node does not exist or is not running.
         """
-        nodes, host = self.computers, self._host(node)
-        if (program := nodes.programs.get(host)) is None:
-            msg = f"node {node!r} does not run; restart it first"
+        nodes = self.computers
+        host = self._host(node)
+        program = nodes.programs.get(host)
+        if program is None:
+            msg = f"node {node!r} is not running; restart it first"
             raise ValueError(msg)
         outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
@@ -145,7 +190,7 @@ class Cluster:
             try:
                 result = await function(await asyncio.shield(program.started))
             except GeneratorExit:
-                _settle(outcome.set_exception, outcome, SystemStoppedError(f"node {node} has ended"))
+                _settle(outcome.set_exception, outcome, SystemStoppedError(f"node {node} has stopped"))
                 raise
             except BaseException as error:
                 _settle(outcome.set_exception, outcome, error)
@@ -159,11 +204,11 @@ class Cluster:
         finally:
             task.cancel()
 
-    # ------------------------------------------------------------------------------------- the time and jobs
+    # ----------------------------------------------------------------------------------------- time and jobs
 
     @property
     def now(self) -> datetime:
-        """The time of the wall clocks, in UTC. Each test begins at the start of 1970."""
+        """The simulated wall-clock time, in UTC. Every test starts on January 1, 1970."""
         test = self.computers.test
         return datetime.fromtimestamp(test.clock.now + test.wall_clock_offset, UTC)
 
@@ -177,11 +222,22 @@ class Cluster:
         minutes: float = 0,
         seconds: float = 0,
     ) -> None:
-        """Lets this much time pass for replicated actors. Their timers and jobs happen in their order.
+        """Advance time for replicated actors, running their timers and jobs in order.
 
-        `now` and `ctx.time` skip the time in which nothing is due and no job runs, so days cost almost nothing.
-        The event loops do not skip it: `asyncio.sleep`, leases and the timers of ordinary actors notice only a
-        few seconds. Raises ValueError for a negative time, and TimeoutError if no node leads.
+        `now` and `ctx.time` jump over periods in which nothing is due and no job is running, so advancing
+        by days is cheap. Event loop clocks do not jump: for `asyncio.sleep`, leases and the timers of
+        ordinary actors, only a few seconds pass.
+
+        Args:
+            duration: How far to advance.
+            days: Days to add to `duration`.
+            hours: Hours to add to `duration`.
+            minutes: Minutes to add to `duration`.
+            seconds: Seconds to add to `duration`.
+
+        Raises:
+            ValueError: The total duration is negative.
+            TimeoutError: The cluster has no leader.
         """
         duration += timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
         if duration < timedelta():
@@ -190,14 +246,15 @@ class Cluster:
         while self.now < end:
             idle = await self._idle_seconds()
             left = (end - self.now).total_seconds()
-            if (skipped := min(idle, left) - SETTLE_SECONDS) > 0:
+            skipped = min(idle, left) - SETTLE_SECONDS
+            if skipped > 0:
                 for host in (self.computers.test, *self.computers.hosts):
                     host.wall_clock_offset += skipped
                 await asyncio.sleep(SETTLE_SECONDS)
-        await asyncio.sleep(2 * QUIET_SECONDS)  # for the timers of the last moment
+        await asyncio.sleep(2 * QUIET_SECONDS)  # let timers that have just become due fire
 
     async def _idle_seconds(self) -> float:
-        """Watches the leader for a moment."""
+        """Observe the leader briefly, and return how many seconds can be skipped."""
         system = self.systems[await self.leader()]
         index = system.commit_index
         await asyncio.sleep(QUIET_SECONDS)
@@ -205,10 +262,18 @@ class Cluster:
         return idle_seconds(replicas) if replicas.pipeline.is_ready and system.commit_index == index else 0.0
 
     def worker[J, R](self, job: Callable[..., JobOf[J, R]], handler: Handler[J, R]) -> None:
-        """Lets this handler do all jobs of the class from now on, in place of the workers of the members.
+        """Replace the members' workers for one job class with a fake handler.
 
-        Call it before or after the start, and again for another handler. It runs in the test's event loop, also
-        if it is a plain function. Raises TypeError for a wrong argument, at the latest in `start`.
+        Call this before or after `start`. Calling it again replaces the handler.
+
+        Args:
+            job: The job class.
+            handler: Called with each job and its `JobContext`. It runs in the test's event loop, even if it
+                is not async.
+
+        Raises:
+            TypeError: An argument has the wrong type. If the cluster is not running yet, an invalid `job`
+                is reported by `start` instead.
         """
         checked_callable("handler", handler)
         if job not in self._fakes and self._system is not None:
@@ -225,14 +290,22 @@ class Cluster:
 
         system.worker(kind, handle, concurrency=FAKE_CONCURRENCY)
 
-    # --------------------------------------------------------------------------------------------- the faults
+    # ------------------------------------------------------------------------------------------------- faults
 
     async def kill(self, node: str) -> None:
-        """Ends the node at once, as SIGKILL does. Does nothing if it does not run."""
-        nodes, host = self.computers, self._host(node)
+        """Kill a node immediately, as SIGKILL would. Do nothing if it is already down.
+
+        Args:
+            node: Name of the node.
+
+        Raises:
+            ValueError: The node does not exist.
+        """
+        nodes = self.computers
+        host = self._host(node)
         killed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def kill() -> None:  # not in an iteration of an event loop, because code of the node runs here
+        def kill() -> None:  # runs the node's code, so it must be called outside any event loop iteration
             if host.process is not None:
                 nodes.kill(host, power=False)
             killed.set_result(None)
@@ -241,19 +314,33 @@ class Cluster:
         await killed
 
     async def restart(self, node: str) -> None:
-        """Starts the node again, and waits until it is ready. If it runs, it is first shut down in order.
+        """Restart a node and wait until it is ready. A running node is first shut down gracefully.
 
-        Raises TimeoutError if the node does not get ready, for example because too many others are missing.
+        Args:
+            node: Name of the node.
+
+        Raises:
+            TimeoutError: The node did not become ready, for example because too many others are down.
+            ValueError: The node does not exist.
         """
-        nodes, host = self.computers, self._host(node)
-        if (program := nodes.programs.get(host)) is not None:
+        nodes = self.computers
+        host = self._host(node)
+        program = nodes.programs.get(host)
+        if program is not None:
             program.leave()
-        await self._until(lambda: host.process is None, f"node {node} has ended")
+        await self._until(lambda: host.process is None, f"node {node} to stop")
         nodes.start(host)
         await self._wait_ready(node)
 
     def partition(self, *groups: Iterable[str]) -> None:
-        """Cuts the network between these groups of nodes, until `heal`. The test itself reaches all nodes."""
+        """Partition the network until `heal` is called. The test can still reach every node.
+
+        Args:
+            *groups: Collections of node names. Nodes in different groups cannot reach each other.
+
+        Raises:
+            ValueError: One of the nodes does not exist.
+        """
         network = self.computers.network
         for some, others in combinations(groups, 2):
             for one in sorted(some):
@@ -263,18 +350,30 @@ class Cluster:
                     network.cut(*reversed(pair))
 
     def resize_disk(self, node: str, size: int) -> None:
-        """Sets the size of a node's disk in bytes; at first it is 1 TiB. Files stay, also if they take more."""
+        """Set the capacity of a node's disk. Existing files are kept even if they no longer fit.
+
+        Args:
+            node: Name of the node.
+            size: New capacity in bytes. Disks start at 1 TiB.
+
+        Raises:
+            TypeError: `size` is not an integer.
+            ValueError: The node does not exist, or `size` is not positive.
+        """
         self._host(node).disk.capacity = checked_count("size", size, least=1, unit=" bytes")
 
     def heal(self) -> None:
-        """Ends all partitions."""
+        """Remove all network partitions."""
         self.computers.network.heal_all()
 
-    # ------------------------------------------------------------------------------------------------- inside
+    # ---------------------------------------------------------------------------------------------- internals
 
     @property
     def computers(self) -> _Nodes:
-        """The simulated computers and their processes. Raises RuntimeError before the start. Not for users."""
+        """The simulated hosts and their processes. Raises RuntimeError before `start`.
+
+        :meta private:
+        """
         if self._nodes is None:
             msg = "the cluster has not been started: await cluster.start() first"
             raise RuntimeError(msg)
@@ -289,11 +388,11 @@ class Cluster:
 
     async def _wait_ready(self, node: str) -> None:
         while True:
-            await self._until(lambda: self._host(node) in self.computers.programs, f"node {node} runs")
+            await self._until(lambda: self._host(node) in self.computers.programs, f"node {node} to start")
             try:
                 return await self.run_on(node, lambda system: system.wait_ready(READY_SECONDS))
             except SystemStoppedError:
-                pass  # it was told to restart before
+                pass  # the node was already restarting; wait for its new process
 
     async def _until[T](self, condition: Callable[[], T | None], what: str) -> T:
         try:
@@ -302,7 +401,9 @@ class Cluster:
                     await asyncio.sleep(POLL_SECONDS)
                 return found
         except TimeoutError:
-            raise TimeoutError(f"not within {READY_SECONDS:g} s of virtual time: {what}") from None
+            raise TimeoutError(
+                f"timed out after {READY_SECONDS:g} s of virtual time waiting for {what}"
+            ) from None
 
 
 class _Node(Program):
@@ -313,7 +414,7 @@ class _Node(Program):
         self._setup = setup
 
     async def run(self) -> None:
-        system = self._create()  # here, so that the test gets the error of a wrong option
+        system = self._create()  # created here so that an invalid option fails the test
         await self._setup(system)
         async with system as self.system:
             self.started.set_result(system)
@@ -321,11 +422,11 @@ class _Node(Program):
 
 
 class _Nodes(Computers[_Node]):
-    """The members. `test` is the computer that the test runs on."""
+    """The members' simulated hosts. `test` is the host that the test itself runs on."""
 
     def __init__(self, test: Host, size: int, setup: _SetUp, options: dict[str, Any]) -> None:
         network = test.interface.network
-        before = len(network.hosts)  # of another cluster in the same test
+        before = len(network.hosts)  # avoids the addresses of other clusters in the same test
         addresses = [f"127.1.{before}.{number + 1}" for number in range(size)]
         hosts = [Host(network.clock, network, each, network.seed, SYNC_SECONDS) for each in addresses]
         super().__init__(network, hosts)
@@ -354,14 +455,14 @@ class _Nodes(Computers[_Node]):
         return self.names[self.hosts.index(host)] if host in self.hosts else "test"
 
     def inspect_end(self, program: _Node, error: BaseException | None) -> None:
-        """Fails the test if a node has failed for another reason than its disk."""
+        """Fail the test if a node crashed for any reason other than a disk failure."""
         if error is not None and not program.process.host.disk.has_failed:
-            error.add_note(f"node {self.name_of(program.process.host)} has ended with this error")
+            error.add_note(f"node {self.name_of(program.process.host)} crashed with this error")
             raise error
 
 
-async def _keep(system: DistributedActorSystem, entered: asyncio.Future[None]) -> None:
-    """Runs the system until the task is cancelled."""
+async def _run_until_canceled(system: DistributedActorSystem, entered: asyncio.Future[None]) -> None:
+    """Run the system until the task is cancelled."""
     try:
         async with system:
             entered.set_result(None)

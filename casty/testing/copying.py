@@ -1,4 +1,4 @@
-"""`CopyingActorSystem` finds objects that two actors share by mistake."""
+"""An actor system that exposes accidental reliance on objects shared between actors."""
 
 from __future__ import annotations
 
@@ -12,10 +12,23 @@ from casty.values.value_codec import copy_value
 
 
 class CopyingActorSystem(ActorSystem):
-    """An `ActorSystem` that copies messages and replies, as a network does (ACTOR-7).
+    """An `ActorSystem` that copies every message and reply, as a network would (ACTOR-7).
 
-    A message that cannot be copied raises SerializationError in its sender. For such a reply, the asker gets
-    ResultLostError.
+    It takes the same arguments as `ActorSystem`. If a message cannot be serialized, the sender gets
+    `SerializationError`. If a reply cannot be serialized, `ask` raises `ResultLostError`.
+
+    Example:
+        >>> from casty.testing import CopyingActorSystem, Probe, run
+        >>> async def main():
+        ...     async with CopyingActorSystem() as system:
+        ...         probe = Probe[list[int]]()
+        ...         ref = await system.spawn(lambda: probe)
+        ...         sent = [1, 2]
+        ...         await ref.send(sent)
+        ...         received, _ = await probe.next()
+        ...         return received == sent, received is sent
+        >>> run(main)
+        (True, False)
     """
 
     def _copier(self) -> Callable[[Any], Any]:

@@ -35,7 +35,7 @@ _expectations: list[_Expectation] = []
 def expect_failure(
     error_type: type[BaseException] | tuple[type[BaseException], ...], *, match: str = "", required: bool = True
 ) -> Generator[list[BaseException]]:
-    """Expects actors to fail in the background during a `with` block.
+    """Expect actors to fail in the background during a `with` block.
 
     In virtual time, an exception in a timer, a sent message or a job's result normally fails the test. Inside
     the block, matching exceptions are collected instead. The block does not wait for them. Use it in a test,
@@ -51,6 +51,23 @@ def expect_failure(
 
     Raises:
         AssertionError: A failure is required, but none occurred before the block ended.
+
+    Example:
+        >>> import asyncio
+        >>> from casty import Actor, ActorSystem
+        >>> from casty.testing import expect_failure, run
+        >>> class Divider(Actor[int]):
+        ...     async def receive(self, msg, ctx):
+        ...         ctx.reply(1 / msg)
+        >>> async def main():
+        ...     async with ActorSystem() as system:
+        ...         divider = await system.spawn(Divider)
+        ...         with expect_failure(ZeroDivisionError) as errors:
+        ...             await divider.send(0)
+        ...             await asyncio.sleep(1)
+        ...         return len(errors)
+        >>> run(main)
+        1
     """
     expectation = _Expectation(error_type, re.compile(match), [])
     _expectations.append(expectation)
@@ -69,7 +86,7 @@ def expect_failure(
 
 
 def is_caused_by_fault(error: CastyError) -> bool:
-    """Whether an outage explains the error: the outcome is unknown, or a retry may succeed."""
+    """Return whether an outage explains the error: the outcome is unknown, or a retry may succeed."""
     if error.effect == "maybe":
         return not isinstance(error, ActorFailedError)
     return isinstance(error, NotExecutedError | ActorUnavailableError)
@@ -85,7 +102,7 @@ class FailureMonitor:
         self._exceptions: dict[tuple[str | None, str], BaseException] = {}
 
     def check(self) -> None:
-        """Raises the first unexpected failure, only once, so that the test's teardown can still run."""
+        """Raise the first unexpected failure, only once, so that the test's teardown can still run."""
         __tracebackhide__ = True
         error = self.pending
         self.pending = None
@@ -115,7 +132,7 @@ class FailureMonitor:
         self._report(address, error)
 
     def _link_cause(self, error: BaseException) -> None:
-        """Chains the error of a failed ask to the exception of the replicated actor that was asked."""
+        """Chain the error of a failed ask to the exception of the replicated actor that was asked."""
         if isinstance(error, ActorFailedError) and error.__cause__ is None:
             summary = error.error_type
             if error.message:

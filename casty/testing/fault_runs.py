@@ -1,4 +1,4 @@
-"""`run_with_faults`: checks that an application's replicated state survives random faults, for many seeds."""
+"""Check that an application's replicated state survives randomly injected faults."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from casty.testing.virtual_time import run
 
 CALLERS = 3
 PAUSE_SECONDS = 0.2
-"""The longest pause between two calls of one caller."""
+"""Maximum delay between consecutive operations of one caller."""
 
 LINES_MAX = 60
 FINISH_SECONDS = 600.0
-"""How long calls may take after the faults."""
+"""Time allowed for outstanding calls and final checks after the workload's duration has elapsed."""
 
 type Operation = Callable[[DistributedActorSystem, Random], Awaitable[object]]
 
@@ -41,29 +41,47 @@ def run_with_faults(
     size: int = 3,
     seconds: float = 10.0,
 ) -> None:
-    """Runs a cluster with random faults, once for each seed, and raises AssertionError if a promise is broken.
+    """Run a workload on a simulated cluster under random faults, once per seed.
 
-    ```python
-    async def pay(system: DistributedActorSystem, random: Random) -> None:
-        await system.ref("bank", Bank).ask(Transfer("ann", "bob", random.randint(1, 9)))
+    Several concurrent callers run `operation` in a loop while nodes are killed, restarted, paused and
+    partitioned, leaders change, and disks slow down or fail. These guarantees are checked for every message
+    to a replicated actor and every `append_command`:
 
-    run_with_faults(lambda system: system.replicate("bank", Bank), pay)
-    ```
+    - It takes effect at most once, and in the order of the calls.
+    - It has taken effect if the caller got a result, and never does after an error whose `effect` is "no".
+    - Once it has taken effect, every later query and read barrier sees it.
+    - A message never takes effect after a later query from the same node.
 
-    `setup` is that of `Cluster.start`. Some callers repeat `operation` for `seconds` of virtual time. It gets a
-    system that is no member, and random numbers that depend on the seed. Meanwhile nodes are killed, restarted,
-    paused and cut off, leaders change, and disks are slow or fail. `operation` need not catch the errors of
-    calls that such a fault prevents.
+    After the faults stop, all members must converge on the same state. The state of an apply callback is
+    compared through its snapshots, ignoring the order of items.
 
-    Each message to a replicated actor, and each command of `append_command` on any node, takes effect at most
-    once, and in the order of the calls. It has taken effect if its caller got a result. It never does after an
-    error whose `effect` is "no". No read barrier and no query may miss one, and no message takes effect after a
-    later query of its node.
+    Any exception is annotated with the failing seed and the most recent events.
 
-    Then the faults end. All members must have the same state, and `check` must not raise. The states of an
-    apply callback are compared by their snapshots, in which the order of items does not count.
+    Args:
+        setup: Called with each member's system before it starts, and again on every restart. May be async.
+        operation: One step of the workload. It is called with a non-member node and a seeded random
+            number generator, and need not catch errors that the faults cause.
+        check: Called with the non-member node at the end of each run, to assert your own invariants.
+        seeds: The seeds to run. Pass ``seeds=[17]`` to reproduce a failure of seed 17.
+        size: Number of members.
+        seconds: Duration of the workload for each seed, in seconds of virtual time.
 
-    The error names the seed and shows what happened. `seeds=[17]` runs only seed 17 again.
+    Raises:
+        AssertionError: A guarantee was violated, or the members' states differ.
+
+    Example:
+        >>> from casty import ReplicatedActor
+        >>> from casty.testing import run_with_faults
+        >>> class Counter(ReplicatedActor[int]):
+        ...     def __init__(self):
+        ...         self.total = 0
+        ...     async def receive(self, msg, ctx):
+        ...         self.total += msg
+        >>> def setup(system):
+        ...     system.replicate("counter", Counter)
+        >>> async def add(system, random):
+        ...     await system.ref("counter", Counter).ask(random.randint(1, 9))
+        >>> run_with_faults(setup, add, seeds=[0], seconds=1)
     """
     for seed in seeds:
         trial = _Trial(setup, operation, check, seed, size, seconds)
@@ -78,7 +96,7 @@ def run_with_faults(
 
 @dataclass
 class _Trial:
-    """One seed."""
+    """One run of the workload, with a single seed."""
 
     setup: Setup
     operation: Operation
@@ -113,7 +131,7 @@ class _Trial:
         return self.setup(system)
 
     async def _repeat(self, name: str, step: Operation, system: DistributedActorSystem) -> None:
-        """Stops at the first violation, so that the trace ends with its cause."""
+        """Run `step` in a loop. Stop at the first violation, so that the trace ends with its cause."""
         random = Random(f"{self.seed} {name}")
         loop = asyncio.get_running_loop()
         until = loop.time() + self.seconds
@@ -130,20 +148,23 @@ class _Trial:
             self.cluster.computers.note(f"a caller got {error!r}")
 
     async def _read(self, system: DistributedActorSystem, random: Random) -> None:
-        """Passes a read barrier on some member, because `operation` cannot."""
-        if names := sorted(self.cluster.systems):
+        """Exercise a read barrier on a random member, which `operation` has no access to."""
+        names = sorted(self.cluster.systems)
+        if names:
             with contextlib.suppress(CastyError):
                 await self.cluster.run_on(random.choice(names), lambda member: member.read_barrier(timeout=1.0))
 
-    # -------------------------------------------------------------------------------------------- the promises
+    # ---------------------------------------------------------------------------------------------- guarantees
 
     def _require_no_violation(self) -> None:
-        if (violation := self.recorder.violation) is not None:
+        violation = self.recorder.violation
+        if violation is not None:
             raise AssertionError(f"this guarantee is broken: {violation}")
 
     async def _compare_states(self) -> None:
-        """Checks that all members have the same state, now that nothing is wrong."""
-        cluster, names = self.cluster, self.cluster.computers.names
+        """Check that all members converge on the same state after the faults have stopped."""
+        cluster = self.cluster
+        names = self.cluster.computers.names
         while True:
             await cluster.wait_ready()
             with contextlib.suppress(SystemStoppedError):  # the last fault may be a restart that has just begun
@@ -153,7 +174,7 @@ class _Trial:
             await asyncio.sleep(PAUSE_SECONDS)
         first, *others = found
         for number, other in enumerate(others, 2):
-            text = f"n1 and n{number} have other snapshots after the same commands"
+            text = f"n1 and n{number} have different snapshots after the same commands"
             if first.store != other.store:
                 raise AssertionError(f"{text}: the store has {_difference(first.store, other.store)}")
             if first.callback is None or other.callback is None:
@@ -168,7 +189,7 @@ class _States(NamedTuple):
     last_applied: int
     store: bytes
     callback: bytes | None
-    """None without snapshot callbacks."""
+    """The apply callback's snapshot, or None if no snapshot callbacks are registered."""
 
 
 async def _states(system: DistributedActorSystem) -> _States:

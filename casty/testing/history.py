@@ -1,4 +1,4 @@
-"""`History`: compares what callers were told about their calls with what the members have applied. Pure."""
+"""Check the outcomes that callers observed against what the members actually applied. Pure."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from casty.errors import CastyError
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """One message or command of one caller."""
+    """A message or command submitted by a caller."""
 
     number: int
     caller: Hashable
     """The calls of one caller take effect in the order of their numbers."""
     text: str
     index: int | None = None
-    """Where it took effect."""
+    """The log index or store revision at which the call took effect."""
     place: int = 0
-    """Among the calls with that index."""
+    """The call's position among those with the same index."""
     was_applied: bool = False
-    """Stays true if a restore takes the effect back."""
+    """Whether the call ever took effect, even if restoring a backup later undid it."""
     refusal: str = ""
 
     def __str__(self) -> str:
@@ -29,16 +29,16 @@ class Call:
 
 
 class History:
-    """The calls of one kind, and where they took effect.
+    """A record of either messages or commands, and of where each took effect.
 
-    The index of a command is that of its log entry. The index of a message is the stamp of its batch.
+    A command's index is its log index. A message's index is the store revision of its batch.
     """
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
-        """By number."""
+        """All calls, indexed by `Call.number`."""
         self.applied: dict[tuple[int, int], Call] = {}
-        """By index and place, in the order of the log."""
+        """The calls that took effect, keyed by index and position, in log order."""
         self.violation: str | None = None
         """The first broken guarantee. It is not raised, because the code under test would catch it."""
         self._latest: dict[Hashable, Call] = {}
@@ -48,33 +48,35 @@ class History:
 
     @property
     def last_index(self) -> int:
-        """That of the last call that any member has applied. A read that begins now must see it."""
+        """The index of the latest call applied by any member. A read that starts now must see that call."""
         return next(reversed(self.applied), (0, 0))[0]
 
     def violate(self, guarantee: str, evidence: str) -> None:
-        """Notes a broken guarantee, unless one was broken before."""
+        """Record a violated guarantee. Only the first violation is kept."""
         self.violation = self.violation or f"{guarantee}: {evidence}"
 
     def begin(self, caller: Hashable, text: str) -> Call:
-        """Notes a call, before it is sent."""
-        self.calls.append(call := Call(len(self.calls), caller, text))
+        """Record a call that is about to be sent."""
+        call = Call(len(self.calls), caller, text)
+        self.calls.append(call)
         return call
 
     def end(self, call: Call, error: CastyError | None) -> None:
-        """Checks what the caller was told. `error` is None if it got a result."""
+        """Check the outcome that the caller observed. `error` is None if the call succeeded."""
         if error is not None and error.effect == "no":
             self.refuse(call, repr(error))
         elif (error is None or error.effect == "yes") and not call.was_applied:
             self.violate("an acknowledged call is not lost", f"no member has applied {call}")
 
     def refuse(self, call: Call, refusal: str) -> None:
-        """The caller was told that the call has no effect."""
+        """Record that the call was reported to its caller as having no effect."""
         call.refusal = refusal
         self._check_refusal(call)
 
     def apply(self, call: Call, index: int, member: str, place: int = 0) -> None:
-        """Checks a call that takes effect. Each member reports it, also again after a restart."""
-        if (other := self.applied.setdefault((index, place), call)) is not call:
+        """Record and check that a member applied a call. Members report it again when replaying the log."""
+        other = self.applied.setdefault((index, place), call)
+        if other is not call:
             self.violate("all members have one log", f"{index} has {other}, but {call} on {member}")
         elif call.index is None:
             call.index = index
@@ -86,16 +88,16 @@ class History:
             self.violate("a call takes effect once", f"{call} is applied at {call.index} and at {index}")
 
     def read(self, needed: int, seen: int, reader: str) -> None:
-        """Checks a read that has seen all up to the index `seen`. `needed` is `last_index` at its begin."""
+        """Check that a read at index `seen` is not stale. `needed` was `last_index` when the read started."""
         if seen < needed:
             self.violate("a read is not stale", f"{reader} has read at {seen}; expected {needed} or later")
 
     def settle(self, caller: Hashable, count: int) -> None:
-        """A query of this caller has its answer. It began when there were `count` calls."""
+        """Record that a caller's query was answered. `count` calls had been made when the query started."""
         self._settled[caller] = max(count, self._settled.get(caller, 0))
 
     def go_back(self, index: int) -> None:
-        """Takes back the effects after this index, as the restore of a backup does."""
+        """Undo the effects after `index`, as restoring a backup does."""
         while self.last_index > index:
             self.applied.popitem()[1].index = None
         self._latest = {call.caller: call for call in self.applied.values()}

@@ -1,4 +1,4 @@
-"""`Probe`: an actor for tests that records its messages, and the end of other actors."""
+"""A test actor that records the messages it receives and the termination of actors it watches."""
 
 from __future__ import annotations
 
@@ -11,14 +11,19 @@ from casty.base.text import text_of
 
 
 class Probe[M](Actor[M]):
-    """Records its messages, so that a test can check them in order.
+    """An actor that records its messages so that a test can assert on them in order.
 
-    ```python
-    probe = Probe[Greeted]()
-    greeter = await system.spawn(Greeter, listener=await system.spawn(lambda: probe))
-    await greeter.send(Greet("World"))
-    await probe.expect(Greeted("World"))
-    ```
+    Example:
+        >>> from casty import ActorSystem
+        >>> from casty.testing import Probe, run
+        >>> async def main():
+        ...     async with ActorSystem() as system:
+        ...         probe = Probe[str]()
+        ...         listener = await system.spawn(lambda: probe)
+        ...         await listener.send("hello")
+        ...         await probe.expect("hello")
+        ...         await probe.expect_nothing()
+        >>> run(main)
     """
 
     def __init__(self) -> None:
@@ -32,48 +37,85 @@ class Probe[M](Actor[M]):
         self._terminated.put_nowait(event)
 
     async def expect(self, expected: M, timeout: float | None = 1.0) -> Context[M]:
-        """Waits for the next message and returns its context, for a reply.
+        """Wait for the next message and assert that it equals `expected`.
 
-        Raises AssertionError if the message is not equal to `expected`, or if none comes within `timeout`
-        seconds, and TypeError or ValueError for a wrong timeout.
+        Args:
+            expected: The message that should arrive next.
+            timeout: Seconds to wait, or `None` to wait indefinitely.
+
+        Returns:
+            The message's context, which you can use to reply.
+
+        Raises:
+            AssertionError: A different message arrived, or none arrived in time.
+            TypeError: `timeout` is not a number or `None`.
+            ValueError: `timeout` is out of range.
         """
         msg, ctx = await self.next(timeout)
         if msg != expected:
-            raise AssertionError(f"expected {text_of(expected, repr)}, but {text_of(msg, repr)} came")
+            raise AssertionError(f"expected {text_of(expected, repr)}, but received {text_of(msg, repr)}")
         return ctx
 
     async def next(self, timeout: float | None = 1.0) -> tuple[M, Context[M]]:
-        """The next message and its context. Waits at most `timeout` seconds; None means no limit.
+        """Wait for the next message.
 
-        Raises AssertionError if no message comes, and TypeError or ValueError for a wrong timeout.
+        Args:
+            timeout: Seconds to wait, or `None` to wait indefinitely.
+
+        Returns:
+            A tuple of the message and its context.
+
+        Raises:
+            AssertionError: No message arrived in time.
+            TypeError: `timeout` is not a number or `None`.
+            ValueError: `timeout` is out of range.
         """
-        return await _first(self._received, "expected a message, but none came", timeout)
+        return await _first(self._received, "expected a message, but none arrived", timeout)
 
     async def expect_nothing(self, seconds: float = 1.0) -> None:
-        """Waits for so long. Raises AssertionError if a message comes or is unread."""
+        """Assert that no message arrives for a while.
+
+        Args:
+            seconds: Seconds to wait.
+
+        Raises:
+            AssertionError: A message arrived, or an earlier one is still unread.
+        """
         try:
             msg, _ = await self.next(seconds)
         except AssertionError:
             return
-        raise AssertionError(f"expected no message, but {text_of(msg, repr)} came")
+        raise AssertionError(f"expected no message, but received {text_of(msg, repr)}")
 
     def watch(self, ref: ActorRef[Any]) -> None:
-        """Watches an actor on any node, for `expect_terminated`. The probe must have been spawned."""
+        """Watch an actor so that `expect_terminated` can wait for it. Spawn the probe first.
+
+        Args:
+            ref: The actor to watch, which may be on any node.
+        """
         self.context.watch(ref)
 
     async def expect_terminated(self, ref: ActorRef[Any], timeout: float | None = 1.0) -> Terminated:
-        """Waits until a watched actor has ended, and returns how.
+        """Wait for a watched actor to terminate.
 
-        Raises AssertionError if it is another actor than `ref`, or if none ends within `timeout` seconds.
+        Args:
+            ref: The actor that should terminate next.
+            timeout: Seconds to wait, or `None` to wait indefinitely.
+
+        Returns:
+            The termination event, which includes the reason.
+
+        Raises:
+            AssertionError: A different actor terminated first, or none terminated in time.
         """
-        event = await _first(self._terminated, f"expected the end of {ref!r}, but it has not ended", timeout)
+        event = await _first(self._terminated, f"expected {ref!r} to stop, but it did not stop", timeout)
         if event.ref != ref:
-            raise AssertionError(f"expected the end of {ref!r}, but {event.ref!r} has ended: {event.reason}")
+            raise AssertionError(f"expected {ref!r} to stop, but {event.ref!r} stopped first: {event.reason}")
         return event
 
     @property
     def unread(self) -> int:
-        """How many recorded messages `next` and `expect` have not returned yet."""
+        """The number of received messages that `next` and `expect` have not consumed yet."""
         return self._received.qsize()
 
 

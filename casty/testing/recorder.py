@@ -1,7 +1,7 @@
-"""`Recorder`: reports the calls of any program to two histories, without the program's help.
+"""Record the messages and commands of an unmodified application, for `History` to check.
 
-It wraps methods of each node. A batch stores the replies of the messages that it has run, so the store shows
-which have taken effect. The log shows it for commands.
+The recorder wraps methods on each node. Every batch stores the replies to the messages it executed, so the
+store reveals which messages took effect. For commands, the Raft log does.
 """
 
 from __future__ import annotations
@@ -32,46 +32,46 @@ from casty.values.packing import unpack
 
 
 def wrap(owner: object, method: str, wrapper: Callable[..., object]) -> None:
-    """Replaces a method of one object. The wrapper gets the method before the arguments."""
+    """Patch a method on one object. `wrapper` receives the original method, followed by the arguments."""
     setattr(owner, method, partial(wrapper, getattr(owner, method)))
 
 
 @dataclass(eq=False)
 class _Query:
-    """One that has no answer yet."""
+    """A query that is waiting for its reply."""
 
     address: str
     message: bytes
     seen: dict[bytes, int] = field(default_factory=dict[bytes, int])
-    """For each answer that a member has given to an equal query meanwhile: the latest stamp of its store."""
+    """Maps each reply to an identical query since this one started to the latest revision that produced it."""
 
 
 class Recorder:
-    """What all nodes of one cluster have done. The messages of Casty itself are left out."""
+    """Records the calls made on all nodes of a cluster, excluding Casty's internal messages."""
 
     def __init__(self) -> None:
         self.messages = History()
         self.commands = History()
         self.sent: dict[session.Call, Call] = {}
-        """The messages that may still get a serial, or another one."""
+        """Messages whose sequence number may still be assigned or changed."""
         self.by_sequence: dict[tuple[bytes, int], Call] = {}
-        """By session and serial, which tell equal messages apart. A message has several if its session ends."""
+        """Messages by session id and sequence number. A message that outlives its session has several keys."""
         self.proposed: dict[tuple[int, bytes], list[Call]] = defaultdict(list)
         """The commands by their term and their bytes, in order."""
         self.queries: list[_Query] = []
 
     @property
     def violation(self) -> str | None:
-        """The first broken guarantee of one of the histories."""
+        """The first guarantee violated by a message or, failing that, by a command."""
         return self.messages.violation or self.commands.violation
 
     def attach(self, system: DistributedActorSystem) -> None:
-        """Records what this node does from now on."""
+        """Start recording a node's calls."""
         _NodeRecorder(self, system)
 
 
 class _NodeRecorder:
-    """The wrappers of one node."""
+    """Instruments one node on behalf of a `Recorder`."""
 
     def __init__(self, recorder: Recorder, system: DistributedActorSystem) -> None:
         self._recorder = recorder
@@ -83,7 +83,7 @@ class _NodeRecorder:
         wrap(parts.replica_client, "ask", partial(self._check_outcome, recorder.messages))
         wrap(parts.replica_client, "_query", self._query)
         wrap(parts.replicas.executor, "run", self._run)
-        parts.replicas.store.subscribe(self._note_batch)
+        parts.replicas.store.subscribe(self._record_batch)
         wrap(parts.raft_host.proposals, "propose", self._propose)
         wrap(parts.raft_host.proposals, "append", partial(self._check_outcome, recorder.commands))
         wrap(parts.raft_host.applier, "submit", self._submit)
@@ -96,7 +96,7 @@ class _NodeRecorder:
     async def _check_outcome(
         self, history: History, method: Callable[..., Awaitable[object]], *arguments: object
     ) -> object:
-        """Checks what the program gets from `ask` or `append_command`."""
+        """Check the outcome that the application gets from `ask` or `append_command`."""
         task = asyncio.current_task()
         self._calls.pop(task, None)
         try:
@@ -132,7 +132,7 @@ class _NodeRecorder:
         return sent
 
     def _end_message(self, call: Call, done: OutcomeCallback, outcome: Response | CastyError) -> None:
-        """Also a message that was sent ends here."""
+        """Record the outcome of a message, whether it came from `ask` or from `send`."""
         history = self._recorder.messages
         if isinstance(outcome, CastyError):
             history.end(call, outcome)
@@ -142,7 +142,7 @@ class _NodeRecorder:
             history.refuse(call, repr(outcome.data))
         done(outcome)
 
-    def _note_batch(self, writes: Writes | None) -> None:
+    def _record_batch(self, writes: Writes | None) -> None:
         recorder = self._recorder
         for sent, call in list(recorder.sent.items()):
             if sent.session is not None:
@@ -165,12 +165,16 @@ class _NodeRecorder:
     def _submit(self, submit: Callable[[Item], None], item: Item) -> None:
         for index, entry in enumerate(item.entries, item.first_index) if isinstance(item, Committed) else ():
             if entry.kind is EntryKind.COMMAND and not is_batch(entry):
-                self._note_command(index, self._recorder.proposed[entry.term, entry.data])
+                self._record_command(index, self._recorder.proposed[entry.term, entry.data])
         submit(item)
 
-    def _note_command(self, index: int, equal: list[Call]) -> None:
-        """A leader appends equal commands in the order of their calls. If all have an entry or were refused,
-        this entry breaks a guarantee of the last one."""
+    def _record_command(self, index: int, equal: list[Call]) -> None:
+        """Match a committed entry to one of the calls that proposed identical bytes in its term.
+
+        A leader appends identical commands in call order. If every call already has an entry or was
+        refused, the entry is a violation, which is attributed to the last refused call, or else the last
+        call.
+        """
         fitting = (call for call in equal if call.index == index or (call.index is None and not call.refusal))
         refused = [call for call in equal if call.refusal]
         if equal:
@@ -181,12 +185,11 @@ class _NodeRecorder:
     # --------------------------------------------------------------------------------------------------- reads
 
     async def _pass_barrier(self, wait: Callable[[float], Awaitable[None]], seconds: float) -> None:
-        messages, commands, applier = (
-            self._recorder.messages,
-            self._recorder.commands,
-            self._parts.raft_host.applier,
-        )
-        revision, index = messages.last_index, commands.last_index
+        messages = self._recorder.messages
+        commands = self._recorder.commands
+        applier = self._parts.raft_host.applier
+        revision = messages.last_index
+        index = commands.last_index
         await wait(seconds)
         messages.read(revision, self._revision, f"a barrier on {self._name}")
         if applier.is_active:
@@ -195,8 +198,10 @@ class _NodeRecorder:
     async def _query(
         self, ask: Callable[..., Awaitable[Response]], address: str, message: bytes, *others: object
     ) -> Response:
-        history, query = self._recorder.messages, _Query(address, message)
-        needed, count = history.last_index, len(history.calls)
+        history = self._recorder.messages
+        query = _Query(address, message)
+        needed = history.last_index
+        count = len(history.calls)
         self._recorder.queries.append(query)
         try:
             response = await ask(address, message, *others)
@@ -224,7 +229,7 @@ class _NodeRecorder:
 
 
 def _successes_in(writes: Writes | None) -> Iterator[tuple[bytes, int]]:
-    """The session and the serial of each message that takes effect in a batch."""
+    """Yield the session id and sequence number of each message that took effect in a batch."""
     for key, value in writes.keys.items() if writes is not None else ():
         if key.startswith(REPLIES) and value is not None:
             for sequence, status, _ in cast("list[Any]", unpack(value)):

@@ -1,7 +1,8 @@
-"""`are_equal`: whether two snapshots can be those of equal states. Pure.
+"""Compare application snapshots while ignoring the order of items. Pure.
 
-Equal states need not have equal bytes: a dict or a set has another order on a member that has restored it. The
-format is the user's, so this tries the usual ones. In doubt it says "equal": correct code must not fail.
+Equal states can serialize differently, because restoring a dict or set may change its order. The
+application chooses the format, so we try the common ones. When in doubt, snapshots count as equal, so that
+correct code never fails a test.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from casty.values.packing import unpack
 
 
 def are_equal(one: bytes, other: bytes) -> bool:
-    """Whether they differ at most in the order of items."""
+    """Return whether two snapshots are equal apart from the order of their items."""
     try:
         return one == other or _unordered(one) == _unordered(other)
     except (RecursionError, TypeError):  # an object contains itself, or has no parts to compare
@@ -28,7 +29,7 @@ def are_equal(one: bytes, other: bytes) -> bool:
 def _unpickled(data: bytes) -> object:
     if data[:1] != b"\x80":  # almost any text begins like a pickle of the oldest protocol
         raise ValueError("not a pickle")
-    return pickle.loads(data)  # the test's own state machine has made it
+    return pickle.loads(data)  # trusted: the test's own state machine wrote it
 
 
 _FORMATS: Final[tuple[Callable[[bytes], object], ...]] = (
@@ -41,14 +42,14 @@ _FORMATS: Final[tuple[Callable[[bytes], object], ...]] = (
 
 
 def _unordered(value: Any) -> Hashable:
-    """A form of the value that does not depend on the order of its items."""
+    """Return a canonical form of `value` that does not depend on the order of its items."""
     if value is None or isinstance(value, str | int | float | type):
         return repr(value)
     if isinstance(value, bytes):
         for decode in _FORMATS:
             try:
                 decoded = decode(value)
-            except Exception:  # it has another format
+            except Exception:  # try the next format
                 continue
             return _unordered(decoded)
         return bytes(sorted(value))
@@ -56,7 +57,7 @@ def _unordered(value: Any) -> Hashable:
         return tuple(map(_unordered, cast("Iterable[object]", value)))
     if isinstance(value, Mapping | list | set | frozenset):
         return frozenset(Counter(map(_unordered, _items(value))).items())
-    parts = value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)  # what a pickle has of an object
+    parts = value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)  # the state that pickle would save
     return _unordered((*parts[1:3], *(list(items or ()) for items in parts[3:5])))
 
 

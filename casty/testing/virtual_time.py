@@ -1,4 +1,4 @@
-"""`run` runs a test's coroutine in virtual time. `Runner` runs several in one event loop, for fixtures."""
+"""Run coroutines in virtual time: `run` for a single one, `Runner` for a test and its fixtures."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from casty.testing.sim.process import Host, Process, awaited
 ADDRESS = "127.1.0.0"
 SYNC_SECONDS = (0.0005, 0.005)
 CANCEL_SECONDS = 60.0
-"""How long the tasks that are left at the end have to react to their cancellation."""
+"""Time that leftover tasks get to finish after being canceled at the end of a test."""
 
 EVENTS_MAX = 1_000_000
 SECONDS_MAX = 1e10
@@ -25,21 +25,39 @@ TASKS_NAMED_MAX = 10
 
 
 def run[T](main: Callable[[], Coroutine[Any, Any, T]], *, seed: int = 0, timeout: float | None = None) -> T:
-    """Runs `main()` like `asyncio.run`, but in virtual time, and returns its result.
+    """Run an async function like `asyncio.run`, but in virtual time.
 
-    When all tasks wait, the time jumps to the next timer. So an hour of sleep, a timeout and a backoff take no
-    real time. The same seed gives the same run. `asyncio.get_running_loop().time()` is the virtual time;
-    `time.time()` is not.
+    Whenever all tasks are waiting, the clock jumps to the next timer, so sleeps, timeouts and backoff take
+    no real time. `asyncio.get_running_loop().time()` returns virtual time; `time.time()` does not.
 
-    Blocking calls run with `asyncio.to_thread`. Other threads, sockets and processes belong to the real system,
-    and raise an error that says so.
+    Use `asyncio.to_thread` for blocking calls. Other threads, real sockets and subprocesses cannot be
+    simulated, and raise an error that says so.
 
-    If an actor fails while no caller is waiting for it, as in a timer, the run stops with an AssertionError
-    whose cause is the actor's exception. Use `expect_failure` if the test intends that.
+    If an actor fails while no caller is waiting for it, for example in a timer, the run stops with an
+    AssertionError chained to the actor's exception. Use `expect_failure` if the failure is intended.
 
-    Raises what `main` raises; AssertionError if all tasks wait for each other, or if `main` has not ended after
-    `timeout` seconds of virtual time. The error names the tasks and where they wait. Without `timeout`, the
-    limit is a million events: about two hours of a cluster. Raises RuntimeError in a running event loop.
+    Args:
+        main: Async function to call without arguments. Its exceptions propagate.
+        seed: Seed for all randomness. The same seed reproduces the same run.
+        timeout: Limit in seconds of virtual time. With `None`, the limit is a million simulated events,
+            or about two hours of cluster time.
+
+    Returns:
+        The result of `main`.
+
+    Raises:
+        AssertionError: An actor failed in the background, the tasks deadlocked, or the limit was reached.
+            In the last two cases, the message shows where each task is waiting.
+        RuntimeError: An event loop is already running in this thread.
+
+    Example:
+        >>> import asyncio
+        >>> from casty.testing import run
+        >>> async def main():
+        ...     await asyncio.sleep(3600)
+        ...     return round(asyncio.get_running_loop().time())
+        >>> run(main)
+        3600
     """
     runner = Runner(seed)
     try:
@@ -72,9 +90,10 @@ class Runner:
         return self.loop.create_task(work, name=name, context=self._context)
 
     def wait(self, future: asyncio.Future[Any], timeout: float | None = None) -> None:
-        """Runs until the future is done. Raises AssertionError as `run` does."""
+        """Run the loop until `future` is done. Raise AssertionError on deadlock, timeout or actor failure."""
         __tracebackhide__ = True
-        clock, events_max = self._clock, self._clock.happened + EVENTS_MAX
+        clock = self._clock
+        events_max = self._clock.happened + EVENTS_MAX
 
         def should_stop() -> bool:
             if future.done() or self._failures.pending is not None:
@@ -84,13 +103,15 @@ class Runner:
         clock.run(clock.now + (SECONDS_MAX if timeout is None else timeout), should_stop)
         self._failures.check()
         if not future.done():
-            why = f"the test has not ended after {clock.now:.0f} s of virtual time"
+            why = f"the test is still running after {clock.now:.0f} s of virtual time"
             if clock.is_idle:
-                why = "deadlock: all tasks wait, and no timer runs (a blocking call needs asyncio.to_thread)"
-            raise AssertionError(f"{why}. These tasks wait:\n{_waiting(self._process)}")
+                why = (
+                    "deadlock: all tasks are waiting with no timer set (blocking calls need asyncio.to_thread)"
+                )
+            raise AssertionError(f"{why}. Waiting tasks:\n{_format_tasks(self._process)}")
 
     def run[T](self, work: Coroutine[Any, Any, T], name: str) -> T:
-        """Runs the coroutine to its end. Other tasks stay."""
+        """Run a coroutine to completion, leaving other tasks alive."""
         __tracebackhide__ = True
         task = self.start(work, name)
         try:
@@ -101,7 +122,7 @@ class Runner:
 
     @contextmanager
     def entered[T](self, manager: AbstractAsyncContextManager[T], name: str) -> Generator[T]:
-        """Enters and leaves `manager` in one task, as task groups, timeouts and nodes need it."""
+        """Enter and exit `manager` in the same task, as task groups, timeouts and nodes require."""
         value: asyncio.Future[T] = self.loop.create_future()
         may_leave: asyncio.Future[None] = self.loop.create_future()
 
@@ -123,35 +144,36 @@ class Runner:
             task.result()
 
     def finish(self) -> None:
-        """Cancels the tasks that are left, and then closes the async generators, as `asyncio.run` does."""
+        """Cancel the remaining tasks and close async generators, as `asyncio.run` does."""
         tasks = self.loop.tasks()
         for task in tasks:
             task.cancel()
-        self._outlast(tasks)
-        self._outlast([self.start(self.loop.shutdown_asyncgens(), "the end of async generators")])
+        self._wait_for_exit(tasks)
+        self._wait_for_exit([self.start(self.loop.shutdown_asyncgens(), "the end of async generators")])
         self._failures.check()
 
-    def _outlast(self, tasks: list[asyncio.Task[Any]]) -> None:
+    def _wait_for_exit(self, tasks: list[asyncio.Task[Any]]) -> None:
         if not self._clock.run(self._clock.now + CANCEL_SECONDS, lambda: all(task.done() for task in tasks)):
             raise AssertionError(
-                f"tasks continue {CANCEL_SECONDS:g} s after the test:\n{_waiting(self._process)}"
+                f"tasks ignored cancellation for {CANCEL_SECONDS:g} s:\n{_format_tasks(self._process)}"
             )
 
     def close(self) -> None:
-        """Ends everything at once."""
+        """Stop the simulated process immediately and restore the global random state."""
         self._host.leave()
         random.setstate(self._random_state)
 
 
-def _waiting(process: Process) -> str:
-    """The tasks of the test, each with the functions in which it waits."""
+def _format_tasks(process: Process) -> str:
+    """List the test's tasks and where each is waiting."""
     tasks = process.loop.tasks()
-    lines = [f"  {task.get_name()}: {_place(task.get_coro())}" for task in tasks[:TASKS_NAMED_MAX]]
+    shown = tasks[:TASKS_NAMED_MAX]
+    lines = [f"  {task.get_name()}: {_format_stack(task.get_coro())}" for task in shown]
     more = len(tasks) - len(lines)
     return "\n".join(lines + ([f"  and {more} more"] if more else []))
 
 
-def _place(coroutine: object) -> str:
-    """Where the coroutine waits, from the outermost function to the innermost."""
+def _format_stack(coroutine: object) -> str:
+    """Format a suspended coroutine's call stack, outermost function first."""
     parts = [(each.__qualname__, each.cr_frame) for each in awaited(coroutine)]
     return " > ".join(f"{name} ({frame.f_code.co_filename}:{frame.f_lineno})" for name, frame in parts)

@@ -117,9 +117,9 @@ async def test_a_call_on_a_node_has_its_result_or_its_error(cluster: Cluster) ->
     waiting = asyncio.create_task(cluster.run_on("n1", lambda node: asyncio.sleep(1e6)))
     await asyncio.sleep(1)
     await cluster.kill("n1")
-    with pytest.raises(SystemStoppedError, match="node n1 has ended"):
+    with pytest.raises(SystemStoppedError, match="node n1 has stopped"):
         await waiting
-    with pytest.raises(ValueError, match="node 'n1' does not run; restart it first"):
+    with pytest.raises(ValueError, match="node 'n1' is not running; restart it first"):
         await cluster.run_on("n1", fail)
 
 
@@ -160,7 +160,7 @@ async def test_no_leader_is_elected_without_a_majority(cluster: Cluster) -> None
     await cluster.start(3)
     await cluster.kill("n1")
     await cluster.kill("n2")
-    with pytest.raises(TimeoutError, match="not within 60 s of virtual time: a node leads"):
+    with pytest.raises(TimeoutError, match="after 60 s of virtual time waiting for a leader"):
         await cluster.leader()
 
 
@@ -173,7 +173,7 @@ def test_a_node_that_cannot_start_fails_the_test() -> None:
 
     with pytest.raises(KeyError, match="n1") as caught:
         run(main)
-    assert caught.value.__notes__ == ["node n1 has ended with this error"]
+    assert caught.value.__notes__ == ["node n1 crashed with this error"]
 
 
 def test_a_wrong_option_fails_the_test() -> None:

@@ -120,7 +120,7 @@ def test_members_with_different_states_are_found() -> None:
     async def prepare_wrong(system: DistributedActorSystem) -> None:
         await prepare(system, lambda command: next(counter))
 
-    with pytest.raises(AssertionError, match="other snapshots after the same commands") as caught:
+    with pytest.raises(AssertionError, match="different snapshots after the same commands") as caught:
         run_with_faults(prepare_wrong, append, seeds=[5], seconds=2)
     replay, trace = caught.value.__notes__
     assert replay == "Seed 5 failed. To repeat it, call run_with_faults(..., seeds=[5])."

@@ -19,7 +19,7 @@ async def test_a_probe_compares_what_it_is_sent(virtual_time: None) -> None:
         (await probe.expect("how much?")).reply(5)
         assert await question == 5
         await ref.send("b")
-        with pytest.raises(AssertionError, match="expected 'a', but 'b' came"):
+        with pytest.raises(AssertionError, match="expected 'a', but received 'b'"):
             await probe.expect("a")
-        with pytest.raises(AssertionError, match="none came in 0 s"):
+        with pytest.raises(AssertionError, match="none arrived in 0 s"):
             await probe.expect("c", timeout=0)

@@ -71,10 +71,10 @@ def test_a_test_that_never_ends_is_reported(monkeypatch: pytest.MonkeyPatch) -> 
         while True:
             await asyncio.sleep(1)
 
-    with pytest.raises(AssertionError, match="not ended after 100 s of virtual time"):
+    with pytest.raises(AssertionError, match="still running after 100 s of virtual time"):
         run(main, timeout=100)
     monkeypatch.setattr("casty.testing.virtual_time.EVENTS_MAX", 50)
-    with pytest.raises(AssertionError, match="not ended after 49 s of virtual time"):
+    with pytest.raises(AssertionError, match="still running after 49 s of virtual time"):
         run(main)
 
 
@@ -187,20 +187,18 @@ async def test_a_probe_watches(virtual_time: None) -> None:
         silent = await system.spawn(Silent, name="silent")
         probe.watch(silent)
         await probe.expect_nothing(60)
-        with pytest.raises(
-            AssertionError, match=r"expected the end of .*silent.*, but it has not ended in 5 s"
-        ):
+        with pytest.raises(AssertionError, match=r"expected .*silent.* to stop, but it did not stop in 5 s"):
             await probe.expect_terminated(silent, timeout=5)
         await system.stop(silent)
         assert (await probe.expect_terminated(silent)).reason == "stopped"
         await ref.send("late")
-        with pytest.raises(AssertionError, match="expected no message, but 'late' came"):
+        with pytest.raises(AssertionError, match="expected no message, but received 'late'"):
             await probe.expect_nothing()
         assert probe.unread == 0
         other = await system.spawn(Silent, name="other")
         probe.watch(other)
         await system.stop(other)
-        with pytest.raises(AssertionError, match=r"the end of .*silent.*, but .*other.* has ended: stopped"):
+        with pytest.raises(AssertionError, match=r".*silent.* to stop, but .*other.* stopped first: stopped"):
             await probe.expect_terminated(silent)
 
 
