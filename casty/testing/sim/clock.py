@@ -1,4 +1,4 @@
-"""The time of a simulation: it stands still while code runs, and then jumps to the next event."""
+"""Virtual time, which stands still while code runs and then jumps to the next event."""
 
 from __future__ import annotations
 
@@ -8,43 +8,43 @@ from collections.abc import Callable
 
 
 class Clock:
-    """The events of a simulation, in order. It calls all code that runs there."""
+    """The simulation's event queue and current time. All simulated code is called from here."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self.happened = 0
-        """Calls made so far."""
-        self._coming: list[tuple[float, int, Callable[[], object]]] = []
+        """The number of events run so far."""
+        self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._order = itertools.count()
         self._until = 0.0
 
     def at(self, when: float, act: Callable[[], object]) -> None:
-        """Calls `act` at that time, after earlier requests for the same time."""
-        heapq.heappush(self._coming, (max(when, self.now), next(self._order), act))
+        """Schedule `act` for time `when`. Events with the same time run in the order they were scheduled."""
+        heapq.heappush(self._events, (max(when, self.now), next(self._order), act))
 
     def after(self, seconds: float, act: Callable[[], object]) -> None:
         self.at(self.now + seconds, act)
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing will ever happen again."""
-        return not self._coming
+        """Whether no events are scheduled."""
+        return not self._events
 
     def jump(self, when: float) -> bool:
-        """Moves the time forward if there is no event before. Returns whether it did."""
-        if when >= self._until or (self._coming and self._coming[0][0] <= when):
+        """Advance to `when` unless an event or the end of the run comes first. Return whether time advanced."""
+        if when >= self._until or (self._events and self._events[0][0] <= when):
             return False
         self.now = when
         return True
 
     def run(self, until: float, stop: Callable[[], bool] = lambda: False) -> bool:
-        """Runs all events until then, or until `stop()` is true. Returns whether it was."""
+        """Run events until time `until` or until `stop()` is true. Return whether `stop()` ended the run."""
         self._until = until
         while not stop():
-            if not self._coming or self._coming[0][0] > until:
+            if not self._events or self._events[0][0] > until:
                 self.now = max(self.now, until)
                 return False
-            self.now, _, act = heapq.heappop(self._coming)
+            self.now, _, act = heapq.heappop(self._events)
             self.happened += 1
             act()
         return True

@@ -1,4 +1,4 @@
-"""`Computers`: the computers of a simulation, each with a node as its program. Starts and ends these."""
+"""Start and stop the nodes that run on a simulation's hosts."""
 
 from __future__ import annotations
 
@@ -15,62 +15,62 @@ from casty.testing.sim.process import Host, Process
 
 
 class Program(ABC):
-    """One run of a node, from its start until it is told to leave, fails, or is killed."""
+    """One run of a node, from startup until it shuts down, crashes or is killed."""
 
     def __init__(self, process: Process) -> None:
         self.process = process
         self.system: DistributedActorSystem | None = None
-        """Set when it has started."""
+        """The node's system, once it has started."""
         self.told_to_leave: asyncio.Future[None] = process.loop.create_future()
 
     def leave(self) -> None:
-        """Ends it in order."""
+        """Ask the node to shut down gracefully."""
         if not self.told_to_leave.done():
             self.told_to_leave.set_result(None)
 
     @abstractmethod
     async def run(self) -> None:
-        """Its main task."""
+        """Run the node. This is the main task of its process."""
 
 
 class Computers[P: Program](ABC):
-    """The computers and what runs on them."""
+    """A set of simulated hosts and the programs running on them."""
 
     def __init__(self, network: Network, hosts: list[Host]) -> None:
         self.clock = network.clock
         self.network = network
         self.hosts = hosts
         self.programs: dict[Host, P] = {}
-        """The program that runs on each, if one does."""
+        """The running programs, by host."""
         self.trace: list[str] = []
         self.restarts_after: Callable[[], float] | None = None
-        """How long a computer stays without its program once that has ended; None: until it is started."""
+        """Returns the delay in seconds before a stopped program is restarted. None disables restarts."""
 
     @abstractmethod
     def new_program(self, process: Process) -> P:
-        """The program for a new process."""
+        """Create the program for a new process."""
 
     @abstractmethod
     def inspect_end(self, program: P, error: BaseException | None) -> None:
-        """Called when a program has ended by itself; `error` is what its main task raised."""
+        """Handle a program that exited without being killed. `error` is its main task's exception, if any."""
 
     def name_of(self, host: Host) -> str:
-        """How the trace calls it."""
+        """Return the host's label in the trace."""
         return host.address[-2:]
 
     def note(self, text: str, host: Host | None = None) -> None:
-        """Adds a line to the trace."""
+        """Add a line to the trace."""
         who = "" if host is None else self.name_of(host)
         self.trace.append(f"{self.clock.now:9.4f} {who:>4} {text}")
 
     @property
     def leader(self) -> Host | None:
-        """One that believes to lead."""
+        """A host whose node believes that it is the leader, if any."""
         leading = [host for host, each in self.programs.items() if each.system and each.system.is_leader]
         return leading[0] if leading else None
 
     def start(self, host: Host) -> None:
-        """Starts the program there, unless it runs. A disk that has failed was repaired."""
+        """Start the host's program unless it is already running, first repairing a failed disk."""
         if host.process is not None:
             return
         host.disk.is_failing = host.disk.has_failed = False
@@ -94,7 +94,8 @@ class Computers[P: Program](ABC):
             self.clock.after(self.restarts_after(), lambda: self.start(host) if self.restarts_after else None)
 
     def _has_ended(self, host: Host) -> None:
-        process, program = host.process, self.programs.pop(host, None)
+        process = host.process
+        program = self.programs.pop(host, None)
         if process is None or process.main is None or program is None:
             return
         self.inspect_end(program, _error_of(process.main))
@@ -102,7 +103,7 @@ class Computers[P: Program](ABC):
         self._start_later(host)
 
     def end(self) -> None:
-        """Kills all that run, for good."""
+        """Kill all running programs and disable restarts."""
         self.restarts_after = None
         self.programs.clear()
         for host in self.hosts:
@@ -115,7 +116,7 @@ def _error_of(task: asyncio.Task[None]) -> BaseException | None:
 
 
 class TraceHandler(logging.Handler):
-    """Adds what the nodes log to the trace. Within its `with` block, the log lines go nowhere else."""
+    """A context manager that redirects the nodes' log records into the simulation's trace."""
 
     def __init__(self, computers: Computers[Any], level: int = logging.INFO) -> None:
         super().__init__(level)
@@ -141,4 +142,4 @@ class TraceHandler(logging.Handler):
             self.inspect(record, process.host)
 
     def inspect(self, record: logging.LogRecord, host: Host) -> None:
-        """For subclasses that expect something of the log."""
+        """Do nothing. Subclasses override this to check log records."""

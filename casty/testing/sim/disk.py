@@ -20,28 +20,28 @@ class HostDisk:
         self.random = random
         self.sync_seconds = sync_seconds
         self.stalled_until = 0.0
-        """Nothing is synced before."""
+        """Syncs block until this time."""
         self.is_failing = False
-        """Each call fails from now on, until the disk is replaced or repaired."""
+        """Whether every disk operation fails, until the disk is repaired or replaced."""
         self.has_failed = False
-        """A call has failed since it was last repaired."""
+        """Whether an operation has failed since the last repair."""
         self.syncs = 0
         self.capacity = CAPACITY
         self.files: SimulatedDisk = SimulatedDisk()
 
     def repair(self) -> None:
-        """Ends all faults. Data that was not synced stays lost."""
+        """Clear all disk faults. Data lost in a failed sync stays lost."""
         self.is_failing = False
         self.stalled_until = 0.0
         self.files.failing_syncs = 0
 
     def replace(self) -> None:
-        """Puts in an empty disk, while no process runs."""
+        """Swap in an empty disk. No process may be running."""
         self.repair()
         self.files = SimulatedDisk()
 
     def open(self, threads: Threads) -> ProcessDisk:
-        """For a new process, which finds the files as the last one, or a power cut, has left them."""
+        """Open the disk for a new process, with the files as the last process or power cut left them."""
         disk = ProcessDisk(self, threads)
         for names, found in (
             (disk.cached_names, self.files.cached_names),
@@ -54,7 +54,7 @@ class HostDisk:
         return disk
 
     def cut_power(self) -> None:
-        """Keeps what was synced, and a random part of the other names and sectors."""
+        """Simulate a power cut: keep synced data, plus random unsynced sectors and directory changes."""
         names: Names = dict(self.files.durable_names)
         chance = self.random.choice((0.0, 0.5, 1.0))
         for change in self.files.pending_names:
@@ -83,7 +83,7 @@ def _kept(file: File, random: Random) -> bytes:
 
 
 class ProcessDisk(SimulatedDisk):
-    """The same files, as one process has them open."""
+    """One process's view of its host's disk."""
 
     def __init__(self, host: HostDisk, threads: Threads) -> None:
         super().__init__()
@@ -97,8 +97,9 @@ class ProcessDisk(SimulatedDisk):
         return len(self._open) + (self._lock is not None)
 
     def _take_time(self, call: str) -> None:
-        """A sync waits for the disk; all else is done in memory."""
-        host, now = self._host, self._threads.clock.now
+        """Inject latency and failures before a disk operation. Only syncs take time."""
+        host = self._host
+        now = self._threads.clock.now
         self._threads.require_alive()
         if call in SYNCS:
             host.syncs += 1

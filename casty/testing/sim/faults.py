@@ -1,4 +1,4 @@
-"""`Faults`: what goes wrong in a simulation, at random moments. Each fault ends by itself."""
+"""Inject temporary faults into a simulation at random times."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ FAULTS = (
     "disk error",
     "failed sync",
 )
-"""All kinds. Each has a method of `Faults` that causes it."""
+"""The kinds of fault. Each is implemented by the `Faults` method with the matching name."""
 
 RESTART_SECONDS = 0.1
 
 
 class Faults:
-    """Causes faults of some kinds, one about `every` seconds, for about `length` seconds each."""
+    """Injects faults of the given kinds, on average `every` seconds apart and lasting `length` seconds."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class Faults:
         self._every = every
         self._mean_length = length
         self.counts: Counter[str] = Counter()
-        """How many there were of each kind."""
+        """The number of injected faults, by kind."""
         self._random = Random(f"{seed} nemesis")
         self._is_active = False
 
@@ -58,9 +58,9 @@ class Faults:
         self._later(self._every, self._strike)
 
     def stop(self) -> None:
-        """Ends all that is wrong."""
+        """Stop injecting faults, heal the network, repair the disks and restart stopped nodes."""
         self._is_active = False
-        self._computers.restarts_after = lambda: RESTART_SECONDS  # for a disk error may still come to light
+        self._computers.restarts_after = lambda: RESTART_SECONDS  # an earlier disk fault may still surface
         self._computers.note("--- all is well again")
         self._computers.network.heal_all()
         for host in self._computers.hosts:
@@ -107,8 +107,11 @@ class Faults:
         return True
 
     def _restart(self) -> bool:
-        """In order, as for a new version."""
-        program = self._computers.programs.get(host) if (host := self._any()) is not None else None
+        """Restart a random node gracefully, as in a rolling upgrade."""
+        host = self._any()
+        if host is None:
+            return False
+        program = self._computers.programs.get(host)
         if program is not None:
             program.leave()
         return program is not None
@@ -133,14 +136,16 @@ class Faults:
         return True
 
     def _disk_error(self) -> bool:
-        if (host := self._any()) is None:
+        host = self._any()
+        if host is None:
             return False
         host.disk.is_failing = True
         return True
 
     def _failed_sync(self) -> bool:
-        """The kernel says so once, and then takes the bytes for written."""
-        if (host := self._any()) is None:
+        """Fail one fsync. As on Linux, the error is reported once and the pages are then marked clean."""
+        host = self._any()
+        if host is None:
             return False
         host.disk.files.failing_syncs = 1
         host.disk.has_failed = True
@@ -178,7 +183,7 @@ class Faults:
         return self._break(both=True)
 
     def _half_open(self) -> bool:
-        """One end learns that the connection is over, the other does not."""
+        """Reset connections at one end only, leaving them half-open."""
         return self._break(both=False)
 
     def _break(self, *, both: bool) -> bool:

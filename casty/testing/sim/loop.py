@@ -1,4 +1,4 @@
-"""An event loop in virtual time, one for each process, so that each can be slow, stopped and killed."""
+"""A virtual-time event loop. Each process has its own, so it can be slowed, paused or killed separately."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from casty.testing.sim.threads import SimulatedThread
 from casty.testing.sim.transport import SimulatedTransport
 
 HANDLE_SECONDS = 20e-6
-"""The virtual time of each callback. Without it, a process that never waits would stop the time."""
+"""Virtual time charged per callback. Without it, a process that never waits would freeze the clock."""
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 
@@ -42,43 +42,43 @@ REAL = (
     ),
     *("sock_recv", "sock_recv_into", "sock_sendall", "start_tls", "subprocess_exec", "subprocess_shell"),
 )
-"""The methods of an event loop that wait for the real system."""
+"""Event loop methods that need real I/O and so cannot be simulated."""
 
-ADVICE = "replace it by a fake in this test, or run the test with asyncio.run()"
+ADVICE = "replace it with a fake in this test, or run the test with asyncio.run()"
 
 
 class SimulatedLoop(asyncio.BaseEventLoop):
-    """Runs its callbacks in iterations, as asyncio's loops do: all that are ready when an iteration begins.
+    """An event loop driven by the simulation's clock.
 
-    It has no selector: `interface` says what happens on its connections. What is called from outside of it
-    runs in `context`.
+    As in asyncio, each iteration runs the callbacks that were ready when it began. There is no selector;
+    network events come from `interface`. Callbacks scheduled from outside the loop run in `context`.
     """
 
     def __init__(self, clock: Clock, context: Context, interface: Interface) -> None:
         super().__init__()
         self.clock = clock
         self.free_at = 0.0
-        """It runs nothing before this time."""
+        """The loop is blocked until this time."""
         self._context = context
         self._interface = interface
         self._ready: deque[asyncio.Handle] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._timer_count = 0
         self._iteration_at: float | None = None
-        self._is_turning = False
+        self._is_iterating = False
         self._worked = 0.0
         """The seconds of `work` in this iteration."""
         self._closed = False
         self._thread = get_ident()
         base: Any = self
         self._generator_hooks = base._asyncgen_firstiter_hook, base._asyncgen_finalizer_hook
-        """Those of `run_forever`: they close an async generator that is no longer used."""
+        """The hooks that `run_forever` would install to finalize abandoned async generators."""
 
-    # ----------------------------------------------------------------------------------------- its iterations
+    # --------------------------------------------------------------------------------------------- iterations
 
     def _arm(self) -> None:
-        """Schedules the next iteration, if there is something to do."""
-        if self._closed or self._is_turning:
+        """Schedule the next iteration, if there is something to do."""
+        if self._closed or self._is_iterating:
             return
         if self._ready:
             when = self.free_at
@@ -93,10 +93,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def _iterate(self, when: float) -> None:
         if self._closed or self._iteration_at != when:
-            return  # an earlier one was arranged since, and has been
+            return  # superseded by an earlier iteration
         self._iteration_at = None
         if self.clock.now >= self.free_at:
-            self._is_turning = True
+            self._is_iterating = True
             asyncio._set_running_loop(self)
             hooks = sys.get_asyncgen_hooks()
             sys.set_asyncgen_hooks(*self._generator_hooks)
@@ -107,7 +107,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             finally:
                 sys.set_asyncgen_hooks(*hooks)
                 asyncio._set_running_loop(None)
-                self._is_turning = False
+                self._is_iterating = False
         self._arm()
 
     def _run_what_is_ready(self) -> None:
@@ -124,22 +124,22 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._worked = 0.0
 
     def block(self, seconds: float) -> None:
-        """A callback has waited so long: nothing else runs here meanwhile."""
+        """Account for a callback that blocked the loop for `seconds`."""
         self.free_at = max(self.free_at, self.clock.now) + seconds
 
     def work(self, seconds: float) -> None:
-        """Like `block`, but the callbacks of this iteration see that the time has passed."""
+        """Block the loop for `seconds`, and also advance `time()` for the rest of this iteration."""
         self.block(seconds)
         self._worked += seconds
 
     def close(self) -> None:
-        """Nothing runs any more. Later calls of its methods have no effect."""
+        """Discard all callbacks, and ignore any that are scheduled later."""
         self._closed = True
         self._ready.clear()
         self._timers.clear()
 
     def tasks(self) -> list[asyncio.Task[Any]]:
-        """The tasks that have not ended."""
+        """Return the unfinished tasks, sorted by name."""
         return sorted(asyncio.all_tasks(self), key=lambda task: task.get_name())
 
     # -------------------------------------------------------------------------------------------- asyncio's API
@@ -154,7 +154,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return self.clock.now + self._worked
 
     def set_debug(self, enabled: bool) -> None:
-        self._debug = False  # it measures how long callbacks take, and here they take none
+        self._debug = False  # debug mode times callbacks, which is meaningless in virtual time
 
     def call_soon[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
@@ -168,7 +168,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def call_soon_threadsafe[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
-        """For the threads of `to_thread`, which take turns with the loop. Raises RuntimeError in others."""
+        """Schedule a callback from the loop's thread or a simulated one. Raise RuntimeError in any other."""
         if get_ident() != self._thread and not isinstance(current_thread(), SimulatedThread):
             name = current_thread().name
             raise RuntimeError(f"virtual time does not wait for the thread {name!r}: use asyncio.to_thread()")
@@ -177,7 +177,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def run_in_executor[*Ts, T](
         self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts
     ) -> asyncio.Future[T]:
-        """Runs the call in a simulated thread, whatever the executor. Virtual time waits for it."""
+        """Run `func` in a simulated thread, ignoring `executor`. Virtual time stands still while it runs."""
         return run_in_thread(func, *args)
 
     def call_later[*Ts](
@@ -196,13 +196,13 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return timer
 
     def _context_for(self, context: Context | None) -> Context | None:
-        """A callback inherits the caller's context, if the caller runs in this loop."""
+        """Choose a callback's context. It inherits the caller's only if the caller runs in this loop."""
         if context is None and asyncio._get_running_loop() is not self:
             return self._context
         return context
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Cancelled timers stay in the list until their time comes."""
+        """Do nothing: canceled timers stay in the heap until they are due."""
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not self._closed:
@@ -211,7 +211,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     # ------------------------------------------------------------------------------------------- connections
 
     def add_reader[*Ts](self, fd: Any, callback: Callable[[*Ts], Any], *args: *Ts) -> None:
-        """For a socket that listens: calls back when a connection waits."""
+        """Call `callback` whenever a simulated listening socket has a connection to accept."""
         if not isinstance(fd, SimulatedSocket):
             _refuse("add_reader")
         fd.watch(lambda: self.call_soon(callback, *args))
@@ -222,7 +222,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Callable[[], Any], host: str = "", port: int = 0, **options: Any
     ) -> tuple[asyncio.Transport, Any]:
-        """Connects to a simulated computer. Raises OSError for any other host."""
+        """Connect to a simulated host. Raise OSError for any other address."""
         _refuse_tls(options)
         host = self._interface.host if host in LOOPBACK else host
         if host not in self._interface.network.hosts:

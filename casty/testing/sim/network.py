@@ -1,7 +1,7 @@
-"""The network between the simulated computers.
+"""The network between simulated hosts.
 
-It behaves like TCP. No data is lost or reordered while both ends live, and a sender must wait if the receiver
-does not read. A cut delays all data until some time after it has healed.
+It behaves like TCP: data is never lost or reordered while both ends are alive, and a receiver that stops
+reading applies backpressure. A partition delays data until shortly after it heals.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from casty.testing.sim.clock import Clock
 
 BACKLOG = 128
 SYN_SECONDS = (1.0, 2.0, 4.0, 8.0)
-"""How long a kernel waits before it asks for a connection again."""
+"""Backoff between SYN retransmissions."""
 
 RETRY_SECONDS_MAX = 1.0
-"""The time from the end of a cut until the delayed data is sent again."""
+"""Maximum delay between a partition healing and the retransmission of held data."""
 
 
 class Place(NamedTuple):
@@ -31,17 +31,17 @@ class Place(NamedTuple):
 
 
 class Quality(NamedTuple):
-    """How the network is when nothing is cut."""
+    """The network's behavior in the absence of faults."""
 
     latency: tuple[float, float] = (0.0002, 0.002)
     window: int = 64 << 10
-    """So many bytes may be sent and not read yet."""
+    """Maximum number of bytes sent but not yet read."""
     split_chance: float = 0.05
     """The chance that the bytes of one write arrive in pieces."""
 
 
 class Network:
-    """All computers, by their addresses, and what is cut between them."""
+    """The simulated hosts' network interfaces, and the partitions between them."""
 
     def __init__(self, clock: Clock, seed: object, quality: Quality) -> None:
         self.clock = clock
@@ -55,7 +55,7 @@ class Network:
         self._connections = 0
 
     def new_random(self) -> Random:
-        """Random numbers for one connection, which do not depend on what others draw."""
+        """Return an independent random number generator for a new connection."""
         self._connections += 1
         return Random(f"{self.seed} connection {self._connections}")
 
@@ -63,15 +63,15 @@ class Network:
         return (source, target) in self._cuts
 
     def cut(self, source: str, target: str) -> None:
-        """Holds up all data from one computer to the other, but not the other way."""
+        """Block traffic from `source` to `target`, in that direction only."""
         self._cuts.add((source, target))
 
     def wall(self, source: str, target: str, *, refuses: bool) -> None:
-        """From here on `source` cannot dial `target`: it is refused, or gets no answer."""
+        """Add a firewall rule that refuses or silently drops new connections from `source` to `target`."""
         self._walls[source, target] = refuses
 
     def refuses(self, source: str, target: str) -> bool | None:
-        """Whether an attempt to connect is refused (True) or gets no answer (False); None if it is allowed."""
+        """Return True if the firewall refuses a connection, False if it drops it, or None if it allows it."""
         return self._walls.get((source, target))
 
     def heal(self, source: str, target: str) -> None:
@@ -89,25 +89,28 @@ class Network:
 
 
 class End:
-    """One end of a connection, as its kernel has it."""
+    """The kernel's state for one end of a TCP connection."""
 
     def __init__(self, interface: Interface, here: Place, there: Place, random: Random) -> None:
-        self.interface, self.here, self.there, self.random = interface, here, there, random
+        self.interface = interface
+        self.here = here
+        self.there = there
+        self.random = random
         self.peer: End
         self.received = bytearray()
         self.has_ended = self.was_reset = False
-        """What the peer did."""
+        """Whether the peer has closed or reset the connection."""
         self.is_closed = self.is_gone = False
-        """What happened here: closed in order, or lost with the power."""
+        """Whether this end was closed normally, or lost in a power cut."""
         self.changed: Callable[[], object] = lambda: None
-        """Something came, or the peer has read."""
+        """Called when a packet arrives or the send window reopens."""
         self._network = interface.network
         self.heard_at = self._network.clock.now
-        """When something last came from the peer, or it last read."""
+        """When the peer last delivered a packet or acknowledged data."""
         self._unread = 0
-        self._read_unheard = 0
+        self._unacknowledged = 0
         """Bytes that were read here and are not acknowledged yet."""
-        self._on_its_way: deque[tuple[float, str, bytes]] = deque()
+        self._in_flight: deque[tuple[float, str, bytes]] = deque()
         self._is_pumping = False
 
     @property
@@ -115,7 +118,7 @@ class End:
         return max(0, self._network.quality.window - self._unread)
 
     def write(self, data: bytes | memoryview) -> int:
-        """Sends as much as there is room for, and returns how much. Raises OSError after a reset."""
+        """Send as much as the window allows and return the byte count. Raise OSError after a reset."""
         if self.was_reset:
             raise ConnectionResetError(errno.ECONNRESET, "connection reset by peer")
         taken = bytes(data[: self.room])
@@ -135,14 +138,15 @@ class End:
     def read(self, most: int) -> bytes:
         data = bytes(self.received[:most])
         del self.received[:most]
-        self._read_unheard += len(data)
+        self._unacknowledged += len(data)
         if not self._network.is_cut(self.here.host, self.there.host):
             self.acknowledge()
         return data
 
     def acknowledge(self) -> None:
-        """Tells the peer how much was read here."""
-        count, self._read_unheard = self._read_unheard, 0
+        """Acknowledge the bytes that have been read, reopening the peer's send window."""
+        count = self._unacknowledged
+        self._unacknowledged = 0
         peer = self.peer
         was_full = not peer.room
         peer._unread -= count
@@ -155,28 +159,28 @@ class End:
 
     def send(self, kind: str, data: bytes = b"") -> None:
         when = self._network.clock.now + self.random.uniform(*self._network.quality.latency)
-        self._on_its_way.append((when, kind, data))
+        self._in_flight.append((when, kind, data))
         if not self._is_pumping:
             self._is_pumping = True
             self._network.clock.at(when, self.pump)
 
     def pump(self) -> None:
-        """Delivers what is due."""
+        """Deliver the packets that are due."""
         self.acknowledge()
-        while self._on_its_way:
-            when, kind, data = self._on_its_way[0]
+        while self._in_flight:
+            when, kind, data = self._in_flight[0]
             if self._network.is_cut(self.here.host, self.there.host):
                 self._network.hold(self)
                 return
             if when > self._network.clock.now:
                 self._network.clock.at(when, self.pump)
                 return
-            self._on_its_way.popleft()
+            self._in_flight.popleft()
             self.peer.take(kind, data)
         self._is_pumping = False
 
     def take(self, kind: str, data: bytes) -> None:
-        """Called when data, the end or a reset arrives."""
+        """Handle an incoming packet: data, end of stream, or a reset."""
         self.heard_at = self._network.clock.now
         if self.is_gone or self.is_closed:
             if kind != "reset" and self.interface.is_on:
@@ -192,7 +196,7 @@ class End:
         self.changed()
 
     def close(self) -> None:
-        """Closes in order. Written data still arrives, unless received data is unread."""
+        """Close the connection gracefully, or reset it if received data is still unread."""
         if not self.is_closed:
             self.is_closed = True
             self.interface.ends.pop(self, None)
@@ -200,13 +204,13 @@ class End:
                 self.send("reset" if self.received else "end")
 
     def lose_power(self) -> None:
-        """The power is cut, so the peer is not told."""
+        """Drop the connection without notifying the peer."""
         self.is_gone = True
-        self._on_its_way.clear()
+        self._in_flight.clear()
 
     def reset(self) -> None:
-        """A router between the two ends forgets the connection and resets this end."""
-        self._on_its_way.clear()
+        """Reset this end, as a router that has forgotten the connection would."""
+        self._in_flight.clear()
         self.take("reset", b"")
 
 
@@ -218,10 +222,10 @@ class SimulatedSocket:
         self.backlog: deque[End] = deque()
         self._interface = interface
         self._place = Place("", 0)
-        self._comes: Callable[[], object] | None = None
+        self._on_connection: Callable[[], object] | None = None
 
     def setsockopt(self, *option: object) -> None:
-        """There is nothing to set."""
+        """Ignore socket options."""
 
     def setblocking(self, flag: bool) -> None:
         assert not flag, "only sockets that do not block are simulated"
@@ -240,25 +244,26 @@ class SimulatedSocket:
         return self._place
 
     def listen(self, backlog: int) -> None:
-        """Has no effect: connections are accepted after `watch`."""
+        """Do nothing. Connections are accepted once `watch` is called."""
 
-    def watch(self, comes: Callable[[], object]) -> None:
-        self._comes = comes
+    def watch(self, callback: Callable[[], object]) -> None:
+        self._on_connection = callback
         if self.backlog:
-            comes()
+            callback()
 
     def unwatch(self) -> bool:
-        was_watched, self._comes = self._comes is not None, None
+        was_watched = self._on_connection is not None
+        self._on_connection = None
         return was_watched
 
     @property
     def accepts(self) -> bool:
-        return self._comes is not None and len(self.backlog) < BACKLOG
+        return self._on_connection is not None and len(self.backlog) < BACKLOG
 
     def arrive(self, end: End) -> None:
         self.backlog.append(end)
-        if self._comes is not None:
-            self._comes()
+        if self._on_connection is not None:
+            self._on_connection()
 
     def accept(self) -> tuple[SimulatedSocket, Place]:
         if not self.backlog:
@@ -277,7 +282,7 @@ class SimulatedSocket:
 
 @cache
 def _descriptor() -> int:
-    """The descriptor of all simulated sockets: a real file, because casty counts descriptors."""
+    """Return the descriptor shared by all simulated sockets. It is real, because Casty counts descriptors."""
     return os.open(os.devnull, os.O_RDONLY)
 
 
@@ -298,7 +303,7 @@ class Interface:
         return self._ports
 
     def drop(self, *, power: bool) -> None:
-        """Ends all connections. After a power cut, the peers are not told."""
+        """Close all connections. With `power`, the peers are not notified."""
         self.is_on = not power
         for end in list(self.ends):
             end.changed = lambda: None
@@ -310,12 +315,12 @@ class Interface:
         self.listening.clear()
 
     async def connect(self, loop: asyncio.AbstractEventLoop, host: str, port: int) -> End:
-        """Dials, as often as a kernel does, and returns this computer's end of the connection."""
+        """Connect, retransmitting SYNs as a kernel would, and return the local end of the connection."""
         made: asyncio.Future[None] = loop.create_future()
         random = self.network.new_random()
         end = End(self, Place(self.host, self.new_port()), Place(host, port), random)
         self.ends[end] = None
-        self._ask(end, made, 0)
+        self._send_syn(end, made, 0)
         try:
             await made
         except BaseException:
@@ -325,9 +330,10 @@ class Interface:
             raise
         return end
 
-    def _ask(self, end: End, made: asyncio.Future[None], attempt: int) -> None:
-        """Sends a SYN, and answers for the other kernel."""
-        clock, there = self.network.clock, end.there.host
+    def _send_syn(self, end: End, made: asyncio.Future[None], attempt: int) -> None:
+        """Send a SYN and simulate the remote kernel's response."""
+        clock = self.network.clock
+        there = end.there.host
         latency = end.random.uniform(*self.network.quality.latency)
 
         def arrive() -> None:
@@ -345,13 +351,14 @@ class Interface:
                 or (listening is not None and not listening.accepts)
             ):
                 wait = SYN_SECONDS[min(attempt, len(SYN_SECONDS) - 1)]
-                clock.after(wait, lambda: self._ask(end, made, attempt + 1) if not made.done() else None)
+                clock.after(wait, lambda: self._send_syn(end, made, attempt + 1) if not made.done() else None)
             elif listening is None or wall:
                 refusal = ConnectionRefusedError(errno.ECONNREFUSED, "connection refused")
                 clock.after(latency, lambda: made.set_exception(refusal) if not made.done() else None)
             else:
                 other = End(target, end.there, end.here, end.random)
-                end.peer, other.peer = other, end
+                end.peer = other
+                other.peer = end
                 target.ends[other] = None
                 listening.arrive(other)
                 clock.after(latency, lambda: made.set_result(None) if not made.done() else None)

@@ -1,4 +1,4 @@
-"""Computers and the processes on them, each with an event loop and threads of its own, all on one clock."""
+"""Simulated hosts and processes. Each process has its own event loop and threads; all share one clock."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ from casty.testing.sim.threads import (
 )
 
 SIZES = Sizes(segment_bytes_max=64 << 10, room_bytes=4 << 10, step_bytes=8 << 10)
-"""Small, so that a short run fills several segments."""
+"""Log segment sizes, small enough that a short run fills several segments."""
 
 MEMORY_BYTES = 1 << 40
-"""Of each simulated computer, so that no test depends on the real one."""
+"""The memory that each simulated host reports, so that tests do not depend on the real machine."""
 
 _STEPS = ("async_generator_asend", "async_generator_athrow")
 
 
 class Host:
-    """A computer. One process runs on it at a time."""
+    """A simulated computer that runs one process at a time."""
 
     def __init__(
         self, clock: Clock, network: Network, address: str, seed: object, sync_seconds: tuple[float, float]
@@ -52,12 +52,12 @@ class Host:
         self.process: Process | None = None
         self.boots = 0
         self.clock_rate = 1.0
-        """How fast its own clock runs."""
+        """The speed of the host's monotonic clock relative to simulation time."""
         self.wall_clock_offset = 0.0
-        """How far its wall clock is ahead of the simulation's time, in seconds. It may jump both ways."""
+        """Seconds by which the host's wall clock is ahead of simulation time. It may jump either way."""
 
     def start(self, main: Callable[[Process], Coroutine[Any, Any, object]]) -> Process:
-        """Starts a process whose main task is `main`."""
+        """Start a process whose main task is `main`."""
         assert self.process is None, "the last process has ended"
         self.boots += 1
         self.interface.is_on = True
@@ -66,8 +66,9 @@ class Host:
         return process
 
     def kill(self, *, power: bool) -> None:
-        """Ends the process at once. With `power`, the whole computer loses its power."""
-        process, self.process = self.process, None
+        """Kill the process immediately. With `power`, also cut the host's power."""
+        process = self.process
+        self.process = None
         assert process is not None, "a process runs"
         process.end()
         self.interface.drop(power=power)
@@ -75,7 +76,7 @@ class Host:
             self.disk.cut_power()
 
     def leave(self) -> None:
-        """Called when the process has ended by itself."""
+        """Clean up after a process that exited on its own."""
         self.kill(power=False)
 
 
@@ -114,18 +115,18 @@ class Process(Platform):
         self.main.add_done_callback(lambda task: self.host.clock.after(0, self.ended))
 
     def pause(self, seconds: float) -> None:
-        """Pauses the process with all its threads. The kernel continues."""
+        """Suspend the process and its threads, as SIGSTOP would. The simulated kernel keeps running."""
         until = self.host.clock.now + seconds
         self.loop.free_at = max(self.loop.free_at, until)
         self.threads.free_at = max(self.threads.free_at, until)
         self._pauses.append((self.host.clock.now, seconds))
 
     def paused_since(self, when: float) -> float:
-        """For how many seconds it may have been stopped from then on."""
+        """Return an upper bound on the seconds that the process has spent paused since `when`."""
         return sum(seconds for began, seconds in self._pauses if began + seconds >= when)
 
     def end(self) -> None:
-        """Ends all tasks and threads at once. None of them has an effect later."""
+        """Kill all tasks and threads, so that none has any further effect."""
         self.is_over = True
         self.at_end.close()
         tasks = self.loop.tasks()
@@ -135,7 +136,7 @@ class Process(Platform):
             task._log_destroy_pending = False  # type: ignore[attr-defined]
             _close(task.get_coro())
 
-    # ----------------------------------------------------------------------------------- what code asks it for
+    # -------------------------------------------------------------------------------------- Platform interface
 
     def pid(self) -> int:
         return self.host.boots
@@ -160,24 +161,24 @@ class Process(Platform):
 
 
 def awaited(coroutine: Any) -> Iterator[Any]:
-    """The coroutine, the one that it awaits, and so on, unless it has ended."""
+    """Yield the chain of unfinished coroutines that starts at `coroutine`, outermost first."""
     while isinstance(coroutine, CoroutineType) and coroutine.cr_frame is not None:
         yield coroutine
         coroutine = cast("Any", coroutine.cr_await)
 
 
 def _close(coroutine: object) -> None:
-    """Closes the coroutine where it waits. It cannot wait again in its `finally` blocks."""
+    """Force a suspended coroutine to exit, interrupting any awaits in its `finally` blocks."""
     while (innermost := _innermost(coroutine)) is not None:
         with contextlib.suppress(BaseException):
             innermost.throw(GeneratorExit())
 
 
 def _innermost(awaitable: Any) -> Any:
-    """The coroutine, or the step of an async generator, in which it waits; None if it has ended."""
+    """Return the innermost suspended coroutine or async generator step, or None if it has finished."""
     if hasattr(awaitable, "cr_frame"):
         return None if awaitable.cr_frame is None else _innermost(awaitable.cr_await) or awaitable
-    # Closing a step does not reach its generator, and no attribute names that.
+    # Closing a step does not close its generator, which can only be found through the garbage collector.
     for generator in gc.get_referents(awaitable) if type(awaitable).__name__ in _STEPS else ():
         if isinstance(generator, AsyncGeneratorType) and generator.ag_await is not None:
             return _innermost(generator.ag_await) or awaitable

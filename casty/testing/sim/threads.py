@@ -1,8 +1,8 @@
-"""Threads that take turns, in an order that the clock decides.
+"""Deterministically scheduled threads.
 
-They are real threads, because blocking code can wait only in a thread. But a thread runs only while the clock
-waits for it, and stops when it waits itself: for the disk, a queue or another thread. So the seed decides in
-which order threads run.
+These are real threads, because blocking code needs one to wait in, but only one runs at a time. The clock
+resumes a thread and waits until it blocks again on the disk, a queue or another thread. The seed therefore
+determines the order in which threads run.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from threading import Condition, Event, Lock, Thread, current_thread
 from casty.testing.sim.clock import Clock
 
 WAKE_SECONDS = 30e-6
-"""The time from the end of a wait until the thread runs."""
+"""Scheduling latency between waking a thread and running it."""
 
 REAL_SECONDS_MAX = 60.0
-"""So long a thread may compute. One that takes longer waits for something outside of the simulation."""
+"""Real time that a thread may run before it is assumed to be blocked on something outside the simulation."""
 
 
 class Killed(BaseException):
-    """Ends a thread whose process has ended."""
+    """Raised in a thread to unwind it when its process is killed."""
 
 
 class Threads:
@@ -37,25 +37,25 @@ class Threads:
         self.free_at = 0.0
         """No thread runs before this time, because the process is paused."""
         self.all: list[SimulatedThread] = []
-        """Those that have started and not ended."""
+        """The threads that are alive."""
         self.loop_blocked: Callable[[float], object] = lambda seconds: None
-        """Called when the event loop has waited so long for a thread, with the clock standing still."""
+        """Called with the virtual seconds that the event loop spent blocked on a thread."""
 
     def kill(self) -> None:
-        """Ends all threads where they wait."""
+        """Raise `Killed` in every thread at the point where it is waiting."""
         self.is_over = True
         for thread in list(self.all):
-            thread.go_on(thread.waits)
+            thread.resume(thread.waits)
 
     def sleep(self, seconds: float) -> None:
-        """Waits so long in a thread. On the event loop it does not wait, because nothing else could run."""
+        """Sleep in virtual time. On the event loop, return immediately, because nothing else could run."""
         thread = self.require_alive()
         if thread is not None:
-            thread.go_on_after(seconds)
+            thread.resume_after(seconds)
             thread.wait()
 
     def wait_for(self, condition: Callable[[], bool], timeout: float | None = None) -> bool:
-        """Waits until the condition holds, at most `timeout` seconds. Returns whether it holds."""
+        """Wait up to `timeout` seconds for `condition`, and return whether it holds."""
         thread = self.require_alive()
         if condition():
             return True
@@ -64,32 +64,32 @@ class Threads:
             return self._block_loop(condition, timeout)
         thread.awaited = condition
         if timeout is not None:
-            thread.go_on_after(timeout)
+            thread.resume_after(timeout)
         thread.wait()
         return condition()
 
     def _block_loop(self, condition: Callable[[], bool], timeout: float) -> bool:
-        """The event loop waits: lets those threads run that go on within this time."""
+        """Block the event loop until `condition` holds, running the threads that wake within `timeout`."""
         left = timeout
         while not condition():
-            thread = min(self.all, key=lambda each: each.goes_on_at, default=None)
-            if thread is None or thread.goes_on_at > self.clock.now + left or self.clock.now < self.free_at:
+            thread = min(self.all, key=lambda each: each.resumes_at, default=None)
+            if thread is None or thread.resumes_at > self.clock.now + left or self.clock.now < self.free_at:
                 self.loop_blocked(timeout)
                 return False
-            left -= max(0.0, thread.goes_on_at - self.clock.now)
-            thread.go_on(thread.waits)
+            left -= max(0.0, thread.resumes_at - self.clock.now)
+            thread.resume(thread.waits)
         self.loop_blocked(timeout - left)
         return True
 
-    def rouse(self) -> None:
-        """Wakes the threads whose condition holds now."""
+    def wake_waiters(self) -> None:
+        """Wake the threads whose condition holds now."""
         for thread in self.all:
             if thread.awaited is not None and thread.awaited():
                 thread.awaited = None
-                thread.go_on_after(WAKE_SECONDS, has_waited=True)
+                thread.resume_after(WAKE_SECONDS, has_waited=True)
 
     def require_alive(self) -> SimulatedThread | None:
-        """The calling thread; None for that of the event loop."""
+        """Return the calling thread, or None on the event loop. Raise `Killed` if the process is dead."""
         if self.is_over:
             raise Killed
         thread = current_thread()
@@ -101,35 +101,36 @@ class SimulatedThread(Thread):
         super().__init__(name=name, daemon=True)
         self.awaited: Callable[[], bool] | None = None
         self.waits = 0
-        """Rises with each begin and each end of a wait."""
-        self.goes_on_at = math.inf
-        """When its wait ends; infinite if that is not known."""
+        """Incremented whenever a wait starts or ends, so that stale wakeups can be ignored."""
+        self.resumes_at = math.inf
+        """When the thread is scheduled to resume, or infinity if it is not."""
         self._threads = threads
         self._work = run
         self._variables = contextvars.copy_context()
-        self._may_run, self._has_paused = Lock(), Lock()
+        self._may_run = Lock()
+        self._has_paused = Lock()
         self._may_run.acquire()
         self._has_paused.acquire()
         self._has_begun = self._has_ended = False
 
     def start(self) -> None:
         self._threads.all.append(self)
-        self.go_on_after(WAKE_SECONDS, has_waited=True)
+        self.resume_after(WAKE_SECONDS, has_waited=True)
 
-    def go_on_after(self, seconds: float, *, has_waited: bool = False) -> None:
-        """Ends the next wait after so long, or with `has_waited` the current one, unless it ends before."""
+    def resume_after(self, seconds: float, *, has_waited: bool = False) -> None:
+        """Schedule a wakeup in `seconds` for the thread's next wait, or with `has_waited` its current one."""
         number = self.waits if has_waited else self.waits + 1
-        self.goes_on_at = self._threads.clock.now + seconds
-        self._threads.clock.after(seconds, lambda: self.go_on(number))
+        self.resumes_at = self._threads.clock.now + seconds
+        self._threads.clock.after(seconds, lambda: self.resume(number))
 
-    def go_on(self, number: int) -> None:
-        """Called by the clock: lets the thread run until it waits again or ends, unless that wait has ended."""
+    def resume(self, number: int) -> None:
+        """Run the thread until it blocks or exits. Do nothing if wait `number` is already over."""
         if self._has_ended or number != self.waits:
             return
         if self._threads.clock.now < self._threads.free_at and not self._threads.is_over:
-            self._threads.clock.at(self._threads.free_at, lambda: self.go_on(number))
+            self._threads.clock.at(self._threads.free_at, lambda: self.resume(number))
             return
-        self.goes_on_at = math.inf
+        self.resumes_at = math.inf
         if self._has_begun:
             self._may_run.release()
         elif self._threads.is_over:
@@ -146,7 +147,7 @@ class SimulatedThread(Thread):
             raise RuntimeError(f"thread {self.name!r} has run for {REAL_SECONDS_MAX:g} s: {text}\n{stack}")
 
     def wait(self) -> None:
-        """Called by the thread: lets others run until the clock continues it."""
+        """Suspend the calling thread until the clock resumes it."""
         self.waits += 1
         self._has_paused.release()
         self._may_run.acquire()
@@ -168,7 +169,7 @@ class SimulatedThread(Thread):
         if not self._has_ended:
             self._has_ended = True
             self._threads.all.remove(self)
-            self._threads.rouse()
+            self._threads.wake_waiters()
 
     def is_alive(self) -> bool:
         return self in self._threads.all
@@ -184,7 +185,7 @@ class SimulatedQueue[T](SimpleQueue[T]):
 
     def put(self, item: T, block: bool = True, timeout: float | None = None) -> None:
         super().put(item)
-        self._threads.rouse()
+        self._threads.wake_waiters()
 
     def get(self, block: bool = True, timeout: float | None = None) -> T:
         if block and not self._threads.wait_for(lambda: not self.empty(), timeout):
@@ -199,14 +200,14 @@ class SimulatedEvent(Event):
 
     def set(self) -> None:
         super().set()
-        self._threads.rouse()
+        self._threads.wake_waiters()
 
     def wait(self, timeout: float | None = None) -> bool:
         return self._threads.wait_for(self.is_set, timeout)
 
 
 class SimulatedCondition(Condition):
-    """No thread ever waits for its lock, because only one runs, and it waits for nothing else meanwhile."""
+    """A condition variable whose lock is never contended, because only one thread runs at a time."""
 
     def __init__(self, threads: Threads) -> None:
         super().__init__()
@@ -221,7 +222,7 @@ class SimulatedCondition(Condition):
         return predicate()
 
     def notify(self, n: int = 1) -> None:
-        self._threads.rouse()
+        self._threads.wake_waiters()
 
     def notify_all(self) -> None:
-        self._threads.rouse()
+        self._threads.wake_waiters()

@@ -13,7 +13,7 @@ READ_BYTES = 256 << 10
 
 
 class SimulatedTransport(asyncio.Transport):
-    """Calls the protocol as asyncio's transport for sockets does, at the same moments."""
+    """A transport that calls its protocol in the same sequence as asyncio's socket transport."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, end: End, protocol: asyncio.BaseProtocol) -> None:
         super().__init__({"peername": tuple(end.there), "sockname": tuple(end.here)})
@@ -21,14 +21,15 @@ class SimulatedTransport(asyncio.Transport):
         self._end = end
         self._protocol: Any = protocol
         self._buffer = bytearray()
-        self._high, self._low = HIGH_WATER, HIGH_WATER // 4
+        self._high = HIGH_WATER
+        self._low = HIGH_WATER // 4
         self._is_paused = False
         """The protocol was told to pause writing."""
         self._is_reading = self._reads_later = False
         self._is_closing = self._is_lost = False
         self._is_read_due = False
         self._context = copy_context()
-        """As in asyncio, the protocol runs with the variables of its creator, whatever has woken it."""
+        """As in asyncio, protocol callbacks run in the context in which the transport was created."""
 
     def begin(self, begun: asyncio.Future[None]) -> None:
         self._protocol.connection_made(self)
@@ -36,15 +37,15 @@ class SimulatedTransport(asyncio.Transport):
         self._loop.call_soon(lambda: begun.set_result(None) if not begun.done() else None)
 
     def _start(self) -> None:
-        self._end.changed = self._look
+        self._end.changed = self._poll
         if not self._is_closing and not self._reads_later:
             self._is_reading = True
-        self._look()
+        self._poll()
 
     # ------------------------------------------------------------------------------------------------ reading
 
-    def _look(self) -> None:
-        """The end has changed: there may be something to read, or room to write."""
+    def _poll(self) -> None:
+        """Schedule a read or a write if the connection is ready for one."""
         end = self._end
         if (end.was_reset and not self._is_lost and not self._is_read_due) or (
             self._is_reading and not self._is_read_due and (end.received or end.has_ended)
@@ -71,7 +72,7 @@ class SimulatedTransport(asyncio.Transport):
             if not self._protocol.eof_received():
                 self.close()
             return
-        self._look()
+        self._poll()
 
     def _hand_over(self) -> None:
         if isinstance(self._protocol, asyncio.BufferedProtocol):
@@ -90,7 +91,7 @@ class SimulatedTransport(asyncio.Transport):
         self._reads_later = False
         if not self._is_closing:
             self._is_reading = True
-            self._look()
+            self._poll()
 
     def is_reading(self) -> bool:
         return self._is_reading
@@ -134,7 +135,7 @@ class SimulatedTransport(asyncio.Transport):
         self._high = HIGH_WATER if high is None else high
         self._low = self._high // 4 if low is None else low
 
-    # ------------------------------------------------------------------------------------------------- ending
+    # ------------------------------------------------------------------------------------------------ closing
 
     def close(self) -> None:
         if not self._is_closing:
@@ -155,9 +156,9 @@ class SimulatedTransport(asyncio.Transport):
         self._is_lost = self._is_closing = True
         self._is_reading = False
         self._buffer.clear()
-        self._loop.call_soon(self._end_of_it, error)
+        self._loop.call_soon(self._call_connection_lost, error)
 
-    def _end_of_it(self, error: Exception | None) -> None:
+    def _call_connection_lost(self, error: Exception | None) -> None:
         try:
             self._protocol.connection_lost(error)
         finally:
