@@ -174,7 +174,7 @@ class Readiness(MeshObserver):
         if index is not None:
             needs = f"; {applier.missing}" if applier.missing is not None else ""
             return f"{known}; {applier.last_applied:,} of {index:,} entries are applied here{needs}"
-        if raft.awaits_its_place:
+        if raft.awaits_replacement:
             return f"{known}; the cluster has not replaced this node's lost storage"
         if raft.commit_index < raft.leader_commit:
             return f"{known}; {raft.commit_index:,} of {raft.leader_commit:,} entries are committed here"

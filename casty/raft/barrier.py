@@ -1,19 +1,18 @@
-"""Barriers: a caller waits until this server has caught up with its leader.
+"""Catch-up barriers, which let a caller wait until this server has caught up with its leader.
 
-A leader has every committed entry, but a new leader does not know which entries are committed: its commit index
-may be too low until an entry of its own term is committed. A follower knows only what its leader tells it. So a
-barrier is passed
+A new leader has every committed entry, but its commit index may lag until it commits an entry of its own
+term. A follower knows only the commit index that its leader reports. A barrier therefore passes:
 
-- on a leader, when an entry of its term is committed;
-- on a follower, when the leader has told its commit index in a request that it sent after the call, this
-  server's commit index has reached that, and an entry of that leader's term, or of a later one, is committed.
+- on a leader, once an entry of its term is committed;
+- on a follower, once its commit index has reached the one in a request that the leader sent after the call,
+  and it has committed an entry from that leader's term or a later one.
 
-Then everything that was committed before the call is committed here, too. There is one exception: a leader that
-was deposed may not know that for about two election timeouts (spec LEADER-4). Until then it does not know what
-its successor has committed.
+At that point, everything committed before the call is also committed locally, with one exception. A deposed
+leader can take about two election timeouts to notice (spec LEADER-4), and until then it misses what its
+successor commits.
 
-A server that is to replace a lost one also waits for that (spec MEMBERS-12). Until then the lost server counts,
-and one more restart could cost the majority.
+A server that replaces a lost one also waits for that membership change (spec MEMBERS-12). Until it completes,
+the lost server still counts as a voter, so restarting one more server could cost the cluster its quorum.
 """
 
 from __future__ import annotations
@@ -27,27 +26,27 @@ from casty.raft.types import Term
 
 
 def set_barrier(state: State, key: Hashable, via: Hashable | None) -> None:
-    """Notes a caller, or another connection on which all requests were sent after the call."""
+    """Register a barrier, or add to it a connection whose requests were all sent after the call."""
     barrier = state.barriers.setdefault(key, Barrier())
     if via is not None:
         barrier.vias.add(via)
 
 
 def lift_barrier(state: State, key: Hashable) -> None:
-    """Forgets a caller that no longer waits."""
+    """Remove a barrier whose caller has stopped waiting."""
     state.barriers.pop(key, None)
 
 
-def hear_commit(state: State, request: AppendEntriesRequest, via: object) -> None:
-    """Notes the commit index that the leader of the current term has told."""
+def record_leader_commit(state: State, request: AppendEntriesRequest, via: object) -> None:
+    """Record the commit index reported by the leader of the current term."""
     state.leader_commit = max(state.leader_commit, request.leader_commit)
     for barrier in state.barriers.values():
-        if barrier.told is None and via in barrier.vias:
-            barrier.told = request.leader_commit, request.term
+        if barrier.target is None and via in barrier.vias:
+            barrier.target = request.leader_commit, request.term
 
 
 def pass_barriers(state: State) -> None:
-    """Reports and removes the barriers that this server has passed."""
+    """Report and remove the barriers that this server has passed."""
     passed = [key for key, barrier in state.barriers.items() if _is_passed(state, barrier)]
     for key in passed:
         del state.barriers[key]
@@ -55,12 +54,12 @@ def pass_barriers(state: State) -> None:
 
 
 def would_pass(state: State) -> bool:
-    """Whether a barrier would be passed at once: this server leads, and has committed in its term."""
+    """Return whether a barrier would pass immediately: this server is a leader that committed in its term."""
     return state.leadership is not None and _has_committed_since(state, state.leadership.term)
 
 
-def awaits_its_place(state: State) -> bool:
-    """Whether the committed configuration has this node with a lost store, which the leader will replace."""
+def awaits_replacement(state: State) -> bool:
+    """Return whether the committed configuration lists this node's old storage id, due to be replaced."""
     if not state.options.replace_lost_disks or state.configurations is None or not state.commit_index:
         return False
     named = state.configurations.at(state.commit_index).servers
@@ -70,13 +69,13 @@ def awaits_its_place(state: State) -> bool:
 def _is_passed(state: State, barrier: Barrier) -> bool:
     if state.leadership is not None:
         return would_pass(state)
-    if barrier.told is None or awaits_its_place(state):
+    if barrier.target is None or awaits_replacement(state):
         return False
-    index, term = barrier.told
+    index, term = barrier.target
     return state.commit_index >= index and _has_committed_since(state, term)
 
 
 def _has_committed_since(state: State, term: Term) -> bool:
-    """Whether an entry of that term, or of a later one, is committed here."""
+    """Return whether this server has committed an entry from `term` or later."""
     committed = state.log.term_at(state.commit_index)
     return committed is not None and committed >= term

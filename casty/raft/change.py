@@ -1,12 +1,12 @@
-"""A leader changes the members of the cluster, one change at a time (paper §6; spec MEMBERS-7 to MEMBERS-9).
+"""Membership changes by joint consensus, one at a time (paper §6; spec MEMBERS-7 to MEMBERS-9).
 
-Each step is an entry in the log, and the next step begins when that entry is committed:
+Each step is a configuration entry, which the leader appends once the previous one is committed:
 
-1. The newcomers get the log. Quorums stay as they are. Without newcomers, this step is left out.
-2. When they have caught up, the joint configuration needs majorities of the old and of the new voters.
-3. The new voters alone.
+1. Add the new servers as non-voting "newcomers" so that they can catch up. Skipped if there are none.
+2. Enter the joint configuration (C_old,new), which requires majorities of both the old and the new voters.
+3. Switch to the new voters alone (C_new).
 
-Any later leader can continue from the configuration that it finds: it undoes step 1 and completes step 2.
+A later leader that finds an unfinished change rolls it back from step 1, or completes it from step 2.
 """
 
 from __future__ import annotations
@@ -20,26 +20,28 @@ from casty.raft.state import Change, Leadership, Round, State
 from casty.raft.types import Configuration, EntryKind, Members, Millis, ServerId
 
 ABSENT_TIMEOUTS = 5
-"""A server counts as lost if it was away for so many election timeouts, while another one had its node id."""
+"""A server is considered lost once another has been connected with its node id for this many election timeouts.
+"""
 
 
 def on_change_requested(state: State, request: ChangeRequested) -> None:
-    """Begins a change, or refuses it with the reason (spec MEMBERS-7)."""
-    target = _why_not_now(state) or _target(state, request)
+    """Start a membership change, or reject it with a reason (spec MEMBERS-7)."""
+    target = _check_busy(state) or _target(state, request)
     if isinstance(target, Outcome):
         state.out.outcomes.append(target._replace(key=request.key))
     else:
         _begin(state, Change(request.key, *target, Millis(state.now + request.timeout)))
 
 
-def _why_not_now(state: State) -> Outcome | None:
-    leadership, configurations = state.leadership, state.configurations
+def _check_busy(state: State) -> Outcome | None:
+    leadership = state.leadership
+    configurations = state.configurations
     if leadership is None or configurations is None:
-        reason = "this server does not lead"
+        reason = "this server is not the leader"
     elif leadership.change is not None or configurations.in_force.outgoing:
-        reason = "another change of the members is under way"
+        reason = "another membership change is in progress"
     elif leadership.transfer is not None:
-        reason = "the leader is handing its leadership over"
+        reason = "a leadership transfer is in progress"
     elif not _is_settled(state, leadership):
         reason = "the leader has just been elected"
     else:
@@ -48,7 +50,7 @@ def _why_not_now(state: State) -> Outcome | None:
 
 
 def _is_settled(state: State, leadership: Leadership) -> bool:
-    """Whether the configuration in force and an entry of this leader's term are committed."""
+    """Return whether both the latest configuration and an entry of this leader's term are committed."""
     assert state.configurations is not None, "a leader has a log"
     return (
         state.configurations.index <= state.commit_index
@@ -57,7 +59,7 @@ def _is_settled(state: State, leadership: Leadership) -> bool:
 
 
 def _target(state: State, request: ChangeRequested) -> tuple[Members, Members] | Outcome:
-    """The voters and learners that the cluster shall have, or why it cannot have them."""
+    """Return the voters and learners that the request asks for, or the outcome that rejects it."""
     assert state.configuration is not None, "a leader has a log"
     voters = {server.node_id: server for server in state.configuration.voters}
     learners = {server.node_id: server for server in state.configuration.learners}
@@ -68,8 +70,8 @@ def _target(state: State, request: ChangeRequested) -> tuple[Members, Members] |
     for wanted, others, node_ids in ((voters, learners, request.add), (learners, voters, request.learn)):
         for node_id in sorted(node_ids):
             server = reachable.get(node_id)
-            if server is None:  # if it is listed, it may be about to come back with another store
-                reason = f"{node_id} is not connected to {state.me.node_id}, which leads"
+            if server is None:  # even a listed server may be about to return with new storage
+                reason = f"{node_id} is not connected to the leader, {state.me.node_id}"
                 return Outcome(None, Result.BUSY, reason)
             wanted[node_id] = server
             others.pop(node_id, None)
@@ -80,21 +82,25 @@ def _target(state: State, request: ChangeRequested) -> tuple[Members, Members] |
 
 
 def _begin(state: State, change: Change) -> None:
-    leadership, now = state.leadership, state.configuration
+    leadership = state.leadership
+    now = state.configuration
     assert leadership is not None, "only a leader changes the members"
     assert now is not None, "a leader has a log"
     leadership.change = change
-    if (change.voters, change.learners) == (now.voters, now.learners):  # unless a later leader has changed them
+    if (change.voters, change.learners) == (now.voters, now.learners):
+        # Nothing to change, unless this leader has been deposed. Committing an entry proves that it has not.
         append_configuration(state, leadership, now._replace(newcomers=()))
         return
-    added, removed = set(change.voters) - set(now.voters), set(now.voters) - set(change.voters)
+    added = set(change.voters) - set(now.voters)
+    removed = set(now.voters) - set(change.voters)
     state.notice(ChangeBegun(sorted_members(added), sorted_members(removed)))
-    if newcomers := sorted_members(added - set(now.learners)):
+    newcomers = sorted_members(added - set(now.learners))
+    if newcomers:
         append_configuration(state, leadership, now._replace(newcomers=newcomers))
 
 
 def append_configuration(state: State, leadership: Leadership, configuration: Configuration) -> None:
-    """Appends a configuration, which is in force at once (spec MEMBERS-2)."""
+    """Append a configuration entry, which takes effect immediately (spec MEMBERS-2)."""
     assert state.configurations is not None, "a leader has a log"
     index = state.append(EntryKind.MEMBERS, encode_configuration(configuration))
     state.configurations.add(index, (state.log.entry(index),))
@@ -104,11 +110,12 @@ def append_configuration(state: State, leadership: Leadership, configuration: Co
 
 
 def advance_change(state: State, leadership: Leadership) -> None:
-    """Takes the next step as soon as the previous one is committed (spec MEMBERS-7 to MEMBERS-9).
+    """Take the next step of a membership change once the last is committed (spec MEMBERS-7 to MEMBERS-9).
 
-    Waits while the leadership is handed over, because the other server needs the whole log for that.
+    The change pauses during a leadership transfer, because the target must catch up with the whole log.
     """
-    configurations, change = state.configurations, leadership.change
+    configurations = state.configurations
+    change = leadership.change
     assert configurations is not None, "a leader has a log"
     now = configurations.in_force
     is_idle = change is None and not now.outgoing and not now.newcomers
@@ -116,7 +123,7 @@ def advance_change(state: State, leadership: Leadership) -> None:
         return
     if now.outgoing:
         append_configuration(state, leadership, now._replace(outgoing=()))
-    elif change is None:  # an earlier leader began it
+    elif change is None:  # started by an earlier leader
         _undo(state, leadership, now)
     elif (change.voters, change.learners, ()) == (now.voters, now.learners, now.newcomers):
         leadership.change = None
@@ -136,7 +143,7 @@ def advance_change(state: State, leadership: Leadership) -> None:
 
 
 def _is_replaced(state: State, newcomers: Members) -> bool:
-    """Whether a newcomer has come back with another store, so that it will never catch up."""
+    """Return whether a newcomer has reconnected with a different storage id, and so can never catch up."""
     node_ids = {server.node_id for server in newcomers}
     return any(server.node_id in node_ids and server not in newcomers for server in state.connected)
 
@@ -147,7 +154,11 @@ def _undo(state: State, leadership: Leadership, now: Configuration) -> None:
 
 
 def _why_wait(state: State, leadership: Leadership, change: Change) -> str | None:
-    """What is missing before the joint configuration, from which there is no way back (spec MEMBERS-9)."""
+    """Return why the joint configuration cannot be entered yet, or None if it can (spec MEMBERS-9).
+
+    That step cannot be rolled back, so the added servers must have caught up, and both they and a majority
+    of the new voters must be responding.
+    """
     assert state.configuration is not None, "a leader has a log"
     added = set(change.voters) - {*state.configuration.voters, state.me}
     behind = [server for server in sorted(added) if not _has_caught_up(state, leadership, change, server)]
@@ -166,12 +177,13 @@ def _why_wait(state: State, leadership: Leadership, change: Change) -> str | Non
     if quorum.reached({state.me, *answering}) and added <= answering:
         return None
     silent = (server.node_id for server in change.voters if server not in answering and server != state.me)
-    return f"too few of the new voters answer: {', '.join(silent)} did not"
+    return f"too few of the new voters are reachable: no response from {', '.join(silent)}"
 
 
 def _has_caught_up(state: State, leadership: Leadership, change: Change, server: ServerId) -> bool:
-    """Whether the last round of this newcomer took less than an election timeout."""
-    progress, latest = leadership.progress.get(server), change.rounds.get(server)
+    """Return whether the server finished its latest catch-up round within an election timeout."""
+    progress = leadership.progress.get(server)
+    latest = change.rounds.get(server)
     if progress is None:
         return False
     oldest = state.now - state.options.election_ms
@@ -181,7 +193,7 @@ def _has_caught_up(state: State, leadership: Leadership, change: Change, server:
 
 
 def replace_lost_servers(state: State, leadership: Leadership) -> None:
-    """Replaces servers that lost their stores by those that came back in their place (spec MEMBERS-12)."""
+    """Replace members that lost their storage with the servers now using their node ids (spec MEMBERS-12)."""
     if not state.options.replace_lost_disks or leadership.change or not _is_settled(state, leadership):
         return
     now = state.configuration

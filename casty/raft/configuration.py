@@ -1,6 +1,6 @@
-"""The configurations in the log, by index, and the codec of the entries that contain them (spec FORM-6).
+"""Track the cluster configurations in the log, and encode and decode their entries (spec FORM-6).
 
-Entries of kind `members` are the only ones whose data the core itself writes and reads.
+`members` entries are the only ones whose data the core interprets.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from casty.raft.types import (
 )
 
 MEMBERS_MAX = 64
-"""The longest member list (spec limit members_max)."""
+"""Maximum length of a member list (spec limit members_max)."""
 
 _LISTS = ("voters", "outgoing", "learners", "newcomers")
 
@@ -35,33 +35,33 @@ VERSION = 2
 
 
 class Configurations:
-    """The configurations in a server's log, oldest first. The last one is in force, committed or not.
+    """The configurations in a server's log, oldest first, starting with the snapshot's or entry 1's.
 
-    The first one is that of the snapshot, or of entry 1.
+    The latest configuration is in force whether or not it is committed (paper §6).
     """
 
     __slots__ = ("_history", "in_force", "origin")
 
     def __init__(self, origin: Members, index: Index, configuration: Configuration) -> None:
         self.origin = origin
-        """The voters of entry 1. They never change (spec FORM-6)."""
+        """The founding members: the voters in entry 1, which never change (spec FORM-6)."""
         self._history = [(index, configuration)]
         self.in_force = configuration
-        """The last one. It is no property, because a leader needs it again and again for each command."""
+        """The latest configuration. A plain attribute, because the leader reads it often for each command."""
 
     @property
     def index(self) -> Index:
-        """The entry that brought the configuration in force, or the end of the snapshot that did."""
+        """The index of the latest configuration's entry, or the snapshot's last index if it came from there."""
         return self._history[-1][0]
 
     def at(self, index: Index) -> Configuration:
-        """The configuration after this entry, which must not be older than the latest snapshot."""
+        """Return the configuration as of `index`, which must not precede the latest snapshot."""
         return next(configuration for begin, configuration in reversed(self._history) if begin <= index)
 
     def add(self, first: Index, entries: Sequence[Entry]) -> None:
-        """Notes the configurations among the entries, the first of which is at `first`.
+        """Record the configurations among `entries`, which start at index `first`.
 
-        Skips those up to the one in force, because a snapshot covers them.
+        Entries at or before the latest configuration's index are skipped, because a snapshot covers them.
         """
         for index, entry in enumerate(entries, first):
             if entry.kind is EntryKind.MEMBERS and index > self.index:
@@ -69,13 +69,13 @@ class Configurations:
                 self._history.append((Index(index), self.in_force))
 
     def truncate(self, first: Index) -> None:
-        """Forgets the configurations from `first` on, because their entries are removed (spec MEMBERS-2)."""
+        """Drop the configurations from index `first` on, as the log is truncated (spec MEMBERS-2)."""
         while self.index >= first:
             del self._history[-1]
         self.in_force = self._history[-1][1]
 
     def compact(self, index: Index) -> None:
-        """Forgets the configurations that were replaced before `index`, which a snapshot now covers."""
+        """Drop the configurations superseded at or before `index`, which a snapshot now covers."""
         while len(self._history) > 1 and self._history[1][0] <= index:
             del self._history[0]
 
@@ -83,9 +83,10 @@ class Configurations:
 def configurations_in(
     snapshot: Snapshot | None, first: Index, entries: Sequence[Entry], older: OlderEntries | None = None
 ) -> Configurations | None:
-    """Those of a log that begins at `first`, perhaps before the snapshot ends; None if both are empty.
+    """Collect the configurations from a snapshot and a log. Return None if there is neither.
 
-    `older` comes before `first`.
+    `entries` start at index `first` and may overlap the snapshot. `older` describes the on-disk entries
+    that precede them.
     """
     parts = [(first, entries)]
     if older is not None:
@@ -104,30 +105,30 @@ def configurations_in(
 
 
 def sorted_members(servers: Iterable[ServerId]) -> Members:
-    """The servers as a member list: sorted by the bytes of their node ids (spec FORM-6)."""
+    """Return the servers as a member list, sorted bytewise by node id (spec FORM-6)."""
     return tuple(sorted(servers, key=lambda server: (server.node_id.encode(), server.store_id)))
 
 
 def is_member_list(members: Members) -> bool:
-    """Whether this is a valid member list: 1 to MEMBERS_MAX servers, sorted, with distinct node ids."""
+    """Return whether `members` has 1 to MEMBERS_MAX servers, sorted, with distinct node ids."""
     return bool(members) and _is_sorted(members)
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """The data of a `members` entry."""
+    """Encode a configuration as the data of a `members` entry."""
     fields = {name: value for name, value in configuration._asdict().items() if value or name != "ancestors"}
     return msgpack.packb(fields)
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """The configuration in the data of a `members` entry.
+    """Decode the data of a `members` entry.
 
-    Raises ValueError if it is invalid, or of another version of the protocol.
+    Raises ValueError if the data is invalid or belongs to another protocol version.
     """
     try:
         value: Any = msgpack.unpackb(data)
     except Exception as error:
-        msg = f"{len(data)} bytes that are no configuration ({error})"
+        msg = f"cannot decode {len(data)} bytes as a configuration ({error})"
         raise ValueError(msg) from error
     match value:
         case {"version": version} if version != VERSION:
@@ -142,7 +143,7 @@ def decode_configuration(data: bytes) -> Configuration:
         } if len(cluster_id) == 16:
             lists = [tuple(map(_server, servers)) for servers in (voters, outgoing, learners, newcomers)]
         case _:
-            msg = f"a configuration is a map of cluster_id, {', '.join(_LISTS)}, not {value!r:.80}"
+            msg = f"a configuration must be a map of cluster_id, {', '.join(_LISTS)}, not {value!r:.80}"
             raise ValueError(msg)
     for name, servers in zip(_LISTS, lists, strict=True):
         if not _is_sorted(servers) or (name == "voters" and not servers):
@@ -151,7 +152,7 @@ def decode_configuration(data: bytes) -> Configuration:
             raise ValueError(msg)
     ancestors = value.get("ancestors", b"")
     if type(ancestors) is not bytes:
-        msg = f"ancestors is a bin, not {ancestors!r:.80}"
+        msg = f"ancestors must be a msgpack bin, not {ancestors!r:.80}"
         raise ValueError(msg)
     return Configuration(ClusterId(cluster_id), lists[0], lists[1], lists[2], lists[3], ancestors)
 
@@ -166,5 +167,5 @@ def _server(value: Any) -> ServerId:
         case [str(node_id), bytes(store_id)] if len(store_id) == 16:
             return ServerId(NodeId(node_id), StoreId(store_id))
         case _:
-            msg = f"a member is [node_id, 16 bytes], not {value!r:.80}"
+            msg = f"a member must be [node_id, 16 bytes], not {value!r:.80}"
             raise ValueError(msg)

@@ -14,7 +14,7 @@ from casty.raft.types import ClusterId, Entry, EntryKind, Index, Millis, NodeId,
 
 
 class Role(StrEnum):
-    """The role of a server in its term. For other servers, a pre-candidate is still a follower."""
+    """A server's role in its current term. To other servers, a pre-candidate is still a follower."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -22,7 +22,7 @@ class Role(StrEnum):
     LEADER = "leader"
 
 
-# ------------------------------------------------------------------------------------------- what goes in
+# ------------------------------------------------------------------------------------------------- events
 
 
 class Received(NamedTuple):
@@ -34,12 +34,12 @@ class Received(NamedTuple):
 
 
 class Proposed(NamedTuple):
-    """The application wants `data` in the log; `proposal` comes back with the outcome."""
+    """A request to append `data` to the log. `proposal` is an opaque token returned with the outcome."""
 
     proposal: object
     data: bytes
     kind: EntryKind = EntryKind.COMMAND
-    """A leader may also need an entry without effect."""
+    """A leader may also propose a no-op."""
 
 
 class Persisted(NamedTuple):
@@ -49,21 +49,21 @@ class Persisted(NamedTuple):
 
 
 class EntriesLoaded(NamedTuple):
-    """The entries that `LoadEntries(first)` asked for; none if the store no longer has them."""
+    """The result of `LoadEntries`. `entries` is empty if storage has already discarded them."""
 
     first: Index
     entries: tuple[Entry, ...]
 
 
 class Connected(NamedTuple):
-    """The connection on which this server sends its requests to that node is open."""
+    """The connection that carries this server's requests to `server` has opened."""
 
     server: ServerId
     boot_id: bytes
 
 
 class Disconnected(NamedTuple):
-    """That connection is lost, and so is everything that was on its way."""
+    """The connection to `server` was lost, along with any messages in flight."""
 
     server: ServerId
 
@@ -78,9 +78,10 @@ class LeaderDown(NamedTuple):
 
 
 class Discovered(NamedTuple):
-    """The servers that said hello as members, this one included. Formation considers only these.
+    """The servers that identified as members in their handshake, including this one.
 
-    `clusters` has the ids of the clusters that some of them have announced to belong to.
+    Only these servers are considered for cluster formation. `clusters` holds the cluster id of each one
+    that already belongs to a cluster.
     """
 
     servers: frozenset[ServerId]
@@ -88,38 +89,38 @@ class Discovered(NamedTuple):
 
 
 class ChangeRequested(NamedTuple):
-    """The members of the cluster are to change. `Ready.outcomes` returns `key` with the outcome.
+    """A request to change the cluster's membership. The result appears in `Ready.outcomes` under `key`.
 
-    A change that is already true takes only one entry, so a caller may repeat it. If a node id is listed with
-    another store than the connected one, adding that id replaces the listed server.
+    Retrying is safe: a change that is already in effect just appends one entry. Adding a node that is
+    listed with a different storage id replaces the listed server.
     """
 
     key: object
     add: frozenset[NodeId] = frozenset()
-    """They become voters. They must be connected."""
+    """Nodes to make voters. They must be connected."""
     learn: frozenset[NodeId] = frozenset()
-    """They become learners: they get the log, but do not vote."""
+    """Nodes to make learners, which receive the log but do not vote."""
     remove: frozenset[NodeId] = frozenset()
     timeout: Millis = Millis(10_000)
-    """How long the newcomers may take to catch up. The change is undone after that."""
+    """How long new servers have to catch up before the change is rolled back."""
 
 
 class TransferRequested(NamedTuple):
-    """Another voter is to lead. `Ready.outcomes` returns `key` with the outcome."""
+    """A request to transfer leadership to another voter. The result appears in `Ready.outcomes` under `key`."""
 
     key: object
     to: NodeId | None = None
-    """None means the voter whose log is the longest."""
+    """The target, or None to choose the voter with the highest match index."""
 
 
 class ReadRequested(NamedTuple):
-    """A caller needs the index of a linearizable read. `Ready.reads` returns `key` with the index."""
+    """A request for the index of a linearizable read. The result appears in `Ready.reads` under `key`."""
 
     key: object
 
 
 class SnapshotTaken(NamedTuple):
-    """The application's state was serialised, and the store has saved it."""
+    """A snapshot of the application's state has been saved to storage."""
 
     snapshot: Snapshot
     keeps_entries: bool = True
@@ -127,26 +128,25 @@ class SnapshotTaken(NamedTuple):
 
 
 class ErasureRequested(NamedTuple):
-    """The disk shall keep no state from before this entry, and no entries behind the snapshot."""
+    """A request to erase from disk all state older than `clean_index`, and the entries the snapshot covers."""
 
     clean_index: Index
 
 
 class ChunkLoaded(NamedTuple):
-    """The store has read what `LoadChunk` asked for."""
+    """The result of `LoadChunk`."""
 
     load: LoadChunk
     data: bytes | None
-    """None if a newer snapshot has replaced this one."""
+    """The chunk's bytes, or None if a newer snapshot has replaced the requested one."""
 
 
 class BarrierSet(NamedTuple):
-    """A caller waits until this server has everything that is committed now.
+    """A request to be notified once this server has every entry that is committed now.
 
-    `Ready.passed` returns `key`, which the core does not interpret. A follower learns the commit index from its
-    leader, in a request that the leader sent after the call. `via` is a connection on which all further
-    requests were sent after the call; None if there is none yet. Repeat the event with the same key to add
-    connections.
+    The opaque `key` then appears in `Ready.passed`. A follower must learn the commit index from a request
+    that its leader sent after the call. `via` is a connection on which that holds for all further requests,
+    or None if there is no such connection yet. Repeat the event with the same key to add connections.
     """
 
     key: Hashable
@@ -154,13 +154,13 @@ class BarrierSet(NamedTuple):
 
 
 class BarrierLifted(NamedTuple):
-    """The caller no longer waits."""
+    """The caller has stopped waiting for the barrier identified by `key`."""
 
     key: Hashable
 
 
 class Ticked(NamedTuple):
-    """Time has passed. Ticks that come early or twice do no harm."""
+    """Time has passed. Early or duplicate ticks are harmless."""
 
 
 type Event = (
@@ -184,11 +184,11 @@ type Event = (
 )
 
 
-# ------------------------------------------------------------------------------------------ what comes out
+# ------------------------------------------------------------------------------------------------- effects
 
 
 class Outgoing(NamedTuple):
-    """A message that may leave now. A request goes to `to`; a reply goes back on `via`, as its request came."""
+    """A message that is ready to send. Requests go to `to`; responses use the request's connection, `via`."""
 
     to: ServerId
     message: Message | Refusal
@@ -196,7 +196,7 @@ class Outgoing(NamedTuple):
 
 
 class LoadChunk(NamedTuple):
-    """Read this part of a snapshot from the store, to be sent. `ChunkLoaded` returns it with the data."""
+    """A request to read a snapshot chunk from storage for a follower. Answer it with `ChunkLoaded`."""
 
     to: ServerId
     snapshot: Snapshot
@@ -205,18 +205,18 @@ class LoadChunk(NamedTuple):
 
 
 class Committed(NamedTuple):
-    """Entries to apply, in order, the first at `first_index`; all are committed and durable here."""
+    """Committed, locally durable entries to apply in order, starting at `first_index`."""
 
     first_index: Index
     entries: tuple[Entry, ...]
     proposals: dict[Index, object]
-    """Those of this server, by the index of their entry."""
+    """This server's own proposals among the entries, by log index."""
 
 
 class Stored(NamedTuple):
-    """Like `Committed`, but the entries must be read from the store, because they are not in memory.
+    """Committed entries to apply that are not in memory and must be read from storage.
 
-    The store may no longer have them. Then a snapshot has replaced them, and its `Restored` follows.
+    If storage no longer has them, a snapshot has replaced them and a `Restored` effect follows.
     """
 
     first_index: Index
@@ -230,7 +230,7 @@ class Restored(NamedTuple):
 
 
 class Passed(NamedTuple):
-    """This server has everything that was committed when the barrier was set, up to `commit_index` at most."""
+    """A barrier has passed: `commit_index` covers everything that was committed when it was set."""
 
     key: Hashable
     commit_index: Index
@@ -238,31 +238,30 @@ class Passed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ReadIndex:
-    """The answer to `ReadRequested`.
+    """The result of `ReadRequested`.
 
-    A state machine that has applied the log up to `index`, on any server, has everything that was committed
-    before the request.
+    Any server that has applied the log up to `index` reflects everything committed before the request.
     """
 
     key: object
     index: Index | None
-    """None if this server does not lead, or no longer leads. The caller may ask again, here or elsewhere."""
+    """The read index, or None if this server is not the leader. The caller may then retry on any server."""
 
 
 class Result(StrEnum):
-    """How a change of members or a transfer of the leadership ended."""
+    """The result of a membership change or leadership transfer."""
 
     DONE = "done"
     REFUSED = "refused"
-    """It has had no effect, or was undone."""
+    """The request had no effect, or was rolled back."""
     BUSY = "busy"
-    """It has had no effect. It may succeed in a moment."""
+    """The request had no effect, but a retry may succeed shortly."""
     UNCERTAIN = "uncertain"
-    """This server no longer leads. The next leader may complete the change or undo it."""
+    """The outcome is unknown. For example, the next leader may either complete a change or roll it back."""
 
 
 class Outcome(NamedTuple):
-    """The end of what `ChangeRequested` or `TransferRequested` asked for."""
+    """The response to `ChangeRequested` or `TransferRequested`."""
 
     key: object
     result: Result
@@ -270,32 +269,34 @@ class Outcome(NamedTuple):
 
 
 class LoadEntries(NamedTuple):
-    """Entries that the store must read, because a follower needs them and they are not in memory.
+    """A request to read entries from storage for a follower, because they are no longer in memory.
 
-    `EntriesLoaded` returns them. A store that cannot read them has failed, as in a failed write.
+    Answer it with `EntriesLoaded`. A failed read is a storage failure, just like a failed write.
     """
 
     first: Index
     bytes_max: int
-    """When the entries take so much on the wire, they are enough."""
+    """Stop reading once the entries' wire size reaches this many bytes."""
 
 
 class LostData(NamedTuple):
-    """This boot of a member does not have what the member acknowledged: its data is an older copy."""
+    """A member is missing entries that it acknowledged, so it must be running on a stale data directory."""
 
     server: ServerId
     boot_id: bytes
     acknowledged: Index
-    """The last entry of this leader's log that it acknowledged in `term`."""
+    """The highest index that the member acknowledged to this leader in `term`."""
     term: Term
 
 
 class Ready:
-    """What to do now. The fields may be handled in any order; the items of `apply` only in theirs.
+    """The effects for the caller to perform. Fields may be handled in any order, but `apply` is ordered.
 
-    All messages may be sent at once, while `write` is still on its way to the disk: the core itself holds back
-    those that must wait (spec PERSIST-2). The core makes several of these for each command, and a dataclass
-    takes five times as long to make its lists.
+    All messages may be sent immediately, even while `write` is in progress, because the core holds back any
+    that must wait (spec PERSIST-2).
+
+    This is not a dataclass: several instances are created per command, and default factories make that five
+    times slower.
     """
 
     __slots__ = (
@@ -316,29 +317,29 @@ class Ready:
 
     def __init__(self) -> None:
         self.has_more = False
-        """A follower needs more entries than fit into its request."""
+        """Whether a follower needs more entries than fit in one request."""
         self.write: Write | None = None
         self.messages: list[Outgoing] = []
         self.apply: list[Committed | Stored | Restored] = []
         self.refused: list[object] = []
-        """Proposals that were certainly not appended, because this server does not lead."""
+        """Proposals that were not appended, because this server is not the leader or is giving up that role."""
         self.overloaded: list[object] = []
-        """Proposals that were certainly not appended, because too much is not committed yet."""
+        """Proposals that were not appended, because too much of the log is uncommitted."""
         self.lost: list[object] = []
         """Proposals that were appended, but whose outcome this server will not learn."""
         self.passed: list[Passed] = []
         """The barriers that this server has passed."""
         self.notices: list[Notice] = []
         self.lost_data: list[LostData] = []
-        """Members that must be told and kept out, because they have lost promises that they made."""
+        """Members that have lost acknowledged entries, and must be notified and excluded."""
         self.outcomes: list[Outcome] = []
         self.reads: list[ReadIndex] = []
         self.loads: list[LoadEntries | LoadChunk] = []
-        """What the store must read, at the same time as it writes."""
+        """Reads for storage to perform. They may run concurrently with writes."""
 
     @property
     def has_only_common_effects(self) -> bool:
-        """Whether there is nothing to do beside writing, sending and applying."""
+        """Whether the only effects are writing, sending and applying."""
         return not (
             self.notices
             or self.reads
@@ -357,14 +358,14 @@ class FollowerStatus(NamedTuple):
 
     server: ServerId
     match: Index
-    """The last entry of the leader's log that it has durably, as far as the leader knows."""
+    """The highest index known to be durably replicated on the follower (matchIndex in Figure 2)."""
     silent: Millis
-    """How long ago it last answered."""
+    """Time since the follower last responded."""
     is_connected: bool
 
 
 class Status(NamedTuple):
-    """A summary of a server for people and tools, with the names of Figure 2."""
+    """A summary of a server's state for operators and tools, using the names in the paper's Figure 2."""
 
     node_id: NodeId
     membership_state: str

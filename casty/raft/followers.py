@@ -1,4 +1,4 @@
-"""Which servers a leader sends its log to (spec MEMBERS-6)."""
+"""Decide which servers a leader replicates its log to (spec MEMBERS-6)."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from casty.raft.types import Index, ServerId
 
 
 def refresh_followers(state: State, leadership: Leadership, first: Index) -> None:
-    """Begins to replicate to servers that now need the log, and ends it for those that no longer do.
+    """Start replicating to servers that now need the log, and stop for those that no longer do.
 
-    `first` is the entry that the new ones are offered first.
+    `first` is the initial next index of any new follower.
     """
     wanted = _followers(state, leadership)
     for server in leadership.progress.keys() - wanted:
@@ -23,7 +23,7 @@ def refresh_followers(state: State, leadership: Leadership, first: Index) -> Non
 
 
 def _followers(state: State, leadership: Leadership) -> set[ServerId]:
-    """The servers in force, copies for lost disks, and servers that must still learn that they were removed."""
+    """Return the configured servers, replacements for lost ones, and those yet to learn of their removal."""
     assert state.configuration is not None, "a leader has a log"
     servers = set(state.configuration.servers)
     node_ids = {server.node_id for server in servers}
@@ -36,16 +36,16 @@ def _followers(state: State, leadership: Leadership) -> set[ServerId]:
                 leadership.progress[server].is_leaving = False
             if state.commit_index:
                 servers.add(server)
-        elif _has_our_log(state, leadership, server) and leadership.dismissed.get(server) != boot_id:
+        elif _is_former_member(state, leadership, server) and leadership.dismissed.get(server) != boot_id:
             servers.add(server)
     return servers - {state.me}
 
 
-def _has_our_log(state: State, leadership: Leadership, server: ServerId) -> bool:
-    """Whether a server that the configuration does not name has belonged to this cluster.
+def _is_former_member(state: State, leadership: Leadership, server: ServerId) -> bool:
+    """Return whether a server outside the configuration is a former member of this cluster.
 
-    Also notes whether it knows by now that it was removed, and that all that it was sent is committed. It could
-    campaign before that (spec MEMBERS-5).
+    As a side effect, dismiss the server once it knows that it was removed and that everything sent to it is
+    committed. Until then, it could still start elections (spec MEMBERS-5).
     """
     assert state.configurations is not None, "a leader has a log"
     progress = leadership.progress.get(server)
@@ -53,25 +53,26 @@ def _has_our_log(state: State, leadership: Leadership, server: ServerId) -> bool
         return state.clusters.get(server) == state.configurations.in_force.cluster_id
     if progress.match >= state.configurations.index:
         progress.is_leaving = True
-    if progress.is_leaving and progress.told >= max(progress.match, progress.sent):
+    if progress.is_leaving and progress.known_commit >= max(progress.match, progress.sent):
         leadership.dismissed[server] = progress.boot_id
     return True
 
 
 def answered_after(state: State, leadership: Leadership, seq: int) -> list[Progress]:
-    """The followers that have answered a request that was sent after `seq`, in this leader's term.
+    """Return the followers that have responded, in this term, to a request sent after `seq`.
 
-    Asks the others at once, not only with the next heartbeat. A follower that has not answered the last such
-    request gets no other one; otherwise a slow follower would get more and more of them.
+    The others are sent a heartbeat immediately. Each follower has at most one such heartbeat outstanding,
+    so that they do not pile up on a slow follower.
     """
     for progress in leadership.progress.values():
         if progress.asked_at_seq < progress.answered <= seq:
-            progress.asked_at_seq, progress.due = state.seq, True
+            progress.asked_at_seq = state.seq
+            progress.due = True
     return [progress for progress in leadership.progress.values() if progress.answered > seq]
 
 
 def on_connected(state: State, server: ServerId, boot_id: bytes) -> None:
-    """Notes that requests reach this server now, and no other one with its node id."""
+    """Record a connection to `server`, which displaces any other server with the same node id."""
     state.connected = {
         other: boot for other, boot in state.connected.items() if other.node_id != server.node_id
     }
@@ -89,7 +90,7 @@ def on_connected(state: State, server: ServerId, boot_id: bytes) -> None:
 
 
 def on_disconnected(state: State, server: ServerId) -> None:
-    """The requests that were on their way to that server are lost, and so are their answers."""
+    """Record that the connection to `server` was lost, along with its in-flight requests and responses."""
     if state.connected.pop(server, None) is not None and state.leadership is not None:
         progress = state.leadership.progress.get(server)
         if progress is not None:

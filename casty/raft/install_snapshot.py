@@ -11,23 +11,23 @@ from casty.raft.state import Incoming, State
 from casty.raft.types import Index, ServerId, Snapshot, SnapshotChunk
 
 
-def flaw_in_snapshot_request(request: InstallSnapshotRequest) -> tuple[str, str] | None:
-    """The rule that the request breaks, and how; None if a leader may send it (spec SNAP-10, SNAP-11)."""
+def check_snapshot_request(request: InstallSnapshotRequest) -> tuple[str, str] | None:
+    """Return the violated rule and a description, or None if the request is valid (spec SNAP-10, SNAP-11)."""
     if request.last_included_index == 0:
-        return "SNAP-11", "a snapshot that ends at index 0"
+        return "SNAP-11", "a snapshot cannot end at index 0"
     if request.last_included_term > request.term:
-        return "SNAP-10", f"a snapshot up to term {request.last_included_term} in a request of {request.term}"
+        return "SNAP-10", f"snapshot term {request.last_included_term} exceeds request term {request.term}"
     return None
 
 
 def on_snapshot_request(state: State, sender: ServerId, request: InstallSnapshotRequest, via: object) -> None:
-    """Figure 13, InstallSnapshot RPC, steps 1 to 8."""
+    """Handle an InstallSnapshot RPC (Figure 13, receiver steps 1 to 8)."""
     if request.term < state.term or not accept_leader(state, sender, request, via):
         _answer_snapshot(state, sender, request, via, offset=0, installed=False)
         return
     why = why_incompatible(state, sender, request.members, request.configuration)
     if why is not None:
-        state.refuse(sender, via, "BAD_FORMATION", "FORM-8", f"a snapshot does not fit {state.me}: {why}")
+        state.refuse(sender, via, "BAD_FORMATION", "FORM-8", f"{state.me} rejects the snapshot: {why}")
         _answer_snapshot(state, sender, request, via, offset=0, installed=False)
         return
     if request.last_included_index <= state.commit_index:
@@ -38,7 +38,7 @@ def on_snapshot_request(state: State, sender: ServerId, request: InstallSnapshot
 
 
 def _assemble(state: State, sender: ServerId, request: InstallSnapshotRequest, via: object) -> None:
-    """Steps 2 to 4: accepts chunks of one snapshot, in the order of their offsets (spec SNAP-2)."""
+    """Accept a snapshot's chunks in offset order (Figure 13, steps 2 to 4; spec SNAP-2)."""
     if request.size > state.options.snapshot_bytes_max:
         state.drop_incoming()
         text = f"a snapshot of {request.size:,} bytes; the limit is {state.options.snapshot_bytes_max:,}"
@@ -76,7 +76,7 @@ def _assemble(state: State, sender: ServerId, request: InstallSnapshotRequest, v
 
 
 def _install(state: State, snapshot: Snapshot) -> None:
-    """Steps 5 to 8, for a snapshot that ends after the commit index."""
+    """Install a complete snapshot that extends past the commit index (Figure 13, steps 5 to 8)."""
     index, term, origin, configuration, size, _ = snapshot
     if state.log.term_at(index) == term:  # step 6: the log has these entries; now they are committed
         state.commit_index = index
@@ -88,9 +88,8 @@ def _install(state: State, snapshot: Snapshot) -> None:
     state.disk.log_replaced_by(snapshot)
     state.snapshot = state.restoring = snapshot
     state.commit_index = index
-    state.out.lost.extend(
-        state.proposals.values()
-    )  # perhaps committed: only the snapshot contains their outcome
+    # These proposals may have been committed, but the snapshot does not reveal their outcomes.
+    state.out.lost.extend(state.proposals.values())
     state.proposals.clear()
     state.configurations = Configurations(origin, index, configuration)
     if state.election_deadline is None:

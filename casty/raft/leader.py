@@ -1,4 +1,4 @@
-"""What a leader does: begins its term, replicates and commits entries, steps down without a majority."""
+"""Leader behavior: start a term, replicate and commit entries, and step down on losing the quorum."""
 
 from __future__ import annotations
 
@@ -29,14 +29,17 @@ from casty.raft.types import (
 )
 
 BUSY_FACTOR = 3
-"""A leader is busy if two commits lie within so many times `announce_ms`. Its commit index then waits as long,
-because the next entries are likely to come."""
+"""A leader is busy if two commits occur within this multiple of `announce_ms`.
+
+A busy leader waits that long before announcing its commit index, since new entries will probably carry it.
+"""
 
 
 def become_leader(state: State) -> None:
-    """Begins to lead: appends the term's no-op (spec LEADER-2), to be sent at once (spec LEADER-1).
+    """Become the leader and append a no-op (spec LEADER-2), which is sent immediately (spec LEADER-1).
 
-    The first leader of a cluster appends the configuration instead, with the members that elected it (FORM-6).
+    A cluster's first leader instead appends the initial configuration: the members that elected it
+    (FORM-6).
     """
     state.role = Role.LEADER
     state.leader = state.me
@@ -58,13 +61,14 @@ def become_leader(state: State) -> None:
 
 
 def propose(state: State, event: Proposed) -> None:
-    """Appends a command, or reports that it was not appended."""
+    """Append a proposed entry to the log, or report that it was rejected."""
     proposal, data, kind = event
     leadership = state.leadership
     if leadership is None or leadership.transfer is not None:
         state.out.refused.append(proposal)
         return
-    log, first = state.log, max(Index(state.commit_index + 1), leadership.first_index)
+    log = state.log
+    first = max(Index(state.commit_index + 1), leadership.first_index)
     if log.size_of(first, log.last_index) > state.options.uncommitted_bytes_max:
         state.out.overloaded.append(proposal)
         return
@@ -73,10 +77,10 @@ def propose(state: State, event: Proposed) -> None:
 
 
 def on_heartbeat_due(state: State, leadership: Leadership) -> None:
-    """Makes a heartbeat to every follower due (spec LEADER-1).
+    """Schedule a heartbeat to every follower (spec LEADER-1).
 
-    Steps down instead if no majority answers (spec LEADER-4), or if this server's disk hangs or is too slow
-    (spec LEADER-9, LEADER-11).
+    Step down instead if a majority has stopped responding (spec LEADER-4), or if the local disk is stalled
+    or too slow (spec LEADER-9, LEADER-11).
     """
     recent = state.now - 2 * state.options.election_ms
     heard = {server for server, progress in leadership.progress.items() if progress.contact > recent}
@@ -100,10 +104,10 @@ def on_heartbeat_due(state: State, leadership: Leadership) -> None:
 
 
 def _is_overtaken(state: State, leadership: Leadership) -> bool:
-    """Whether a majority of the others has been ahead of this disk for two election timeouts (LEADER-11).
+    """Return whether a quorum of followers has been ahead of our disk for two election timeouts (LEADER-11).
 
-    They could commit without this server, which delays every command. A disk that is only a few writes behind
-    reaches the index that is noted here, and the measurement starts again.
+    Those followers could commit without this leader, whose disk is delaying every command. A disk that is
+    only a few writes behind soon reaches the recorded index, which restarts the measurement.
     """
     theirs = leadership.quorum.committed(_matches(leadership))
     if leadership.overtaken_at is None or state.disk.index >= leadership.overtaken_index:
@@ -115,38 +119,39 @@ def _is_overtaken(state: State, leadership: Leadership) -> bool:
 
 
 def flush(state: State, leadership: Leadership) -> None:
-    """Sends each follower what it needs now: at most one request with new entries per call.
+    """Send each follower what it needs, with at most one batch of new entries per call.
 
-    If no entries carry the commit index to a follower in time, it gets a request for that alone (COMMIT-7).
+    If no new entries carry the commit index to a follower in time, send it in an empty request (COMMIT-7).
     """
     if not leadership.is_steady or leadership.change is not None or leadership.transfer is not None:
         advance_change(state, leadership)
         advance_transfer(state, leadership)
         if state.leadership is None:
-            return  # it no longer votes, and has given up to hand over
+            return  # this server is no longer a voter, and stepped down when its transfer failed
         members = state.configuration
         assert members is not None, "a leader has a log"
         leadership.is_steady = members.has_vote(state.me) and not members.outgoing and not members.newcomers
     if leadership.reads or leadership.read_round is not None:
         advance_reads(state, leadership)
-    last_index, commit_index = state.log.last_index, state.commit_index
+    last_index = state.log.last_index
+    commit_index = state.commit_index
     announces = leadership.announce_at is None or leadership.announce_at <= state.now
-    some_wait = False
+    announce_pending = False
     for progress in leadership.progress.values():
         if progress.server not in state.connected or progress.has_lost_data:
             continue
-        is_told = progress.sent_commit >= commit_index
+        commit_sent = progress.sent_commit >= commit_index
         has_all = progress.next > last_index and not progress.due and progress.mode is not Mode.SNAPSHOT
-        if has_all and (is_told or not announces):  # after most events, most followers need nothing
-            some_wait = some_wait or not is_told
+        if has_all and (commit_sent or not announces):  # after most events, most followers need nothing
+            announce_pending = announce_pending or not commit_sent
         else:
-            _flush_to(state, progress, announces=announces and not is_told)
-    if not some_wait:
+            _flush_to(state, progress, announces=announces and not commit_sent)
+    if not announce_pending:
         leadership.announce_at = None
 
 
 def _may_send(state: State, progress: Progress) -> bool:
-    """Whether a request may be sent to it that is no heartbeat."""
+    """Return whether flow control allows sending the follower a request other than a heartbeat."""
     return not progress.probing and len(progress.inflight) < state.options.inflight_requests_max
 
 
@@ -156,7 +161,7 @@ def _flush_to(state: State, progress: Progress, *, announces: bool) -> None:
         begin_transfer(state, progress)
     if progress.mode is Mode.SNAPSHOT:
         send_chunk(state, progress)
-        if progress.due:  # a heartbeat after index 0, because the follower's log ends before ours begins
+        if progress.due:  # use previous index 0, because the follower's log ends before ours begins
             _send(state, progress, Index(0), ())
         return
     end = progress.sent if progress.is_leaving else log.last_index
@@ -169,17 +174,19 @@ def _flush_to(state: State, progress: Progress, *, announces: bool) -> None:
 
 
 def _batch(state: State, progress: Progress) -> tuple[Entry, ...]:
-    """The next entries to send; none if too many bytes are on their way already (LEADER-12).
+    """Return the follower's next entries, or none if too many bytes are in flight (LEADER-12).
 
-    An entry larger than the limit is sent alone.
+    An entry that exceeds the limit is sent on its own.
     """
-    log, first, on_the_way = state.log, progress.next, progress.inflight.size
-    room = state.options.inflight_bytes_max - on_the_way
+    log = state.log
+    first = progress.next
+    inflight_bytes = progress.inflight.size
+    room = state.options.inflight_bytes_max - inflight_bytes
     if room <= 0:
         return ()
     if progress.loaded or first <= log.memory_base:
         return next_old_entries(state, progress, room)
-    if on_the_way and log.size_of(first, first) > room:
+    if inflight_bytes and log.size_of(first, first) > room:
         return ()
     return log.batch(first, min(room, state.options.batch_bytes_max))
 
@@ -196,7 +203,8 @@ def _send(state: State, progress: Progress, prev: Index, entries: tuple[Entry, .
     else:
         size = sum(map(size_of, entries))
     progress.inflight.add(seq, InflightRequest(prev, last, size, progress.has(prev), state.commit_index))
-    progress.due, progress.sent_commit = False, state.commit_index
+    progress.due = False
+    progress.sent_commit = state.commit_index
     if last > progress.sent:
         progress.sent = last
     if progress.mode is Mode.PROBE:
@@ -208,8 +216,8 @@ def _send(state: State, progress: Progress, prev: Index, entries: tuple[Entry, .
 
 
 def on_append_response(state: State, sender: ServerId, response: AppendEntriesResponse) -> None:
-    """Notes how far the follower's log matches, and commits what a majority has."""
-    progress = answering(state, sender, response.request_term)
+    """Update the follower's progress from an AppendEntries response, and advance the commit index."""
+    progress = responder_progress(state, sender, response.request_term)
     if progress is None:
         return
     progress.answered = max(progress.answered, response.seq)
@@ -217,8 +225,8 @@ def on_append_response(state: State, sender: ServerId, response: AppendEntriesRe
     if flight is None or response.match_index > flight.last:
         return
     if not response.success:
-        if flight.is_sure and _is_conflict(response, flight.prev):
-            _lose(state, progress)
+        if flight.prev_was_acked and _is_conflict(response, flight.prev):
+            _report_lost_data(state, progress)
             return
         progress.contact = state.now
         _back_up(state, progress, flight, response)
@@ -229,13 +237,13 @@ def on_append_response(state: State, sender: ServerId, response: AppendEntriesRe
     if response.match_index >= flight.last:
         progress.inflight.remove(response.seq)
     progress.acked(response.match_index)
-    progress.told = max(progress.told, min(flight.commit, response.match_index))
+    progress.known_commit = max(progress.known_commit, min(flight.commit, response.match_index))
     if response.match_index > state.commit_index:
         advance_leader_commit(state)
 
 
-def answering(state: State, sender: ServerId, request_term: Term) -> Progress | None:
-    """The progress of the follower that answered; None if the response is outdated (spec TERM-3, LEADER-7)."""
+def responder_progress(state: State, sender: ServerId, request_term: Term) -> Progress | None:
+    """Return the responding follower's progress, or None if the response is stale (spec TERM-3, LEADER-7)."""
     leadership = state.leadership
     if leadership is None or request_term != leadership.term:
         return None
@@ -244,15 +252,15 @@ def answering(state: State, sender: ServerId, request_term: Term) -> Progress | 
 
 
 def _is_conflict(response: AppendEntriesResponse, prev: Index) -> bool:
-    """Whether the follower's log has another entry at `prev`, or none."""
+    """Return whether the follower's entry at `prev` is missing or has a different term."""
     return response.conflict_index is not None and response.conflict_index <= prev
 
 
-def _lose(state: State, progress: Progress) -> None:
-    """Reports a follower that refused an entry although it had acknowledged it before (spec LEADER-10).
+def _report_lost_data(state: State, progress: Progress) -> None:
+    """Report a follower that no longer has an entry it acknowledged (spec LEADER-10).
 
-    Delayed messages cannot cause this. In this term only this leader changes the follower's log, and the entry
-    was on the follower's disk; so it now has an older copy of its data.
+    Delayed messages cannot explain this: the entry was on the follower's disk, and only this leader changes
+    that log during this term. The follower must be running on a stale copy of its data.
     """
     progress.lose()
     state.out.lost_data.append(LostData(progress.server, progress.boot_id, progress.acknowledged, state.term))
@@ -261,16 +269,16 @@ def _lose(state: State, progress: Progress) -> None:
 def _back_up(
     state: State, progress: Progress, flight: InflightRequest, response: AppendEntriesResponse
 ) -> None:
-    """Tries an earlier entry next (spec LEADER-5). Ignores the refusal of an entry that is known to match."""
+    """Lower the next index after a rejection, unless the entry is already known to match (spec LEADER-5)."""
     progress.inflight.remove(response.seq)
     if flight.prev <= progress.match:
         return
-    guess = _guess(state, flight.prev, response)
+    guess = _next_probe_index(state, flight.prev, response)
     progress.probe(Index(max(progress.match + 1, min(guess, flight.prev))))
 
 
-def _guess(state: State, prev: Index, response: AppendEntriesResponse) -> Index:
-    """The next entry to try: with hints one term is skipped at a time, without them one entry."""
+def _next_probe_index(state: State, prev: Index, response: AppendEntriesResponse) -> Index:
+    """Return the next index to try: back by a whole term if the response has hints, else by one entry."""
     if response.conflict_index is None:
         return prev
     if response.conflict_term is None:
@@ -282,7 +290,10 @@ def _guess(state: State, prev: Index, response: AppendEntriesResponse) -> Index:
 
 
 def advance_leader_commit(state: State) -> None:
-    """Commits what a majority has durably, if the last such entry is of this term (spec COMMIT-1, COMMIT-2)."""
+    """Commit the highest entry durable on a quorum, if it is from this term (spec COMMIT-1, COMMIT-2).
+
+    Entries from earlier terms are never committed by counting replicas (paper §5.4.2, Figure 8).
+    """
     leadership = state.leadership
     if leadership is None or state.commit_index == state.log.last_index:
         return
@@ -297,5 +308,5 @@ def advance_leader_commit(state: State) -> None:
 
 
 def _matches(leadership: Leadership) -> dict[ServerId, Index]:
-    """How far each follower has this leader's log, durably."""
+    """Return each follower's match index."""
     return {progress.server: progress.match for progress in leadership.progress.values()}

@@ -1,4 +1,4 @@
-"""The log, from the entry after `base_index` on. The newest entries are in memory, all of them on the disk.
+"""The Raft log after `base_index`. Every entry goes to disk, and the newest are also kept in memory.
 
 base_index          memory_base              last_index
     │                    │                        │
@@ -6,7 +6,7 @@ base_index          memory_base              last_index
       └── on the disk ───┘└──── in memory ────────┘
 ················▪ the snapshot ends here or at the base, never before the base
 
-Of the entries that are only on the disk, the log knows the terms exactly, and the sizes to about `SIZE_STEP`.
+For entries that are only on disk, the log tracks exact terms, and sizes to within about `SIZE_STEP`.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from operator import itemgetter
 from casty.raft.types import Entry, Index, OlderEntries, Term
 
 ENTRY_OVERHEAD = 48
-"""The most bytes that an entry takes on the wire beside its data."""
+"""Maximum wire overhead of an entry in bytes, excluding its data."""
 
 SIZE_STEP = 1 << 20
-"""The log notes the total size once in so many bytes of entries that are only on the disk."""
+"""Bytes between samples of the cumulative size, for entries that are only on disk."""
 
 
 UNLIMITED = 1 << 62
@@ -30,12 +30,12 @@ UNLIMITED = 1 << 62
 
 
 def size_of(entry: Entry) -> int:
-    """The most bytes that the entry takes on the wire."""
+    """Return an upper bound on the entry's wire size in bytes."""
     return len(entry.data) + ENTRY_OVERHEAD
 
 
 class Log:
-    """A log whose first `base_index` entries are discarded; the snapshot covers them. Terms never decrease."""
+    """A Raft log whose entries up to `base_index` are compacted into a snapshot. Terms never decrease."""
 
     __slots__ = (
         "_begins",
@@ -59,24 +59,24 @@ class Log:
         older: OlderEntries | None = None,
         memory_bytes_max: int = UNLIMITED,
     ) -> None:
-        """`older` are the entries before `entries`, which stay on the disk."""
+        """Create a log from in-memory `entries`, preceded by the on-disk entries that `older` describes."""
         self.base_index = base_index
         self.memory_base = base_index if older is None else older.last_index
-        """The entries up to here are only on the disk, or discarded."""
+        """The last index that is not in memory, because it is only on disk or was compacted."""
         self.last_index = self.memory_base
         self.memory_bytes_max = memory_bytes_max
         self.releasable_index = Index(0)
-        """Entries up to here may leave the memory: they are on the disk, and were given to the application."""
+        """The last index that may be evicted from memory: durable, and delivered to the application."""
         if older is None:
             older = OlderEntries(base_index, 0, (), ((base_index, 0),))
         self._begins = [base_index, *(begin for begin, _ in older.terms)]
-        """Where the terms in `_terms` begin. The first one is that of the base."""
+        """The first index of each term in `_terms`, starting with the base index."""
         self._terms = [base_term, *(term for _, term in older.terms)]
         self._totals = list(older.sizes)
-        """The total sizes up to the base, and up to some of the entries that are only on the disk."""
+        """Sampled (index, cumulative size) pairs for the base and for entries that are only on disk."""
         self._entries: list[Entry] = []
         self._ends = array("q", [older.size])
-        """The totals of the entries in memory: before the first one, and after each. Only differences count."""
+        """Cumulative sizes before the first in-memory entry and after each one. Only differences matter."""
         self.replace_from(Index(self.last_index + 1), entries)
 
     @property
@@ -89,13 +89,11 @@ class Log:
 
     @property
     def older(self) -> OlderEntries | None:
-        """What is known of the entries that are only on the disk; None if there are none."""
+        """Metadata about the entries that are only on disk, or None if there are none."""
         if self.memory_base == self.base_index:
             return None
-        first, after = (
-            bisect_right(self._begins, self.base_index + 1),
-            bisect_right(self._begins, self.memory_base),
-        )
+        first = bisect_right(self._begins, self.base_index + 1)
+        after = bisect_right(self._begins, self.memory_base)
         begins = Index(self.base_index + 1), *self._begins[first:after]
         terms = tuple(zip(begins, self._terms[first - 1 : after], strict=True))
         return OlderEntries(self.memory_base, self._ends[0], terms, tuple(self._totals))
@@ -106,30 +104,30 @@ class Log:
         return tuple(self._entries)
 
     def term_at(self, index: Index) -> Term | None:
-        """The term of the entry at `index`; None if the log does not have it, or no longer."""
+        """Return the term of the entry at `index`, or None if the index is outside the log."""
         if self.base_index <= index <= self.last_index:
             return self._terms[bisect_right(self._begins, index) - 1]
         return None
 
     def between(self, first: Index, last: Index) -> tuple[Entry, ...]:
-        """The entries `first` to `last`, both included. They must be in memory."""
+        """Return the entries from `first` to `last` inclusive. They must be in memory."""
         return tuple(self._entries[first - self.memory_base - 1 : last - self.memory_base])
 
     def size_of(self, first: Index, last: Index) -> int:
-        """The most bytes that the entries `first` to `last` take on the wire. They must be in memory."""
+        """Return an upper bound on the wire size of the in-memory entries from `first` to `last`."""
         return self._ends[last - self.memory_base] - self._ends[first - self.memory_base - 1]
 
     def batch(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from `first` on, as many as fit into `bytes_max` on the wire, but at least one.
+        """Return as many entries from `first` on as fit in `bytes_max` wire bytes, but at least one.
 
-        The first one must be in memory.
+        The entry at `first` must be in memory.
         """
         before = first - self.memory_base - 1
         after = bisect_right(self._ends, self._ends[before] + bytes_max, before) - 1
         return tuple(self._entries[before : max(after, before + 1)])
 
-    def begin_of_last(self, bytes_max: int, end: Index) -> Index:
-        """The first of the last entries up to `end` that take at most `bytes_max` on the wire together."""
+    def suffix_start(self, bytes_max: int, end: Index) -> Index:
+        """Return the first index of the longest run of entries that ends at `end` and fits in `bytes_max`."""
         least = self._total(end) - bytes_max
         if least <= self._ends[0]:
             place = bisect_left(self._totals, least, key=itemgetter(1))
@@ -139,14 +137,14 @@ class Log:
         return Index(min(before, end) + 1)
 
     def entry(self, index: Index) -> Entry:
-        """The entry at `index`, which must be in memory."""
+        """Return the entry at `index`, which must be in memory."""
         return self._entries[index - self.memory_base - 1]
 
     def append(self, entry: Entry) -> Index:
-        """Adds one entry and returns its index."""
+        """Append one entry and return its index."""
         if entry.term != self._terms[-1]:
             self.replace_from(Index(self.last_index + 1), (entry,))
-        else:  # as `replace_from` does, in a third of the time
+        else:  # equivalent to `replace_from`, but three times as fast
             end = self._ends[-1] + len(entry.data) + ENTRY_OVERHEAD
             self._ends.append(end)
             self._entries.append(entry)
@@ -156,11 +154,13 @@ class Log:
         return self.last_index
 
     def replace_from(self, first: Index, entries: Sequence[Entry]) -> None:
-        """Replaces everything from `first` on by `entries`."""
+        """Replace everything from index `first` on with `entries`."""
         if first <= self.last_index:
             self._truncate(first)
-        terms, ends = self._terms, self._ends
-        latest, end = terms[-1], ends[-1]
+        terms = self._terms
+        ends = self._ends
+        latest = terms[-1]
+        end = ends[-1]
         for term, _, data in entries:
             if term != latest:
                 self._begins.append(Index(self.memory_base + len(ends)))
@@ -174,7 +174,7 @@ class Log:
             self._shrink()
 
     def first_difference(self, first: Index, entries: Sequence[Entry]) -> int:
-        """How many of `entries`, which start at index `first`, the log already has (spec APPEND-3)."""
+        """Return how many leading `entries`, starting at `first`, are already in the log (spec APPEND-3)."""
         if first > self.last_index:
             return 0
         for position, entry in enumerate(entries):
@@ -183,23 +183,23 @@ class Log:
         return len(entries)
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
-        """Whether a log with this last entry is at least as up to date as this one (paper §5.4.1)."""
+        """Return whether a log with this last entry is at least as up-to-date as ours (paper §5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def first_index_of_term_at(self, index: Index) -> Index:
-        """The first kept entry with the same term as the entry at `index`."""
+        """Return the first uncompacted index with the same term as the entry at `index`."""
         begin = self._begins[bisect_right(self._begins, index) - 1]
         return Index(max(begin, self.base_index + 1))
 
     def last_index_up_to_term(self, term: Term) -> Index:
-        """The last index whose term is at most `term`; the base index if there is none."""
+        """Return the last index whose term is at most `term`, or the base index if there is none."""
         later = bisect_right(self._terms, term)
         if later == len(self._terms):
             return self.last_index
         return Index(max(self._begins[later] - 1, self.base_index))
 
     def compact(self, index: Index) -> None:
-        """Discards the entries up to and including `index`, which a snapshot now covers."""
+        """Discard the entries up to and including `index`, which a snapshot now covers."""
         assert self.base_index <= index <= self.last_index, (
             f"cannot compact to {index}, outside {self.base_index}..{self.last_index}"
         )
@@ -212,14 +212,16 @@ class Log:
         self.base_index = self._begins[0] = index
 
     def restart(self, index: Index, term: Term) -> None:
-        """Discards all entries. The log now begins after a snapshot that ends at `index`."""
+        """Discard all entries. The log now begins after a snapshot that ends at `index`."""
         self._entries.clear()
         self._ends = array("q", [0])
-        self._begins, self._terms, self._totals = [index], [term], [(index, 0)]
+        self._begins = [index]
+        self._terms = [term]
+        self._totals = [(index, 0)]
         self.base_index = self.memory_base = self.last_index = index
 
     def _truncate(self, first: Index) -> None:
-        """Removes the entries from `first` on."""
+        """Remove the entries from `first` on."""
         if first <= self.memory_base:
             self._ends = array("q", [self._total(Index(first - 1))])
             self._entries.clear()
@@ -231,22 +233,23 @@ class Log:
         del self._begins[later:], self._terms[later:]
 
     def _shrink(self) -> None:
-        """Releases the oldest entries, and more than necessary, because a release costs the same for many."""
+        """Evict the oldest entries, down to 75% of the memory limit so that the cost is amortized."""
         enough = bisect_left(self._ends, self._ends[-1] - self.memory_bytes_max * 3 // 4)
         self._release(min(enough, self.releasable_index - self.memory_base))
 
     def _release(self, count: int) -> None:
-        """Removes the first `count` entries from memory. They stay on the disk."""
+        """Evict the oldest `count` entries from memory. They remain on disk."""
         if count <= 0:
             return
-        ends, totals = self._ends, self._totals
+        ends = self._ends
+        totals = self._totals
         while (place := bisect_left(ends, totals[-1][1] + SIZE_STEP, 1, count)) < count:
             totals.append((Index(self.memory_base + place), ends[place]))
         del self._entries[:count], ends[:count]
         self.memory_base = Index(self.memory_base + count)
 
     def _total(self, index: Index) -> int:
-        """The total size up to the entry at `index`, or a little more if that is only on the disk."""
+        """Return the cumulative size up to `index`, rounded up to the next sample if it is only on disk."""
         if index >= self.memory_base:
             return self._ends[index - self.memory_base]
         place = bisect_left(self._totals, index, key=itemgetter(0))

@@ -21,23 +21,23 @@ from casty.raft.types import ClusterId, Configuration, Members, ServerId
 
 
 class MembershipState(StrEnum):
-    """How far a server belongs to a cluster."""
+    """A server's progress toward joining a cluster."""
 
     FRESH = "fresh"
-    """It has promised nothing to any cluster."""
+    """The server has made no commitment to any cluster."""
     LOCKED = "locked"
-    """It has voted in a formation, and can only belong to that cluster."""
+    """The server has voted in a formation election, and can join only that cluster."""
     MEMBER = "member"
-    """It has the log of a cluster, or a part of it. Its configuration says whether it votes."""
+    """The server has at least part of a cluster's log. Its configuration determines whether it votes."""
 
 
 class Electorate(NamedTuple):
     """The election that a server may campaign in."""
 
     quorum: Quorum
-    """The votes that win it."""
+    """The votes needed to win."""
     members: Members
-    """What identifies it: the list that a formation is about, or the origin of a formed cluster."""
+    """The proposed or actual founding members, which identify the cluster."""
     formation: bool
 
 
@@ -48,12 +48,14 @@ def membership_state(state: State) -> MembershipState:
 
 
 def origin(state: State) -> Members | None:
-    """The list that formed this server's cluster, or is to form it; None while it is FRESH."""
-    return state.configurations.origin if state.configurations is not None else state.hard.lock or None
+    """Return the cluster's founding members, actual or locked, or None while this server is FRESH."""
+    if state.configurations is not None:
+        return state.configurations.origin
+    return state.hard.lock or None
 
 
 def electorate(state: State) -> Electorate | None:
-    """The election that this server may campaign in now; None if there is none (spec FORM-3, MEMBERS-5)."""
+    """Return the election that this server may campaign in, if any (spec FORM-3, MEMBERS-5)."""
     if state.configurations is not None:
         configuration = state.configurations.in_force
         if not configuration.has_vote(state.me) and state.log.last_index <= state.commit_index:
@@ -64,9 +66,10 @@ def electorate(state: State) -> Electorate | None:
 
 
 def discovered_list(state: State) -> Members | None:
-    """The discovered servers, if they are exactly as many as expected, with distinct ids (spec FORM-4).
+    """Return the discovered servers if they can form a cluster, else None (spec FORM-4).
 
-    None if one of them belongs to a formed cluster, because this server then waits to be added to that.
+    There must be exactly the expected number, with distinct node ids. If any already belongs to a cluster,
+    this server waits to be added to that cluster instead.
     """
     if len(state.discovered) != state.options.expected_size or state.clusters:
         return None
@@ -75,10 +78,10 @@ def discovered_list(state: State) -> Members | None:
 
 
 def may_vote(state: State, candidate: ServerId, request: VoteRequest | PreVoteRequest) -> bool:
-    """Whether this server may vote in the election of this request (spec FORM-4, FORM-5, MEMBERS-4).
+    """Return whether this server may take part in the requested election (spec FORM-4, FORM-5, MEMBERS-4).
 
-    What its configuration says about itself or about the candidate does not matter, because a configuration
-    may be old or uncommitted. The candidate counts only the voters of its own.
+    The local configuration is deliberately ignored, because it may be outdated or uncommitted. The
+    candidate counts only the votes of servers that are voters in its own configuration.
     """
     if request.formation and candidate not in request.members:
         return False
@@ -88,70 +91,73 @@ def may_vote(state: State, candidate: ServerId, request: VoteRequest | PreVoteRe
     return request.members == members
 
 
-def is_read(state: State, sender: ServerId) -> bool:
-    """Whether this server reads Raft messages of the sender (spec FORM-7, FORM-12)."""
+def accepts_sender(state: State, sender: ServerId) -> bool:
+    """Return whether this server accepts Raft messages from `sender` (spec FORM-7, FORM-12)."""
     announced = state.clusters.get(sender)
     if state.configurations is not None:
         configuration = state.configurations.in_force
         if announced not in (None, configuration.cluster_id):
-            return False  # it has joined or formed another cluster since its hello
+            return False  # the sender has joined or formed another cluster since its handshake
         return announced == configuration.cluster_id or sender in configuration.servers
     if state.hard.lock:
         return announced is not None or sender in state.hard.lock
     return sender in state.discovered
 
 
-def why_unread(state: State, sender: ServerId) -> tuple[str, str] | None:
-    """Rule and reason if this server does not read requests of the sender; None if it does."""
-    if is_read(state, sender):
+def sender_refusal(state: State, sender: ServerId) -> tuple[str, str] | None:
+    """Return the rule and reason for refusing requests from `sender`, or None if they are accepted."""
+    if accepts_sender(state, sender):
         return None
     if origin(state) is None:
-        return "FORM-12", f"{sender} has not said hello to {state.me} as a member"
+        return "FORM-12", f"{sender} has not identified itself to {state.me} as a member in a HELLO"
     return "FORM-7", f"{sender} is not a member of the cluster of {state.me} ({membership_state(state)})"
 
 
 def why_incompatible(
     state: State, sender: ServerId, members: Members, configuration: Configuration
 ) -> str | None:
-    """Why this server must refuse a log of this origin and configuration; None if it may accept it (FORM-8)."""
+    """Return why a log with these founding members and configuration must be refused, or None (FORM-8)."""
     if state.configurations is not None:
         mine = state.configurations
         same = configuration.cluster_id == mine.in_force.cluster_id and members == mine.origin
-        return None if same else "it is another cluster's"
+        return None if same else "it belongs to another cluster"
     if state.hard.lock:
-        return None if members == state.hard.lock else "another list has formed that cluster"
+        return None if members == state.hard.lock else "that cluster has different founding members"
     if state.clusters.get(sender) != configuration.cluster_id:
         return f"{sender}, who sent it, has not announced that cluster"
     if state.me in members:
-        return "its first members include this server, which never voted for that: is its store an old copy?"
+        return "this server is a founding member but has no record of its vote; is its data directory stale?"
     return None
 
 
-def report_other_size(state: State) -> None:
-    """Reports a list to form a cluster that has another size than the options say (spec FORM-11)."""
-    members, expected = state.hard.lock, state.options.expected_size
+def report_size_mismatch(state: State) -> None:
+    """Report a locked member list whose length differs from the expected cluster size (spec FORM-11)."""
+    members = state.hard.lock
+    expected = state.options.expected_size
     if state.configurations is None and members and len(members) != expected:
         state.notice(UnexpectedSize(expected, members))
 
 
 def discover(state: State, servers: frozenset[ServerId], clusters: Mapping[ServerId, ClusterId]) -> None:
-    """Notes which servers are connected as members, and adapts a formation to that (spec FORM-4, FORM-11)."""
+    """Record the servers connected as members, and update any formation attempt (spec FORM-4, FORM-11)."""
     if servers == state.discovered and clusters == state.clusters:
         return
-    state.discovered, state.clusters = servers, dict(clusters)
+    state.discovered = servers
+    state.clusters = dict(clusters)
     if state.configurations is not None:
         return
     now = electorate(state)
     if state.vote_round is not None and (now is None or now.quorum != state.vote_round.quorum):
-        state.role, state.vote_round = Role.FOLLOWER, None
+        state.role = Role.FOLLOWER
+        state.vote_round = None
     if now is None:
         state.election_deadline = None
     elif state.election_deadline is None:
         restart_election_timer(state)
-    _report_obstacles(state)
+    _report_formation_problems(state)
 
 
-def _report_obstacles(state: State) -> None:
+def _report_formation_problems(state: State) -> None:
     if state.hard.lock:
         for member in state.hard.lock:
             _report_if_replaced(state, member)
@@ -162,7 +168,7 @@ def _report_obstacles(state: State) -> None:
 
 
 def _report_if_replaced(state: State, member: ServerId) -> None:
-    """Reports a member of the locked list that lost its store: the list can never be unanimous again."""
+    """Report a member of the locked list that lost its storage, making a unanimous vote impossible."""
     found = sorted_members(server for server in state.discovered if server.node_id == member.node_id)
     if found and member not in found:
         state.notice(MemberReplaced(member, found))

@@ -1,8 +1,8 @@
-"""The Raft RPCs as values, with the paper's names (Figures 2 and 13).
+"""The Raft RPC messages, named as in the paper (Figures 2 and 13).
 
-Every message carries its sender's current term. The connection tells who the sender is.
-A requester uses each `seq` once in a boot. A reply repeats it together with the request's term, so that every
-reply belongs to exactly one request.
+Every message carries its sender's current term; the connection identifies the sender. A process never
+reuses a sequence number (`seq`). A response echoes the request's `seq` and term, so it matches exactly one
+request.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 from casty.raft.types import Configuration, Entry, Index, Members, Term
 
-# These four are dataclasses, because two messages with equal fields must not be equal. The others are tuples,
-# which cost less.
+# The four vote messages are dataclasses so that a vote never compares equal to a pre-vote with the same
+# fields. The other messages are named tuples, which are cheaper.
 
 
 @dataclass(frozen=True, slots=True)
 class VoteRequest:
-    """RequestVote: "vote for me in `term`"."""
+    """The RequestVote RPC: a candidate asks for the receiver's vote in `term`."""
 
     term: Term
     seq: int
@@ -27,7 +27,7 @@ class VoteRequest:
     formation: bool
     """True if the candidate has no log yet. The vote then locks the voter to `members`."""
     members: Members
-    """The list that is to form the cluster, or the list that formed it."""
+    """The cluster's founding members, or the proposed ones in a formation election."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class VoteResponse:
 
 @dataclass(frozen=True, slots=True)
 class PreVoteRequest:
-    """ "Would you vote for me in `term` + 1?" Changes nothing at the receiver (thesis §9.6)."""
+    """Asks whether the receiver would vote in `term` + 1, without changing its term or vote (thesis §9.6)."""
 
     term: Term
     seq: int
@@ -73,8 +73,10 @@ class AppendEntriesResponse(NamedTuple):
     seq: int
     success: bool
     match_index: Index
-    """The follower durably has the leader's log up to here, at most ``prev_log_index + len(entries)``; 0 if it
-    refuses."""
+    """The index up to which the follower's durable log matches the leader's, or 0 on rejection.
+
+    It is at most ``prev_log_index + len(entries)``.
+    """
     conflict_index: Index | None = None
     """Where the leader should try next: the first index of `conflict_term`, or the index after a short log."""
     conflict_term: Term | None = None
@@ -82,14 +84,14 @@ class AppendEntriesResponse(NamedTuple):
 
 
 class InstallSnapshotRequest(NamedTuple):
-    """One chunk of a snapshot. Every chunk identifies the snapshot, so that chunks of two are never mixed."""
+    """One chunk of a snapshot. Each chunk identifies its snapshot, so different snapshots are never mixed."""
 
     term: Term
     seq: int
     last_included_index: Index
     last_included_term: Term
     members: Members
-    """The list that formed the cluster."""
+    """The cluster's founding members."""
     configuration: Configuration
     """The configuration after the last included entry."""
     size: int
@@ -109,20 +111,20 @@ class InstallSnapshotResponse(NamedTuple):
     offset: int
     """The offset of the next byte that the receiver needs."""
     installed: bool
-    """The receiver has log and state up to `last_included_index`, durably."""
+    """Whether the receiver durably has everything up to `last_included_index`."""
 
 
 class TimeoutNow(NamedTuple):
-    """The leader of `term` asks the receiver to campaign at once, without a pre-vote (thesis §3.10).
+    """Asks the receiver to start an election immediately, skipping the pre-vote (thesis §3.10).
 
-    It has no response. The receiver's request for votes shows that it has arrived.
+    Only the leader of `term` sends it. There is no response other than the receiver's vote request.
     """
 
     term: Term
 
 
 class Refusal(NamedTuple):
-    """The ERROR frame that the sender of a bad request gets, beside the response."""
+    """The ERROR frame sent for an invalid request, in addition to any response."""
 
     code: str
     rule: str

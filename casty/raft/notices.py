@@ -1,5 +1,4 @@
-"""What the core reports for the log file, one type for each notice (`casty.log.notices` has the
-texts)."""
+"""Events that the core reports for logging. `casty.log.notices` turns them into text."""
 
 from __future__ import annotations
 
@@ -14,14 +13,14 @@ from casty.raft.types import Configuration, Index, Members, ServerId, Term
 
 
 class Campaigning(NamedTuple):
-    """This server asks for votes in a new term."""
+    """This server has started an election."""
 
     term: Term
     quorum: Quorum
 
 
 class Leading(NamedTuple):
-    """This server won the election of that term."""
+    """This server has won the election for `term`."""
 
     term: Term
 
@@ -37,15 +36,15 @@ class StepDownReason(Enum):
     NO_MAJORITY = auto()
     """No majority has answered for two election timeouts (spec LEADER-4)."""
     DISK_STALLED = auto()
-    """This server's disk does not finish a write (spec LEADER-9)."""
+    """A write to the leader's disk has stalled (spec LEADER-9)."""
     DISK_OVERTAKEN = auto()
-    """A majority has on disk what this server has not (spec LEADER-11)."""
+    """The leader's disk is persistently behind those of a quorum of followers (spec LEADER-11)."""
     REMOVED = auto()
-    """It no longer votes in the cluster, and no voter has taken over (spec MEMBERS-10)."""
+    """The leader is no longer a voter, and no voter has taken over (spec MEMBERS-10)."""
 
 
 class SteppedDown(NamedTuple):
-    """This server no longer leads, although no other server has a higher term."""
+    """This leader has stepped down without having seen a higher term."""
 
     term: Term
     reason: StepDownReason
@@ -73,14 +72,14 @@ class InstallingSnapshot(NamedTuple):
 
     last_included_index: Index
     size: int
-    """In bytes."""
+    """The snapshot's size in bytes."""
 
 
 # ------------------------------------------------------------------------------------------------ membership
 
 
 class MembersChanged(NamedTuple):
-    """Another configuration is committed."""
+    """A configuration with different voters or learners has been committed."""
 
     me: ServerId
     before: Configuration
@@ -88,47 +87,47 @@ class MembersChanged(NamedTuple):
 
 
 class ChangeBegun(NamedTuple):
-    """This leader begins to change the members."""
+    """This leader has started a membership change."""
 
     add: Members
     remove: Members
 
 
 class ChangeUndone(NamedTuple):
-    """The newcomers leave again, because they did not catch up, or because their leader failed."""
+    """A membership change was rolled back, because the new servers did not catch up or the leader failed."""
 
     newcomers: Members
 
 
 class TransferringLeadership(NamedTuple):
-    """This leader hands its leadership over."""
+    """This leader has started a leadership transfer."""
 
     to: ServerId
 
 
 class UnexpectedSize(NamedTuple):
-    """The list that is to form the cluster is longer or shorter than this server was told to expect."""
+    """The length of the locked member list differs from this server's expected cluster size."""
 
     expected: int
     members: Members
 
 
 class WaitingToBeAdded(NamedTuple):
-    """This server has no log, but servers that it is connected to belong to a formed cluster."""
+    """This server has no log, and is connected to members of an existing cluster that must add it."""
 
     me: ServerId
     members: Members
 
 
 class CannotForm(NamedTuple):
-    """More nodes than expected are connected."""
+    """The cluster cannot form, because more nodes are connected than expected."""
 
     expected: int
     discovered: Members
 
 
 class MemberReplaced(NamedTuple):
-    """A member of the list that this server is locked to came back with another store."""
+    """A server in the locked member list has reconnected with a different storage id."""
 
     member: ServerId
     found: Members

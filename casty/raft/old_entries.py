@@ -1,7 +1,7 @@
-"""How a leader sends entries that are only on its disk to a follower that is far behind.
+"""Replicate entries that are no longer in the leader's memory to a follower that is far behind.
 
-The core asks the store for them, one part at a time for each follower, and continues with everything else. What
-comes back is compared with the log, which may have changed since the request.
+The core requests them from storage asynchronously, one batch at a time per follower. Loaded entries are
+checked against the log, which may have changed in the meantime.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from casty.raft.types import Entry, Index
 
 
 def next_old_entries(state: State, progress: Progress, room: int) -> tuple[Entry, ...]:
-    """The next entries for this follower, if they are loaded and fit into `room`.
+    """Return the follower's next loaded entries that fit in `room` bytes, requesting a load if needed.
 
-    Otherwise asks for them. A probe leaves without entries, because the follower may need others.
+    Probes carry no entries, because the follower may turn out to need different ones.
     """
     if progress.mode is Mode.PROBE:
         progress.due = True
@@ -32,15 +32,17 @@ def next_old_entries(state: State, progress: Progress, room: int) -> tuple[Entry
     count = sum(total <= most for total in accumulate(map(size_of, progress.loaded)))
     if not count and progress.inflight.size and size_of(progress.loaded[0]) > room:
         return ()
-    entries, progress.loaded = progress.loaded[: max(count, 1)], progress.loaded[max(count, 1) :]
+    count = max(count, 1)
+    entries = progress.loaded[:count]
+    progress.loaded = progress.loaded[count:]
     return entries
 
 
 def on_entries_loaded(state: State, first: Index, entries: tuple[Entry, ...]) -> None:
-    """Notes what the store has read for the followers that still need it.
+    """Make entries loaded from storage available to the followers that still need them.
 
-    Entries that the log no longer has are left out. Two entries with the same index and term are the same entry
-    (paper §5.3).
+    Entries that are no longer in the log are dropped. Comparing index and term is enough, by the Log
+    Matching Property (paper §5.3).
     """
     state.loading.discard(first)
     if state.leadership is None:

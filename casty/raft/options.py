@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """Times are milliseconds, sizes bytes. The protocol's own limits are in `spec/protocol.toml`."""
+    """Raft settings, in milliseconds and bytes. The protocol's fixed limits are in `spec/protocol.toml`."""
 
     expected_size: int
     """The number of servers that form the cluster; used until a member list is locked."""
@@ -17,32 +17,40 @@ class Options:
     """Whether no other server can connect. With no leader to wait for, the first election starts at once."""
     heartbeat_ms: int = 300
     announce_ms: int = 0
-    """How long the commit index of a quiet leader waits for entries that carry it (spec COMMIT-7)."""
+    """How long an idle leader waits for new entries to carry its commit index (spec COMMIT-7)."""
     batch_bytes_max: int = 1 << 20
-    """Entry data per request. A larger entry is sent alone."""
+    """Maximum size of the entries in one request. A larger entry is sent on its own."""
     chunk_bytes_max: int = 1 << 20
-    """Snapshot data per request."""
+    """Maximum snapshot data in one request."""
     inflight_requests_max: int = 64
-    """Unanswered requests with entries per follower. More would only wait in its kernel."""
+    """Maximum in-flight requests per follower, apart from heartbeats. More would only sit in socket buffers."""
     inflight_bytes_max: int = 8 << 20
-    """Entry data on its way to one follower: half of what a connection may hold before it is closed."""
+    """Maximum entry data in flight per follower: half the backlog at which a connection is closed."""
     log_memory_bytes: int = 64 << 20
-    """Entries beyond this leave the memory, oldest first, when they are durable and were given to the
-    application. A leader reads them from its disk for followers that are far behind."""
+    """Memory limit for log entries.
+
+    Above it, the oldest entries are evicted once they are durable and delivered to the application. A
+    leader reads them back from disk for followers that are far behind.
+    """
     uncommitted_bytes_max: int = 64 << 20
-    """Beyond this, proposals are refused. It limits the memory of a leader that cannot reach its majority."""
+    """Uncommitted data above which proposals are rejected. This bounds memory on a leader without a quorum."""
     kept_entries: int = 0
-    """This many entries stay in the log although a snapshot covers them, or more if they take less space than
-    the snapshot. Followers that lack only these need no snapshot. 0 keeps none."""
+    """Number of entries to retain behind a snapshot, so that a slightly lagging follower needs no snapshot.
+
+    More are retained as long as they take less space than the snapshot. 0 retains none.
+    """
     kept_bytes_max: int = 64 << 20
-    """The most that these entries take. The entries after a snapshot in transfer may take as much, or twice the
-    size of that snapshot if that is more."""
+    """Size limit for the entries retained by `kept_entries`.
+
+    Entries that follow a snapshot being transferred are retained up to this size or twice the snapshot's
+    size, whichever is greater.
+    """
     stalled_ms_max: int = 10_000
-    """A leader steps down when a write takes longer (spec LEADER-9)."""
+    """A leader steps down if a disk write takes this long (spec LEADER-9)."""
     replace_lost_disks: bool = False
-    """Whether a leader by itself replaces a voter that comes back with another store (spec MEMBERS-12)."""
+    """Whether the leader automatically replaces a member that returns with new storage (spec MEMBERS-12)."""
     snapshot_bytes_max: int = 1 << 40
-    """A snapshot that is announced as larger is refused with its first chunk."""
+    """Maximum size of an incoming snapshot. A larger one is refused at its first chunk."""
 
     def __post_init__(self) -> None:
         for name in (

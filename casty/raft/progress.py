@@ -1,8 +1,10 @@
-"""What a leader knows about one follower: how far the logs match, and which requests are on their way.
+"""A leader's replication state for one follower: how far their logs match, and what is in flight.
 
-The mode says how the leader sends. PROBE: one request at a time, to find the last entry that both logs have.
-REPLICATE: entries, without waiting for answers. SNAPSHOT: the leader has discarded the entries that the
-follower needs, and sends the snapshot in chunks.
+There are three replication modes:
+
+- PROBE sends one request at a time, to find the last entry that both logs share.
+- REPLICATE pipelines entries without waiting for responses.
+- SNAPSHOT sends a snapshot in chunks, because the entries that the follower needs have been compacted.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from casty.raft.events import LoadChunk
 from casty.raft.types import Entry, Index, Millis, ServerId, Snapshot
 
 INFLIGHT_REMEMBERED = 256
-"""Requests to a silent follower that are remembered. Answers to older ones are ignored."""
+"""Maximum number of unanswered requests tracked per follower. Responses to older ones are ignored."""
 
 
 class Mode(Enum):
@@ -25,21 +27,20 @@ class Mode(Enum):
 
 
 class InflightRequest(NamedTuple):
-    """One AppendEntries on its way, with the entries after `prev` up to `last`."""
+    """An in-flight AppendEntries request, carrying the entries from `prev` + 1 to `last`."""
 
     prev: Index
     last: Index
     size: int = 0
-    """Of its entries, in bytes on the wire."""
-    is_sure: bool = False
-    """The server had acknowledged `prev` before this left. It can refuse only if it has lost data."""
+    """The wire size of the entries in bytes."""
+    prev_was_acked: bool = False
+    """Whether the follower had acknowledged `prev` before this was sent. If so, a conflict means data loss."""
     commit: Index = Index(0)
-    """The commit index that it carries."""
+    """The leader's commit index in the request."""
 
 
 class InflightWindow(dict[int, InflightRequest]):
-    """The requests to one follower without a final answer by seq, oldest first, and the bytes of their
-    entries."""
+    """One follower's in-flight requests by sequence number, oldest first. `size` is their total entry bytes."""
 
     __slots__ = ("size",)
 
@@ -48,18 +49,18 @@ class InflightWindow(dict[int, InflightRequest]):
         self.size = 0
 
     def add(self, seq: int, flight: InflightRequest) -> None:
-        """Notes a request that leaves now."""
+        """Track a request that is being sent."""
         self[seq] = flight
         self.size += flight.size
         if len(self) > INFLIGHT_REMEMBERED:
             self.remove(next(iter(self)))
 
     def remove(self, seq: int) -> None:
-        """Forgets a request, because its final answer has come."""
+        """Stop tracking a request."""
         self.size -= self.pop(seq).size
 
     def acked(self, index: Index) -> None:
-        """Forgets the oldest requests, as far as the follower now has all their entries."""
+        """Drop the oldest requests whose entries are all at or before the acknowledged `index`."""
         while self:
             seq, flight = next(iter(self.items()))
             if flight.last > index:
@@ -67,95 +68,101 @@ class InflightWindow(dict[int, InflightRequest]):
             self.remove(seq)
 
     def clear(self) -> None:
-        """Forgets all requests; their answers will be ignored."""
+        """Drop all requests, so that their responses are ignored."""
         super().clear()
         self.size = 0
 
 
 @dataclass(slots=True)
 class Transfer:
-    """A snapshot on its way to one follower.
+    """A snapshot transfer to one follower.
 
-    The leader continues with the same snapshot after a lost connection, even if it has a newer one.
+    After a reconnection, the leader resumes the same snapshot even if it has taken a newer one.
     """
 
     snapshot: Snapshot
     offset: int | None = None
-    """The next byte that the follower needs; None until it has said so."""
+    """The offset that the follower needs next, or None until it has reported one."""
     seqs: set[int] = field(default_factory=set[int])
-    """The requests of this transfer. Answers to others are ignored."""
+    """The sequence numbers of this transfer's requests. Responses to other requests are ignored."""
     sent_at: Millis | None = None
-    """When the chunk at `offset` was sent; None if it was not yet."""
+    """When the chunk at `offset` was sent, or None if it has not been sent yet."""
     loading: LoadChunk | None = None
-    """The chunk that the store is reading."""
+    """The chunk being read from storage."""
 
 
 @dataclass(slots=True)
 class Progress:
     server: ServerId
     next: Index
-    """The next entry to send."""
+    """The index of the next entry to send (nextIndex in Figure 2)."""
     contact: Millis
-    """When it last answered: the leader needs recent answers of a majority (spec LEADER-4)."""
+    """When the follower last responded. A leader needs recent responses from a majority (spec LEADER-4)."""
     answered: int = 0
-    """The seq of the latest AppendEntries that it has answered."""
+    """The sequence number of the latest AppendEntries request that the follower responded to."""
     asked_at_seq: int = -1
-    """The last request before it was last asked whether this server still leads (see `answered_after`)."""
+    """The leader's sequence number when `answered_after` last scheduled a heartbeat for this follower."""
     connected_at: Millis = Millis(0)
-    """When its latest connection began."""
+    """When the follower last connected."""
     boot_id: bytes = b""
-    """The boot that the other fields are about; empty before it has connected."""
+    """Identifies the follower process that these fields describe. Empty until it connects."""
     match: Index = Index(0)
-    """The last entry that it has durably, as this leader's log has it. Invariant: match < next."""
+    """The highest index known to be durable on the follower (matchIndex in Figure 2).
+
+    Invariant: match < next.
+    """
     acknowledged: Index = Index(0)
-    """The highest `match` in this term, over all boots of the server. Invariant: match <= acknowledged."""
-    told: Index = Index(0)
-    """It knows that the log is committed up to here."""
+    """The highest `match` in this term, across restarts of the follower. Invariant: match <= acknowledged."""
+    known_commit: Index = Index(0)
+    """The highest index that the follower is known to consider committed."""
     sent: Index = Index(0)
-    """The last entry that was ever sent to it. While it is probed, `next` may lie before that."""
+    """The highest index ever sent to the follower. During probing, `next` may be lower."""
     is_leaving: bool = False
-    """The server was removed and has the entry that says so. It gets only what was sent to it before."""
+    """Whether the follower has the entry that removes it. If so, it is sent nothing beyond `sent`."""
     has_lost_data: bool = False
-    """This boot of the server does not have what the server acknowledged (spec LEADER-10)."""
+    """Whether the follower's current process is missing entries that it acknowledged (spec LEADER-10)."""
     mode: Mode = Mode.PROBE
     inflight: InflightWindow = field(default_factory=InflightWindow)
     probing: bool = False
-    """A probe is on its way. The next one waits for its answer or for the next heartbeat."""
+    """Whether a probe is in flight. The next probe waits for its response or for the next heartbeat."""
     due: bool = False
-    """A heartbeat must be sent, whatever else is on its way."""
+    """Whether a heartbeat must be sent regardless of what is in flight."""
     sent_commit: Index = Index(0)
-    """The commit index in the last request to it."""
+    """The commit index in the latest request to the follower."""
     transfer: Transfer | None = None
     loaded: tuple[Entry, ...] = ()
     """The entries from `next` on, if they were read from the disk (see `casty.raft.old_entries`)."""
 
     def connect(self, boot_id: bytes, base_index: Index, now: Millis) -> None:
-        """Begins to send on a new connection.
+        """Start replicating over a new connection.
 
-        A new boot knows nothing of what was sent before. It is first asked for what the member has
-        acknowledged, if the leader's log, which begins after `base_index`, still has it (spec LEADER-10).
+        If the follower has restarted, its match index is reset. To detect data loss, it is first probed at
+        the last entry it acknowledged, unless that precedes the leader's `base_index` (spec LEADER-10).
         """
         begin = Index(max(self.next, self.match + 1))
         if boot_id != self.boot_id:
-            self.match = self.told = Index(0)
+            self.match = self.known_commit = Index(0)
             self.has_lost_data = False
             if 0 < self.acknowledged >= base_index:
                 begin = Index(self.acknowledged + 1)
-        self.boot_id, self.connected_at = boot_id, now
+        self.boot_id = boot_id
+        self.connected_at = now
         self.probe(begin)
         self.due = True
 
     def displace(self) -> None:
-        """Another store has connected with this node id: this server must acknowledge everything again."""
-        self.boot_id, self.match, self.transfer = b"", Index(0), None
+        """Reset the match index, because a server with different storage has connected under this node id."""
+        self.boot_id = b""
+        self.match = Index(0)
+        self.transfer = None
         self.probe(self.next)
 
     def disconnect(self) -> None:
-        """Requests on their way are lost: continues after the last entry that is known to match, if any."""
+        """Treat in-flight requests as lost, and resume after the last entry known to match, if any."""
         self.probe(Index(self.match + 1) if self.match else self.next)
 
     def probe(self, next_index: Index) -> None:
-        """Searches again for the last common entry, before `next_index`; ignores answers to old requests."""
+        """Restart probing at `next_index`, and ignore responses to earlier requests."""
         self.mode = Mode.PROBE
         self.next = next_index
         self.loaded = ()
@@ -163,27 +170,31 @@ class Progress:
         self.probing = False
 
     def replicate(self, seq: int, flight: InflightRequest) -> None:
-        """A probe was answered: sends entries without waiting. Forgets other probes, which may be lost."""
+        """Switch to pipelining after a successful probe. Drop other probes, which may have been lost."""
         self.mode = Mode.REPLICATE
         self.transfer = None
         self.next = max(self.next, Index(flight.last + 1))
         self.inflight.clear()
         self.inflight.add(seq, flight)
         self.probing = False
-        self.due = True  # it was not told the commit index while it was probed
+        self.due = True  # commit index updates were held back during probing
 
     def lose(self) -> None:
-        """It does not have what it acknowledged: sends nothing more to this boot, and ignores its answers."""
+        """Mark the follower as having lost data.
+
+        Until it restarts, send it nothing and ignore its responses.
+        """
         self.has_lost_data = True
-        self.match, self.answered = Index(0), 0
+        self.match = Index(0)
+        self.answered = 0
         self.probe(Index(self.acknowledged + 1))
 
     def has(self, prev: Index) -> bool:
-        """Whether this server has acknowledged the entry `prev` in this term."""
+        """Return whether the follower has acknowledged index `prev` in this term."""
         return 0 < prev <= self.acknowledged
 
     def acked(self, index: Index) -> None:
-        """Notes that the follower has everything up to `index`, durably."""
+        """Record that the follower has durably stored every entry up to `index`."""
         self.match = max(self.match, index)
         self.acknowledged = max(self.acknowledged, index)
         if self.inflight:

@@ -10,21 +10,21 @@ from casty.raft.types import Configuration, Index, Members, ServerId
 
 
 def majority(size: int) -> int:
-    """The smallest number of `size` servers for which any two groups of that many have a server in common."""
+    """Return the number of servers that make a majority of `size`."""
     return size // 2 + 1
 
 
 class Group(NamedTuple):
-    """Any `needed` of the `voters`."""
+    """A set of voters, of which at least `needed` must agree."""
 
     voters: Members
     needed: int
 
 
 class Quorum(NamedTuple):
-    """Enough servers of each group. Other servers, such as learners, do not count.
+    """A requirement that enough voters in every group agree. Learners and other servers do not count.
 
-    There are two groups while the members change (thesis §4.3), otherwise one.
+    There are two groups during joint consensus (thesis §4.3), and one otherwise.
     """
 
     groups: tuple[Group, ...]
@@ -35,13 +35,13 @@ class Quorum(NamedTuple):
         return frozenset(voter for group in self.groups for voter in group.voters)
 
     def reached(self, granted: AbstractSet[ServerId]) -> bool:
-        """Whether these servers are enough."""
+        """Return whether the servers in `granted` form a quorum."""
         return all(sum(voter in granted for voter in voters) >= needed for voters, needed in self.groups)
 
     def committed(self, match: Mapping[ServerId, Index]) -> Index:
-        """The highest index that a quorum has, if each server has its log up to `match`; 0 if it has none."""
+        """Return the highest index replicated on a quorum. Servers missing from `match` count as index 0."""
         none = Index(0)
-        reached = [  # lists, because a leader asks this for each response
+        reached = [  # lists are faster than generators, and this runs for every response
             sorted([match.get(voter, none) for voter in voters], reverse=True)[needed - 1]
             for voters, needed in self.groups
         ]
@@ -52,11 +52,11 @@ class Quorum(NamedTuple):
 
 
 def quorum_of(configuration: Configuration) -> Quorum:
-    """A majority of the voters and, during a change, also of the outgoing ones (spec MEMBERS-3)."""
+    """Return a quorum that needs a majority of the voters, and of any outgoing voters (spec MEMBERS-3)."""
     lists = [configuration.voters, *([configuration.outgoing] if configuration.outgoing else [])]
     return Quorum(tuple(Group(voters, majority(len(voters))) for voters in lists))
 
 
 def all_of(voters: Members) -> Quorum:
-    """What the first election of a cluster needs (spec FORM-3)."""
+    """Return the unanimous quorum that a cluster's first election requires (spec FORM-3)."""
     return Quorum((Group(voters, len(voters)),))

@@ -1,15 +1,14 @@
-"""Linearizable reads without an entry in the log (thesis §6.4: ReadIndex; spec READ-1 to READ-4).
+"""Linearizable reads that bypass the log (ReadIndex, thesis §6.4; spec READ-1 to READ-4).
 
-A read needs an index: a state machine that has applied the log up to there has everything that was committed
-before the read. The leader's commit index is such an index if two things are true:
+A read must wait until the state machine has applied everything committed before the read started. The
+leader's commit index is a safe index to wait for, under two conditions:
 
-- An entry of the leader's term is committed. Before that, it does not know what its predecessors committed.
-- No server had been elected in a later term when the read came. A quorum shows that by answering a request that
-  was sent after that: none of them had voted in a later term. A clock cannot show it, because a process may be
-  suspended at any time.
+- The leader has committed an entry of its own term. Until then, its commit index may be too low.
+- No newer leader had been elected when the read arrived. A quorum proves this by responding to a request sent
+  after the read arrived. A clock cannot prove it, because a process may be suspended at any time.
 
-Reads that come together share one round of requests. At most one round is under way, and the reads that come
-meanwhile share the next one.
+Concurrent reads share one round of heartbeats. At most one round is in flight, and reads that arrive during it
+share the next.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from casty.raft.state import Leadership, ReadRound, State
 
 
 def on_read_requested(state: State, request: ReadRequested) -> None:
-    """Notes a read for the next round, or says that this server does not lead."""
+    """Queue a read for the next round, or reject it if this server is not the leader."""
     if state.leadership is None:
         state.out.reads.append(ReadIndex(request.key, None))
     else:
@@ -29,19 +28,16 @@ def on_read_requested(state: State, request: ReadRequested) -> None:
 
 
 def advance_reads(state: State, leadership: Leadership) -> None:
-    """Ends the round if a quorum has answered, and begins the next one if reads wait for it."""
+    """Finish the current read round if a quorum has responded, and start another if reads are queued."""
     _end_round(state, leadership)
     if leadership.reads and leadership.read_round is None and would_pass(state):
         leadership.read_round = ReadRound(tuple(leadership.reads), state.commit_index, state.seq)
         leadership.reads.clear()
-        _end_round(state, leadership)  # asks the followers; the only voter needs no answer
+        _end_round(state, leadership)  # schedules the heartbeats; a sole voter finishes immediately
 
 
 def _end_round(state: State, leadership: Leadership) -> None:
-    """Returns the index to the reads of the round, if a quorum of the configuration in force has answered.
-
-    Otherwise asks the followers.
-    """
+    """Resolve the round's reads if a quorum has responded, and schedule any heartbeats still needed."""
     if leadership.read_round is None:
         return
     keys, commit_index, asked_at_seq = leadership.read_round
@@ -52,6 +48,6 @@ def _end_round(state: State, leadership: Leadership) -> None:
 
 
 def drop_reads(state: State, leadership: Leadership) -> None:
-    """Tells all open reads that this server no longer leads."""
+    """Fail all pending reads, because this server is no longer the leader."""
     begun = leadership.read_round.keys if leadership.read_round is not None else ()
     state.out.reads.extend(ReadIndex(key, None) for key in (*begun, *leadership.reads))

@@ -1,4 +1,4 @@
-"""Changes of term and role that elections and replication share: step down, follow a leader, adopt a term."""
+"""Term and role transitions shared by elections and replication."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from casty.raft.types import Millis, ServerId, Term
 
 
 def restart_election_timer(state: State) -> None:
-    """Draws a new election timeout, uniformly from [election, 2 × election] (spec ELECT-1)."""
+    """Draw a new election timeout, uniformly from [election, 2 × election] (spec ELECT-1)."""
     election = state.options.election_ms
     state.election_deadline = Millis(state.now + state.random.randint(election, 2 * election))
 
 
 def adopt_term(state: State, term: Term) -> None:
-    """Moves to a higher term, as a follower without a vote in it (spec TERM-1)."""
+    """Advance to a higher term, as a follower that has not voted in it (spec TERM-1)."""
     state.set_hard(term, None)
     state.leader = None
     step_down(state)
 
 
 def step_down(state: State) -> None:
-    """Becomes a follower in the same term. Its vote stays given, and its leader known (spec VOTE-2, VOTE-5)."""
+    """Become a follower in the same term, keeping the vote and the known leader (spec VOTE-2, VOTE-5)."""
     was_leader = state.role is Role.LEADER
     state.role = Role.FOLLOWER
     state.vote_round = None
@@ -34,10 +34,11 @@ def step_down(state: State) -> None:
 
 
 def drop_leadership(state: State) -> None:
-    """Drops the state of a leader. The next leader may still commit the uncommitted proposals."""
-    leadership, state.leadership = state.leadership, None
+    """Discard the leader state and resolve pending requests. The next leader may still commit the proposals."""
+    leadership = state.leadership
+    state.leadership = None
     assert leadership is not None, "a leader has a leadership"
-    uncertain = Outcome(None, Result.UNCERTAIN, "this server no longer leads")
+    uncertain = Outcome(None, Result.UNCERTAIN, "this server is no longer the leader")
     if leadership.change is not None:
         state.out.outcomes.append(uncertain._replace(key=leadership.change.key))
     if leadership.transfer is not None:
@@ -50,7 +51,7 @@ def drop_leadership(state: State) -> None:
 
 
 def follow(state: State, leader: ServerId) -> None:
-    """Notes that the leader of the current term has sent a request (spec VOTE-7, ELECT-2)."""
+    """Record contact from the leader of the current term (spec VOTE-7, ELECT-2)."""
     if state.role is not Role.FOLLOWER:
         step_down(state)
     if state.leader != leader:
@@ -62,16 +63,16 @@ def follow(state: State, leader: ServerId) -> None:
 
 
 def has_leader_contact(state: State) -> bool:
-    """Whether a leader has sent a request within the least election timeout."""
+    """Return whether this server has heard from a leader within the minimum election timeout."""
     return state.leader_contact is not None and state.now - state.leader_contact < state.options.election_ms
 
 
 def accept_leader(
     state: State, sender: ServerId, request: AppendEntriesRequest | InstallSnapshotRequest, via: object
 ) -> bool:
-    """Follows the sender as leader of the current term, unless the term has another one (spec APPEND-10)."""
+    """Follow the sender, or return False if the current term already has another leader (spec APPEND-10)."""
     if state.configurations is None and not has_leader_contact(state):
-        state.leader = None  # it may have led another cluster (spec MEMBERS-14)
+        state.leader = None  # the previous leader may belong to another cluster (spec MEMBERS-14)
     if state.leader not in (None, sender):
         text = f"{sender} claims to lead term {request.term}, whose leader is {state.leader}"
         state.refuse(sender, via, "TWO_LEADERS", "APPEND-10", text)

@@ -1,4 +1,4 @@
-"""Compacts the log after a snapshot, and sends snapshots to followers that need one (paper §7)."""
+"""Log compaction, and sending snapshots to followers (paper §7)."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from casty.raft.types import Index, Snapshot
 
 
 def on_snapshot_taken(state: State, snapshot: Snapshot, *, keeps_entries: bool) -> None:
-    """The application has saved its state after some entry: discards most of the log up to it (paper §7).
+    """Adopt a snapshot that the application has saved, and compact the log (paper §7).
 
-    A second snapshot of the same state replaces the first one, whose data was damaged.
+    A different snapshot at the same index replaces the current one. This is how a corrupt one is repaired.
     """
     index = snapshot.last_included_index
     if index < state.snapshot_index or index > state.delivered_index or snapshot == state.snapshot:
@@ -27,9 +27,10 @@ def on_snapshot_taken(state: State, snapshot: Snapshot, *, keeps_entries: bool) 
 
 
 def on_erasure_requested(state: State, index: Index) -> None:
-    """Writes the latest snapshot again, without the entries behind it. The store then removes its older files.
+    """Rewrite the latest snapshot without retaining the entries it covers, so that storage deletes old files.
 
-    Transfers of a snapshot from before `index` begin again, because a follower that is away would keep it.
+    Transfers of snapshots older than `index` are restarted. Otherwise an unreachable follower would keep
+    the old snapshot on the leader's disk indefinitely.
     """
     snapshot = state.snapshot
     if snapshot is None or snapshot.last_included_index < index:
@@ -46,35 +47,40 @@ def on_erasure_requested(state: State, index: Index) -> None:
 
 
 def _first_kept(state: State, snapshot: Snapshot, keeps_entries: bool) -> Index:
-    """The first entry that stays in the log.
+    """Return the first index to retain when compacting the log.
 
-    The last entries that the snapshot covers stay, so that a follower that lacks only these needs no snapshot:
-    `kept_entries`, or as many as take no more bytes than the snapshot. The entries after a snapshot in transfer
-    stay, too. Otherwise the follower would need the next snapshot at once, and never catch up. Beyond twice the
-    size of that snapshot they are discarded, because a link that is so slow would never catch up anyway.
+    Some entries covered by the snapshot are retained, so that a slightly lagging follower needs no
+    snapshot: `kept_entries` of them, or as many as fit in the snapshot's size if that is more.
+
+    Entries that follow a snapshot being transferred are also retained, or its receiver would immediately
+    need another snapshot and never catch up. They are discarded once they exceed both `kept_bytes_max` and
+    twice that snapshot's size, because such a slow follower would never catch up anyway.
     """
-    options, log, end = state.options, state.log, snapshot.last_included_index
+    options = state.options
+    log = state.log
+    end = snapshot.last_included_index
     first = Index(end + 1)
     if options.kept_entries and keeps_entries:
-        few = max(Index(end - options.kept_entries + 1), log.begin_of_last(options.kept_bytes_max, end))
-        first = min(few, log.begin_of_last(snapshot.size, end))
+        few = max(Index(end - options.kept_entries + 1), log.suffix_start(options.kept_bytes_max, end))
+        first = min(few, log.suffix_start(snapshot.size, end))
     for transfer in _transfers(state):
         following = Index(transfer.snapshot.last_included_index + 1)
         most = max(options.kept_bytes_max, 2 * transfer.snapshot.size)
-        if following >= log.begin_of_last(most, end):
+        if following >= log.suffix_start(most, end):
             first = min(first, following)
     return first
 
 
 def _transfers(state: State) -> list[Transfer]:
-    progress = state.leadership.progress.values() if state.leadership is not None else ()
-    return [each.transfer for each in progress if each.transfer is not None]
+    if state.leadership is None:
+        return []
+    return [each.transfer for each in state.leadership.progress.values() if each.transfer is not None]
 
 
 def begin_transfer(state: State, progress: Progress) -> None:
-    """Begins to send a snapshot, because the follower's next entry is discarded (spec SNAP-8).
+    """Start sending a snapshot to a follower whose next entry has been compacted (spec SNAP-8).
 
-    Continues an earlier transfer if the log still has all entries after that snapshot.
+    An interrupted transfer is resumed if the log still has every entry after its snapshot.
     """
     assert state.snapshot is not None, f"entry {progress.next} is neither in the log nor in a snapshot"
     earlier = progress.transfer
@@ -87,17 +93,19 @@ def begin_transfer(state: State, progress: Progress) -> None:
 
 
 def send_chunk(state: State, progress: Progress) -> None:
-    """Loads the next chunk, to be sent, and repeats it if there is no answer for two election timeouts.
+    """Load the next chunk to send, or resend the current one after two election timeouts without a response.
 
-    If the snapshot needs several chunks, the first request is empty: it asks which part the follower already
-    has (spec SNAP-12).
+    If the snapshot needs several chunks, the first request is empty and just asks how much of it the
+    follower already has (spec SNAP-12).
     """
     transfer = progress.transfer
     assert transfer is not None, "a follower in mode SNAPSHOT has a transfer"
     timeout = 2 * state.options.election_ms
     if transfer.loading or (transfer.sent_at is not None and state.now - transfer.sent_at < timeout):
         return
-    snapshot, offset, most = transfer.snapshot, transfer.offset or 0, state.options.chunk_bytes_max
+    snapshot = transfer.snapshot
+    offset = transfer.offset or 0
+    most = state.options.chunk_bytes_max
     left = snapshot.size - offset
     if not left or (transfer.offset is None and left > most):
         _send(state, progress, transfer, offset, b"")
@@ -107,10 +115,10 @@ def send_chunk(state: State, progress: Progress) -> None:
 
 
 def on_chunk_loaded(state: State, load: LoadChunk, data: bytes | None) -> None:
-    """Sends the chunk, unless the follower needs another one by now.
+    """Send a loaded chunk, unless the follower now needs a different one.
 
-    The store keeps a snapshot as long as it is sent (see `on_snapshot_taken`). If it is missing anyway, the
-    transfer begins again with the latest one.
+    Storage retains a snapshot while it is being sent (see `on_snapshot_taken`). If it is missing anyway,
+    the transfer restarts with the latest snapshot.
     """
     progress = state.leadership.progress.get(load.to) if state.leadership is not None else None
     transfer = progress.transfer if progress is not None else None
@@ -125,7 +133,8 @@ def on_chunk_loaded(state: State, load: LoadChunk, data: bytes | None) -> None:
 
 
 def _send(state: State, progress: Progress, transfer: Transfer, offset: int, data: bytes) -> None:
-    snapshot, seq = transfer.snapshot, state.next_seq()
+    snapshot = transfer.snapshot
+    seq = state.next_seq()
     transfer.sent_at = state.now
     transfer.seqs.add(seq)
     request = InstallSnapshotRequest(
@@ -145,7 +154,7 @@ def _send(state: State, progress: Progress, transfer: Transfer, offset: int, dat
 
 
 def on_snapshot_response(state: State, progress: Progress, response: InstallSnapshotResponse) -> None:
-    """Continues with the next chunk, or with the entries after the snapshot."""
+    """Move on to the next chunk, or resume log replication if the snapshot is installed."""
     transfer = progress.transfer
     if transfer is None or response.seq not in transfer.seqs:
         return
@@ -157,9 +166,10 @@ def on_snapshot_response(state: State, progress: Progress, response: InstallSnap
     elif response.offset > transfer.snapshot.size:
         return
     elif transfer.offset is None or response.offset > transfer.offset:
-        transfer.offset, transfer.sent_at = response.offset, None
+        transfer.offset = response.offset
+        transfer.sent_at = None
     elif response.offset < transfer.offset:
-        # It lost a part. Sends again only after the timeout, so that repeated losses cause no busy loop.
+        # The follower lost some chunks. Resend only after the timeout, so repeated losses cannot busy-loop.
         transfer.offset = response.offset
 
 

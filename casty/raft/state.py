@@ -1,4 +1,4 @@
-"""The state of one server: that of the paper's Figure 2, and what our additions need."""
+"""The state of one Raft server: the variables in the paper's Figure 2, plus those for Casty's extensions."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class VoteRound:
 
 
 class Round(NamedTuple):
-    """A newcomer gets the entries that the log had when the round began (thesis §4.2.1)."""
+    """A catch-up round: a new server must receive every entry that existed when it began (thesis §4.2.1)."""
 
     begin: Millis
     end: Index
@@ -59,71 +59,72 @@ class Round(NamedTuple):
 
 @dataclass(slots=True)
 class Change:
-    """A change of members that this leader runs."""
+    """A membership change that this leader is carrying out."""
 
     key: object
-    """None if this leader decided it."""
+    """The requester's key, or None if the leader started the change itself."""
     voters: Members
     learners: Members
     deadline: Millis
-    """When it is undone, unless the newcomers have caught up."""
+    """When to roll the change back if the new servers have not caught up."""
     rounds: dict[ServerId, Round] = field(default_factory=dict["ServerId", Round])
     """The latest round of each newcomer that has not caught up."""
     asked_at_seq: int | None = None
-    """The last request before all followers were asked whether they are alive. None until the newcomers have
-    caught up."""
+    """The leader's sequence number when the newcomers caught up, or None if they have not.
+
+    Only responses to later requests prove that a follower is still alive.
+    """
 
 
 @dataclass(slots=True)
 class LeadershipTransfer:
-    """The leader accepts no commands meanwhile, so that the other server can catch up."""
+    """A leadership transfer in progress. The leader rejects proposals so that the target can catch up."""
 
     key: object
-    """None if this leader decided it, because it no longer votes."""
+    """The requester's key, or None if the leader started the transfer because it is no longer a voter."""
     to: ServerId
     deadline: Millis
-    """When this server leads again."""
+    """When to abort the transfer."""
     asked: bool = False
-    """The other server has the whole log, and was asked to campaign."""
+    """Whether the target has caught up and been sent TimeoutNow."""
 
 
 class ReadRound(NamedTuple):
-    """Reads that wait for a quorum's answers (see `casty.raft.read_index`)."""
+    """Reads waiting for a quorum to confirm this server's leadership (see `casty.raft.read_index`)."""
 
     keys: tuple[object, ...]
     commit_index: Index
-    """When the round began."""
+    """The commit index when the round started."""
     asked_at_seq: int
-    """The last request before the round. Only answers to later ones count."""
+    """The last sequence number used before the round. Only responses to later requests count."""
 
 
 @dataclass(slots=True)
 class Leadership:
-    """The state of a leader: made when it wins the election, dropped when it steps down."""
+    """Volatile leader state, created on winning an election and discarded on stepping down."""
 
     term: Term
     quorum: Quorum
     progress: dict[ServerId, Progress]
-    """Of each server that gets the log (spec MEMBERS-6)."""
+    """The replication state of each server that receives the log (spec MEMBERS-6)."""
     heartbeat_deadline: Millis
     announce_at: Millis | None = field(default=None, kw_only=True)
-    """From then on, requests are sent only to tell the commit index. None if all followers know it, or if that
-    time has come."""
+    """When to send the commit index in empty requests. None if all followers have it, or it is due now."""
     busy_until: Millis = field(default=Millis(-1), kw_only=True)
-    """A commit until then follows the last one closely (see `BUSY_FACTOR`)."""
+    """A commit up to this time marks the leader as busy (see `BUSY_FACTOR`)."""
     first_index: Index
-    """The first entry of its term."""
+    """The index of the first entry of this term."""
     is_steady: bool = True
-    """This server votes, and the configuration in force asks for no further step of a change."""
+    """Whether this server is a voter and the latest configuration is not an intermediate step of a change."""
     overtaken_index: Index = Index(0)
     overtaken_at: Millis | None = None
-    """Since when a majority of the others has `overtaken_index` on disk, and this server has not."""
+    """When a quorum of followers was seen to have `overtaken_index` on disk ahead of this server."""
     change: Change | None = None
-    """The change of members that this leader runs."""
+    """The membership change in progress, if any."""
     transfer: LeadershipTransfer | None = None
-    """It hands its leadership over."""
+    """The leadership transfer in progress, if any."""
     dismissed: dict[ServerId, bytes] = field(default_factory=dict["ServerId", bytes])
-    """The boots of removed servers that know that they were removed (spec MEMBERS-6)."""
+    """The boot ids of removed servers that have learned of their removal (spec MEMBERS-6)."""
     reads: list[object] = field(default_factory=list[object])
     """The keys of the reads that wait for the next round."""
     read_round: ReadRound | None = None
@@ -131,18 +132,18 @@ class Leadership:
 
 @dataclass(slots=True)
 class Incoming:
-    """A snapshot that arrives in chunks, in the order of their offsets. The store has their data."""
+    """A snapshot being received in chunks. The data itself goes to storage."""
 
     snapshot: Snapshot
-    """As the leader has announced it."""
+    """The snapshot's metadata, as announced by the leader."""
     size: int = 0
-    """The bytes that have arrived, and so the next offset."""
+    """The number of bytes received, which is also the next expected offset."""
     checksum: int = 0
-    """CRC-32 of these bytes. It is computed with each chunk, so that the data is not read again."""
+    """The running CRC-32 of the received bytes, which avoids reading them back."""
 
     @property
     def is_whole(self) -> bool:
-        """Whether size and checksum are those that the leader announced."""
+        """Whether the received size and checksum match what the leader announced."""
         return (self.size, self.checksum) == (self.snapshot.size, self.snapshot.checksum)
 
     def add(self, data: bytes) -> None:
@@ -152,12 +153,12 @@ class Incoming:
 
 @dataclass(slots=True)
 class Barrier:
-    """What one caller at a barrier still waits for (see `casty.raft.barrier`)."""
+    """The state of one pending catch-up barrier (see `casty.raft.barrier`)."""
 
     vias: set[Hashable] = field(default_factory=set["Hashable"])
     """The connections on which all requests were sent after the call."""
-    told: tuple[Index, Term] | None = None
-    """The leader's commit index and its term, from the first such request."""
+    target: tuple[Index, Term] | None = None
+    """The leader's commit index and term, from the first request received on one of `vias`."""
 
 
 @dataclass(slots=True)
@@ -167,18 +168,18 @@ class State:
     random: Random
     now: Millis
 
-    # Durable (Figure 2: persistent state on all servers). `disk` knows how far that is true.
+    # Persistent state on all servers (Figure 2). `disk` tracks how much of it is durable so far.
     hard: HardState
     log: Log
     snapshot: Snapshot | None
     configurations: Configurations | None
-    """Those in the log and the snapshot; None before one of them has arrived."""
+    """The configurations in the log and snapshot, or None while this server has neither."""
     disk: Durable
 
     # Volatile state on all servers. Invariant: delivered_index <= commit_index <= last index.
     commit_index: Index = Index(0)
     delivered_index: Index = Index(0)
-    """The last index that was given to the application."""
+    """The last index delivered to the application."""
     restoring: Snapshot | None = None
     """A snapshot that the application must restore as soon as it is durable."""
     role: Role = Role.FOLLOWER
@@ -186,33 +187,33 @@ class State:
     """The leader of the current term, once known; kept until the term ends (spec VOTE-5, APPEND-10)."""
     leader_contact: Millis | None = None
     leader_commit: Index = Index(0)
-    """The highest commit index that a leader has told this server; it may lie above its own."""
+    """The highest commit index reported by any leader. It may exceed `commit_index`."""
     election_deadline: Millis | None = None
-    """None for servers that cannot campaign, and for leaders."""
+    """When the election timer fires. None for leaders and for servers that cannot campaign."""
     seq: int = 0
     vote_round: VoteRound | None = None
     leadership: Leadership | None = None
     incoming: Incoming | None = None
     reported: Configuration | None = None
-    """The last committed configuration that the log file has."""
+    """The last committed configuration that was reported for logging."""
     proposals: dict[Index, object] = field(default_factory=dict[Index, object])
-    """Proposals of this server, by index, until their entries are given to the application."""
+    """This server's proposals by log index, kept until their entries are delivered to the application."""
     loading: set[Index] = field(default_factory=set[Index])
-    """The first indexes of the entries that the store is reading."""
+    """The first index of each batch of entries being read from storage."""
     barriers: dict[Hashable, Barrier] = field(default_factory=dict["Hashable", "Barrier"])
-    """The callers that wait for what was committed when they called, by key."""
+    """Pending catch-up barriers, by key."""
 
-    # What the connections know about other servers.
+    # What the network layer has reported about other servers.
     discovered: frozenset[ServerId] = frozenset()
     clusters: dict[ServerId, ClusterId] = field(default_factory=dict["ServerId", "ClusterId"])
-    """The clusters that those of `discovered` have announced to belong to."""
+    """The cluster id announced by each discovered server that has one."""
     connected: dict[ServerId, bytes] = field(default_factory=dict["ServerId", bytes])
-    """The boots of the servers that requests can reach; at most one server of each node id."""
+    """The boot id of each connected server. There is at most one server per node id."""
 
     out: Ready = field(default_factory=Ready)
     """What `Raft.ready` returns next."""
     gated: list[Outgoing] = field(default_factory=list[Outgoing])
-    """Messages that wait until all that has changed before they leave is durable."""
+    """Messages to hold back until all changes made so far are durable."""
 
     @property
     def term(self) -> Term:
@@ -225,24 +226,24 @@ class State:
 
     @property
     def snapshot_index(self) -> Index:
-        """Where the snapshot ends; 0 without one. The log in memory may begin earlier, never later."""
+        """The snapshot's last included index, or 0. The log's base index is never greater."""
         return self.snapshot.last_included_index if self.snapshot is not None else Index(0)
 
     def set_hard(self, term: Term, voted_for: ServerId | None, lock: Members | None = None) -> None:
-        """Changes term, vote and lock together, in one write. A list that is locked stays."""
+        """Set the term, vote and formation lock in one write. A non-empty lock is never replaced."""
         before = self.hard.lock
         self.hard = HardState(term, voted_for, before if before or lock is None else lock)
         self.disk.hard_state_changed(self.hard)
 
     def append(self, kind: EntryKind, data: bytes) -> Index:
-        """Adds an entry to a leader's log and returns its index. The next requests carry it."""
+        """Append an entry of the current term to the leader's log and return its index."""
         index = self.log.append(Entry(self.hard.term, kind, data))
         if self.disk.dirty_from is None:  # else the next write includes the entry already
             self.disk.log_changed_from(index)
         return index
 
     def drop_incoming(self) -> None:
-        """Discards the parts of a snapshot that is not needed, or is damaged."""
+        """Discard a partially received snapshot that is corrupt or no longer needed."""
         if self.incoming is not None:
             self.disk.chunk_arrived(SnapshotChunk(self.incoming.snapshot, 0, b""))
             self.incoming = None
@@ -252,40 +253,43 @@ class State:
         return self.seq
 
     def send(self, to: ServerId, message: Request) -> None:
-        """Sends a request that needs no durable write except that of its term (spec PERSIST-3)."""
+        """Send a request as soon as its term is durable, without waiting for log writes (spec PERSIST-3)."""
         messages = self.out.messages if message.term <= self.disk.hard.term else self.gated
         messages.append(Outgoing(to, message))
 
     def send_gated(self, to: ServerId, message: Message, via: object = None) -> None:
-        """Sends a request or response as soon as everything that has changed is durable (spec PERSIST-2)."""
+        """Send a message once all changes made so far are durable (spec PERSIST-2)."""
         self.gated.append(Outgoing(to, message, via))
 
     def retract(self, first: Index) -> None:
-        """Shortens acknowledgements that have not left yet, because the entries from `first` on are removed.
+        """Cap unsent acknowledgments below `first`, because the log is being truncated there.
 
-        Such an entry may never have been written, and only durable entries may be acknowledged (spec APPEND-7).
+        The removed entries may never reach the disk, and only durable ones may be acknowledged (spec
+        APPEND-7).
         """
         before = Index(first - 1)
-        self.gated = [_for_at_most(before, outgoing) for outgoing in self.gated]
-        self.disk.gate = deque((token, _for_at_most(before, outgoing)) for token, outgoing in self.disk.gate)
+        self.gated = [_cap_match_index(before, outgoing) for outgoing in self.gated]
+        self.disk.gate = deque(
+            (token, _cap_match_index(before, outgoing)) for token, outgoing in self.disk.gate
+        )
 
     def send_at_once(self, to: ServerId, message: Response, via: object) -> None:
-        """Sends a response that contains only what is durable already (spec APPEND-8, TERM-4)."""
-        assert message.term <= self.disk.term, f"{message} says more than the disk: term {self.disk.term}"
+        """Immediately send a response that reflects only durable state (spec APPEND-8, TERM-4)."""
+        assert message.term <= self.disk.term, f"{message} is ahead of the durable term {self.disk.term}"
         self.out.messages.append(Outgoing(to, message, via))
 
     def refuse(self, to: ServerId, via: object, code: str, rule: str, text: str) -> None:
-        """Tells the sender of a request which rule it broke, and reports that for our log (spec ERROR-1)."""
+        """Send an error naming the rule that a request violated, and log it (spec ERROR-1)."""
         refusal = Refusal(code, rule, text)
         self.out.messages.append(Outgoing(to, refusal, via))
         self.notice(RequestRefused(to, refusal))
 
     def notice(self, notice: Notice) -> None:
-        """Reports something for the log."""
+        """Report an event for logging."""
         self.out.notices.append(notice)
 
 
-def _for_at_most(index: Index, outgoing: Outgoing) -> Outgoing:
+def _cap_match_index(index: Index, outgoing: Outgoing) -> Outgoing:
     message = outgoing.message
     if isinstance(message, AppendEntriesResponse) and message.match_index > index:
         return outgoing._replace(message=message._replace(match_index=index))

@@ -1,4 +1,4 @@
-"""A leader hands its leadership over to another voter (thesis §3.10; spec TRANSFER-1)."""
+"""Leadership transfer to another voter (thesis §3.10; spec TRANSFER-1)."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from casty.raft.types import Millis, ServerId
 
 
 def on_transfer_requested(state: State, request: TransferRequested) -> None:
-    """Begins to hand over, or refuses with the reason."""
+    """Start a leadership transfer, or reject it with a reason."""
     leadership = state.leadership
     if leadership is None:
-        state.out.outcomes.append(Outcome(request.key, Result.BUSY, "this server does not lead"))
+        state.out.outcomes.append(Outcome(request.key, Result.BUSY, "this server is not the leader"))
     elif request.to == state.me.node_id:
         state.out.outcomes.append(Outcome(request.key, Result.DONE))
     elif leadership.transfer is not None:
-        reason = f"the leader is already handing over to {leadership.transfer.to.node_id}"
+        reason = f"leadership is already being transferred to {leadership.transfer.to.node_id}"
         state.out.outcomes.append(Outcome(request.key, Result.BUSY, reason))
     else:
-        able = _able(state, leadership)
+        able = _eligible_successors(state, leadership)
         chosen = [server for server in able if request.to in (None, server.node_id)]
         if chosen:
             _begin(state, leadership, request.key, chosen[0])
@@ -30,8 +30,8 @@ def on_transfer_requested(state: State, request: TransferRequested) -> None:
             state.out.outcomes.append(Outcome(request.key, Result.BUSY, reason))
 
 
-def _able(state: State, leadership: Leadership) -> list[ServerId]:
-    """The voters that could lead, those with the longest logs first."""
+def _eligible_successors(state: State, leadership: Leadership) -> list[ServerId]:
+    """Return the connected voters that could take over, most up-to-date first."""
     assert state.configuration is not None, "a leader has a log"
     voters = set(state.configuration.voters)
     progress = [
@@ -49,7 +49,7 @@ def _begin(state: State, leadership: Leadership, key: object, to: ServerId) -> N
 
 
 def advance_transfer(state: State, leadership: Leadership) -> None:
-    """Asks the other server to campaign as soon as it has the whole log, and gives up after a while."""
+    """Send TimeoutNow once the target has the whole log and it is committed, or abort at the deadline."""
     transfer = leadership.transfer
     if transfer is None:
         _leave(state, leadership)
@@ -65,18 +65,19 @@ def advance_transfer(state: State, leadership: Leadership) -> None:
         reason = f"{transfer.to.node_id} did not take over in time"
         state.out.outcomes.append(Outcome(transfer.key, result, reason))
     elif not transfer.asked and progress.match == state.log.last_index == state.commit_index:
-        transfer.asked, transfer.deadline = True, Millis(state.now + state.options.election_ms)
+        transfer.asked = True
+        transfer.deadline = Millis(state.now + state.options.election_ms)
         state.send(transfer.to, TimeoutNow(leadership.term))
 
 
 def _leave(state: State, leadership: Leadership) -> None:
-    """A leader that no longer votes hands over when that is committed (spec MEMBERS-10)."""
+    """Start a transfer if a committed configuration has removed this leader as a voter (spec MEMBERS-10)."""
     assert state.configurations is not None, "a leader has a log"
     now = state.configurations.in_force
     if now.has_vote(state.me) or state.configurations.index > state.commit_index:
         return
     if state.log.term_at(state.commit_index) != leadership.term:
         return
-    able = _able(state, leadership)
+    able = _eligible_successors(state, leadership)
     if able:
         _begin(state, leadership, None, able[0])

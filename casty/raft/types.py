@@ -1,4 +1,4 @@
-"""The values of Raft: terms, indexes, servers, entries, snapshots, and what a store writes and reads."""
+"""Raft's data types: terms, indexes, servers, entries, snapshots, and what storage writes and recovers."""
 
 from __future__ import annotations
 
@@ -19,16 +19,17 @@ NodeId = NewType("NodeId", str)
 """The name of a node: ASCII ``[A-Za-z0-9._:-]{1,64}``, compared and sorted by bytes."""
 
 StoreId = NewType("StoreId", bytes)
-"""128 random bits, drawn when a data directory is made, or at each boot of a node without a directory."""
+"""A storage id: 128 random bits, generated with a data directory, or at each start of a node without one."""
 
 ClusterId = NewType("ClusterId", bytes)
 """128 random bits drawn by the first leader; entry 1 and every snapshot carry them."""
 
 
 class ServerId(NamedTuple):
-    """One server in the sense of the paper: a node together with its store.
+    """A server in the paper's sense: a node id together with its storage id.
 
-    A node that lost its disk is another server, because it has lost its votes and its acknowledgements.
+    A node that loses its disk becomes a different server, because it has forgotten its votes and the
+    entries it acknowledged.
     """
 
     node_id: NodeId
@@ -43,21 +44,21 @@ class Boot(NamedTuple):
 
     boot_id: bytes
     revision: int
-    """The revision of the directory when that process had made its start durable (spec HELLO-10)."""
+    """The storage revision once this process had durably recorded its start (spec HELLO-10)."""
 
 
 class PeerRevision(NamedTuple):
-    """What another server last announced about its data directory; an older copy of it is behind that."""
+    """The storage revision that a peer last announced, used to detect a stale copy of its data directory."""
 
     server: ServerId
     revision: int
-    """The highest revision it has announced (spec HELLO-10)."""
+    """The highest storage revision that the peer has announced (spec HELLO-10)."""
     boot_id: bytes
-    """The boot that announced it."""
+    """Identifies the process that announced the revision."""
     refused: tuple[bytes, ...] = ()
-    """The latest boots that used older copies of the directory. They are refused for good."""
+    """The boot ids of recent processes that used a stale data directory. They are refused permanently."""
     address: str = ""
-    """Where it could be reached, as host:port. It is dialled after a restart, when all seeds may be gone."""
+    """The peer's last known host:port. It is dialed after a restart, in case all seeds are gone."""
 
 
 type Members = tuple[ServerId, ...]
@@ -65,18 +66,18 @@ type Members = tuple[ServerId, ...]
 
 
 class Configuration(NamedTuple):
-    """Who belongs to the cluster. Entries of kind `members` and every snapshot contain it."""
+    """The cluster's membership, as stored in `members` entries and in every snapshot."""
 
     cluster_id: ClusterId
     voters: Members
     outgoing: Members = ()
-    """The old voters while the change to `voters` is joint (paper §6); empty otherwise."""
+    """The old voters (C_old) during joint consensus, and empty otherwise (paper §6)."""
     learners: Members = ()
-    """They get the log, but do not vote."""
+    """Servers that receive the log but do not vote."""
     newcomers: Members = ()
-    """They will vote as soon as they have caught up (spec MEMBERS-9)."""
+    """Servers that will become voters once they have caught up (spec MEMBERS-9)."""
     ancestors: bytes = b""
-    """The joined ids of the clusters that this one was restored or recovered from (spec RESTORE-1)."""
+    """The concatenated ids of the clusters that this one was restored or recovered from (spec RESTORE-1)."""
 
     @property
     def servers(self) -> frozenset[ServerId]:
@@ -84,7 +85,7 @@ class Configuration(NamedTuple):
         return frozenset((*self.voters, *self.outgoing, *self.learners, *self.newcomers))
 
     def has_vote(self, server: ServerId) -> bool:
-        """Whether the votes and acknowledgements of this server count."""
+        """Return whether `server` counts toward a quorum."""
         return server in self.voters or server in self.outgoing
 
 
@@ -105,21 +106,22 @@ class Entry(NamedTuple):
 
 
 class HardState(NamedTuple):
-    """What must be durable before any message that depends on it leaves (paper, Figure 2: persistent state)."""
+    """State that must be durable before sending any message that depends on it (Figure 2, persistent state)."""
 
     term: Term = Term(0)
     voted_for: ServerId | None = None
     lock: Members | None = None
-    """The member list that this server has voted for in a formation; set once and never changed.
+    """The member list that this server voted for in a formation election. Once non-empty, it never changes.
 
-    An empty one binds the server to no cluster. It only keeps its store id, because others may lock a list that
-    names it (spec FORM-15)."""
+    An empty list binds the server to no cluster. It only makes the server keep its storage id, because
+    others may lock a list that includes it (spec FORM-15).
+    """
 
 
 class Snapshot(NamedTuple):
-    """The state of the application after entry `last_included_index`, without its data, which is in the store.
+    """Metadata for a snapshot of the application's state at `last_included_index`. The data is in storage.
 
-    Two snapshots are the same if all fields are equal, whichever server has made them.
+    Snapshots with equal fields are interchangeable, regardless of which server took them.
     """
 
     last_included_index: Index
@@ -127,22 +129,22 @@ class Snapshot(NamedTuple):
     origin: Members
     """The voters of entry 1, which identify the cluster in elections (spec FORM-6)."""
     configuration: Configuration
-    """The one at that index."""
+    """The configuration as of `last_included_index`."""
     size: int = 0
-    """Of the data, in bytes."""
+    """The size of the snapshot's data in bytes."""
     checksum: int = 0
     """CRC-32 of the data."""
 
 
 class SnapshotChunk(NamedTuple):
-    """A part of a snapshot that comes from the leader. One at offset 0 replaces what has come before."""
+    """A chunk of a snapshot received from the leader. A chunk at offset 0 discards any earlier chunks."""
 
     snapshot: Snapshot
     offset: int
     data: bytes
 
     def completes(self, snapshot: Snapshot | None) -> bool:
-        """Whether it is the last part of that snapshot."""
+        """Return whether this is the final chunk of `snapshot`."""
         return self.snapshot == snapshot and self.offset + len(self.data) == self.snapshot.size
 
 
@@ -155,46 +157,46 @@ class LogBase:
 
 
 class Write(NamedTuple):
-    """Changes of the durable state, to be written in the order of the fields.
+    """A set of changes to the durable state, to be written in field order.
 
-    Writes are durable in the order of their tokens; a store may make several durable with one fsync.
+    Writes become durable in token order. Storage may cover several with a single fsync.
     """
 
     token: int
-    """Rises by one with each write. `Persisted` repeats it."""
+    """A number that increases by one with each write, and is echoed in `Persisted`."""
     hard_state: HardState | None = None
     snapshot: Snapshot | None = None
-    """Replaces the log up to and including `base`. Its data was saved before, or is complete with `chunks`."""
+    """A snapshot that replaces the log through `base`. Its data is already saved, or completed by `chunks`."""
     first_index: Index | None = None
-    """The log from here on is replaced by `entries`. None leaves the log as it is."""
+    """The index from which `entries` replace the log, or None to leave the log unchanged."""
     entries: tuple[Entry, ...] = ()
     base: LogBase | None = None
-    """With `snapshot`: the last entry to discard, at most the snapshot's last one. None means that one."""
+    """The last entry to discard when writing `snapshot`. At most, and by default, the snapshot's last entry."""
     peers: tuple[PeerRevision, ...] | None = None
-    """Replaces what is known about other servers' directories. None leaves that as it is."""
+    """The peers' storage revisions, replacing the stored ones, or None to leave them unchanged."""
     chunks: tuple[SnapshotChunk, ...] = ()
-    """Parts of a snapshot that arrives. A crash may lose them, unless `snapshot` refers to them."""
+    """Chunks of an incoming snapshot. They need not survive a crash unless `snapshot` refers to them."""
     kept: tuple[Snapshot, ...] = ()
-    """With `snapshot`: older ones whose data is still needed."""
+    """Older snapshots whose data must be retained when writing `snapshot`."""
 
 
 class OlderEntries(NamedTuple):
-    """What the core must know of the entries that are only on the disk, because the log is large."""
+    """Metadata about log entries that are kept only on disk because they do not fit in memory."""
 
     last_index: Index
     size: int
-    """The most bytes that they take on the wire."""
+    """An upper bound on the entries' total wire size in bytes."""
     terms: tuple[tuple[Index, Term], ...]
-    """The first entry of each term."""
+    """The (first index, term) pair of each term."""
     sizes: tuple[tuple[Index, int], ...]
-    """The total size up to the base of the log, and up to some of the entries."""
+    """Sampled (index, cumulative size) pairs, starting at the log's base."""
     members: tuple[tuple[Index, Entry], ...] = ()
     """The entries of kind `members` after the snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """The contents of a store when it was opened. The defaults are those of a new store."""
+    """The state recovered from storage at startup. The defaults describe empty storage."""
 
     store_id: StoreId
     hard_state: HardState = field(default_factory=HardState)
@@ -205,10 +207,12 @@ class Recovered:
     """The last entry before the log, if the log begins before the snapshot's end."""
     peers: tuple[PeerRevision, ...] = ()
     boots: tuple[Boot, ...] = field(default=(), compare=False)
-    """The latest boots on the store, newest first. The first is the current one; the store drew its id.
-    They are not compared, because another boot may find the same contents."""
+    """The most recent process starts on this storage, newest first, beginning with the current one.
+
+    They are excluded from comparisons, because different starts may recover the same contents.
+    """
     older: OlderEntries | None = None
-    """The entries that are left on the disk, because they do not fit into the memory for the log."""
+    """Metadata about the entries left on disk because they exceed the log's memory limit."""
 
     @property
     def base(self) -> LogBase:
@@ -219,13 +223,13 @@ class Recovered:
 
     @property
     def last_index(self) -> Index:
-        """The index of the last entry; that of the base if there is none."""
+        """The index of the last entry, or the base index if the log is empty."""
         before = self.base.index if self.older is None else self.older.last_index
         return Index(before + len(self.entries))
 
 
 def base_after(snapshot: Snapshot | None) -> LogBase:
-    """The base of a log that keeps no entry of the snapshot."""
+    """Return the base of a log that starts immediately after `snapshot`."""
     if snapshot is None:
         return LogBase()
     return LogBase(snapshot.last_included_index, snapshot.last_included_term)

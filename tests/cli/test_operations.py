@@ -34,7 +34,7 @@ async def test_invalid_operation_is_reported_and_changes_nothing(tmp_path: Path)
         assert json.loads((await casty_until(0, "status", n1.listen, "--json")).out)["leader"] == "n1"
 
         for arguments, status, text in (
-            (("members", "add", "n9", "--timeout", "0.2"), 1, "n9 is not connected to n1, which leads. Check"),
+            (("members", "add", "n9", "--timeout", "0.2"), 1, "n9 is not connected to the leader, n1. Check"),
             (("members", "remove", "n1"), 1, "the cluster would have 0 voters"),
             (("members", "remove", "n9"), 1, "n9 is not a member; the members are n1"),
             (("members", "replace", "n9", "n1"), 1, "n9 is not a member"),

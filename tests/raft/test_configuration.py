@@ -81,14 +81,14 @@ WRONG: list[Any] = [
 @pytest.mark.parametrize("wrong", WRONG)
 def test_malformed_configuration_is_rejected(wrong: Any) -> None:
     """FORM-8, MEMBERS-1: "Each list is a member list, but only voters must be non-empty"."""
-    with pytest.raises(ValueError, match=r"^a configuration is|^a member is|must be sorted"):
+    with pytest.raises(ValueError, match=r"^a configuration must be|^a member must be|must be sorted"):
         decode_configuration(msgpack.packb(wrong))
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x82", b"\x00\x00", b"\x91" * 5000, b"\xa1\xff"])
 def test_configuration_that_is_not_msgpack_is_rejected(data: bytes) -> None:
     """FORM-8: no other exception comes out, however odd the bytes."""
-    with pytest.raises(ValueError, match=r"no configuration|^a configuration is"):
+    with pytest.raises(ValueError, match=r"bytes as a configuration|^a configuration must be"):
         decode_configuration(data)
 
 

@@ -136,7 +136,7 @@ def require_equal(whole: Log, small: Log) -> None:
         for index in indexes[1:]:
             assert log.first_index_of_term_at(index) == whole.first_index_of_term_at(index)
             assert log.last_index_up_to_term(log.last_term) == log.last_index
-            assert whole.begin_of_last(500, index) <= log.begin_of_last(500, index) <= index + 1
+            assert whole.suffix_start(500, index) <= log.suffix_start(500, index) <= index + 1
         for term in range(whole.last_term + 1):
             assert log.last_index_up_to_term(Term(term)) == whole.last_index_up_to_term(Term(term))
 

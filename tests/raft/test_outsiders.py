@@ -100,7 +100,7 @@ def test_a_fresh_server_follows_only_a_server_that_said_hello_as_a_member(messag
         [("NOT_A_MEMBER", "FORM-12")],
         HardState(Term(0)),
     )
-    assert n1.warned("n4", "has not said hello", "as a member")
+    assert n1.warned("n4", "has not identified itself", "as a member")
 
 
 @pytest.mark.parametrize("response", RESPONSES, ids=lambda m: type(m).__name__)
@@ -195,7 +195,7 @@ def test_a_fresh_server_that_is_on_the_origin_is_an_old_copy() -> None:
     n1.discovers(*THREE, formed=[N2])
     n1.hears(N2, append(1, entry_one(1), commit=1), install(1, snapshot(5, 1)))
     assert (n1.objects(), n1.membership_state) == (2 * [("BAD_FORMATION", "FORM-8")], "fresh")
-    assert n1.warned("never voted for that", "old copy")
+    assert n1.warned("no record of its vote", "stale")
 
 
 def test_a_fresh_server_that_meets_a_formed_cluster_forms_none() -> None:

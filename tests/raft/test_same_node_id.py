@@ -13,7 +13,7 @@ CLUSTER = configuration().cluster_id
 
 
 def is_preferred(raft: Raft, one: ServerId, other: ServerId) -> bool:
-    return raft.need_for(one, None) > raft.need_for(other, None)
+    return raft.connection_priority(one, None) > raft.connection_priority(other, None)
 
 
 def test_a_server_that_votes_is_preferred_to_one_that_does_not() -> None:
@@ -47,6 +47,6 @@ def test_before_a_cluster_has_formed_the_locked_list_decides() -> None:
 def test_an_announced_cluster_id_decides_only_if_the_configuration_does_not() -> None:
     """HELLO-12: a server with an old configuration must hear a leader that it does not know."""
     for raft in (fresh().raft, locked().raft, member(1).raft):
-        assert raft.need_for(NEW, CLUSTER) > raft.need_for(OTHER, None)
+        assert raft.connection_priority(NEW, CLUSTER) > raft.connection_priority(OTHER, None)
     for raft in (locked().raft, member(1).raft):
-        assert raft.need_for(OLD, None) > raft.need_for(NEW, CLUSTER)
+        assert raft.connection_priority(OLD, None) > raft.connection_priority(NEW, CLUSTER)

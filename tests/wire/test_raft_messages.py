@@ -214,7 +214,7 @@ WITHOUT_VOTERS = Configuration(ID, ())
         (encode_configuration(CHANGE) + b"\xc0", "FRAME-5: {place} payload of"),
         (
             msgpack.packb({"cluster_id": ID}),
-            "FORM-8: {place}: a configuration is a map of cluster_id, voters, ",
+            "FORM-8: {place}: a configuration must be a map of cluster_id, voters, ",
         ),
         (encode_configuration(WITHOUT_VOTERS), "FORM-8: {place}: voters must be"),
         (encode_configuration(CHANGE._replace(learners=MEMBERS[::-1])), "FORM-8: {place}: learners must be"),

@@ -161,7 +161,9 @@ class ClusterIdentity(MeshObserver):
         if server == incumbent.server:
             return False  # a restart or a copy: a ping decides (spec HELLO-7)
         announced = self._mesh.routes.clusters().get(incumbent.server)
-        return raft.need_for(server, hello.cluster_id) > raft.need_for(incumbent.server, announced)
+        return raft.connection_priority(server, hello.cluster_id) > raft.connection_priority(
+            incumbent.server, announced
+        )
 
     def check_cluster(self, connection: Connection, hello: Hello) -> None:
         """Raise ProtocolError if this is a non-member node and the peer has another cluster (spec

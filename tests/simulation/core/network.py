@@ -240,9 +240,11 @@ class Network:
         peer = self._contacts[process].peers.get(newcomer.server.node_id)
         if peer is None or peer.process is newcomer or not peer.connections:
             return not self._is_stale(process, newcomer)
-        earlier, need = peer.process, process.raft.need_for(newcomer.server, newcomer.cluster_id)
+        earlier, need = peer.process, process.raft.connection_priority(newcomer.server, newcomer.cluster_id)
         is_other_store = earlier.server != newcomer.server
-        is_preferred = is_other_store and need > process.raft.need_for(earlier.server, peer.cluster_id)
+        is_preferred = is_other_store and need > process.raft.connection_priority(
+            earlier.server, peer.cluster_id
+        )
         if is_preferred and self._is_stale(process, newcomer):
             return False
         if (

@@ -11,7 +11,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from casty.raft.events import BarrierLifted, BarrierSet, Event, Passed, Received, Role
-from casty.raft.membership import is_read
+from casty.raft.membership import accepts_sender
 from casty.raft.messages import AppendEntriesRequest
 from casty.raft.types import Configuration, Members
 from tests.simulation.core.cluster_model import describe
@@ -68,7 +68,7 @@ class Readers:
                 sent_at = via.request_left(process, seq)
             case _:
                 return
-        if process.raft.configuration is None or not is_read(process.raft._state, sender):
+        if process.raft.configuration is None or not accepts_sender(process.raft._state, sender):
             return  # it may be the leader of a cluster that this server never joins
         for reader in process.readers:
             if reader.told is None and sent_at > reader.asked_at and term >= process.raft.status().term:
