@@ -94,7 +94,7 @@ class ProcessDisk(SimulatedDisk):
 
     @property
     def open_files(self) -> int:
-        return len(self._open) + (self._lock is not None)
+        return len(self._open) + (self._lock_fd is not None)
 
     def _take_time(self, call: str) -> None:
         """Inject latency and failures before a disk operation. Only syncs take time."""
