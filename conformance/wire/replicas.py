@@ -62,6 +62,9 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
         case b"a":
             yield f"{_key(key)}, version {revision_text(value[:STAMP_BYTES])}"
             for name, content in value_in(value[STAMP_BYTES:]).items():
+                if name == "":  # REPLICA-6 reserves the empty name for type metadata.
+                    yield f"  type metadata: {said(content)}"
+                    continue
                 text = f"table {content}" if isinstance(content, int) else encoded_text(content)
                 yield f"  {escaped(name)} = {text}"
         case b"r" if key.startswith(_QUEUE, 1):
