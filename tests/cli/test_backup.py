@@ -225,9 +225,12 @@ def test_verify_refuses_every_other_file(tmp_path: Path, capsys: pytest.CaptureF
     invalid = [iter([b"\xc1"]), *(store_with({key: b"\x01"}) for key in keys)]
     for content, text in [
         (good[:-1], "the file is truncated"),
-        (b"a letter\n" * 100, "no backup"),
-        *((good[:size], "no backup") for size in range(0, len(good), 17)),
-        *((good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :], "damaged") for at in (0, 40, len(good) - 1)),
+        (b"a letter\n" * 100, "not a valid backup"),
+        *((good[:size], "not a valid backup") for size in range(0, len(good), 17)),
+        *(
+            (good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :], "not a valid backup")
+            for at in (0, 40, len(good) - 1)
+        ),
         *((backup_of(path, store), "but the content is invalid") for store in invalid),
     ]:
         path.write_bytes(content)
