@@ -39,13 +39,8 @@ def metrics() -> Iterator[str]:
 
 
 def _keywords(function: Callable[..., object], described: object) -> Iterator[str]:
-    """The parameters of `function`. Each needs an item in the docstring of `described` that begins with it."""
-    items = re.findall(r"^- (.*(?:\n  .*)*)", inspect.getdoc(described) or "", re.MULTILINE)
-    meanings = {
-        name: " ".join(item.split()).removeprefix(f"`{name}` ")
-        for item in items
-        for name in re.findall(r"`(\w+)", re.split(r"`(?!, | and ) ", item)[0])
-    }
+    """Tabulate the parameters of `function`, using the Args section in the docstring of `described`."""
+    meanings: dict[str, str] = {}
     section = re.search(r"(?m)^Args:\n((?:    .*\n?)+)", inspect.getdoc(described) or "")
     for name, text in re.findall(r"(?m)^    (\w+): (.*(?:\n     .*)*)", section[1] if section else ""):
         meanings[name] = " ".join(text.split())

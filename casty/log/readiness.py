@@ -25,8 +25,7 @@ from casty.raft.types import Configuration, Index, Members, ServerId
 
 
 class ReadyWaiter:
-    """The state of one `wait_ready` call: it learns a current commit index, then waits for it to be
-    applied.
+    """One `wait_ready` call, which learns a current commit index and waits for it to be applied.
 
     A follower can trust only a commit index that the leader sent after the call began. It pings the leader
     to establish this: whatever follows the pong on the same connection was sent after the ping.

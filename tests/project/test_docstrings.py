@@ -1,8 +1,10 @@
-"""The examples in the docstrings of the public API run as doctests."""
+"""The docstrings of the public API describe every parameter, and their examples run as doctests."""
 
 from __future__ import annotations
 
 import doctest
+import inspect
+import re
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -16,6 +18,35 @@ for class_name in PUBLIC:
     DOCUMENTED |= {f"{class_name}.{name}": member for name, member in public_members(class_name).items()}
 
 WITH_EXAMPLE = [name for name, value in DOCUMENTED.items() if ">>>" in (value.__doc__ or "")]
+
+
+def test_principal_names_have_an_example() -> None:
+    local = {"Actor", "ActorRef", "ActorSystem", "Context"}
+    durable = {
+        "DistributedActorSystem",
+        "Job",
+        "ReplicatedActor",
+        "Table",
+        "connect",
+        "embedded",
+        "testing.Cluster",
+    }
+    assert {f"casty.{name}" for name in local | durable} - set(WITH_EXAMPLE) == set()
+
+
+def test_every_parameter_is_described() -> None:
+    """Ruff checks an Args section only if there is one."""
+    missing: list[str] = []
+    for name, function in DOCUMENTED.items():
+        if not inspect.isfunction(function):
+            continue
+        described = re.findall(r"(?m)^    \**(\w+):", inspect.getdoc(function) or "")
+        for parameter, details in inspect.signature(function).parameters.items():
+            # The keys of an unpacked TypedDict are described one by one instead.
+            is_unpacked = str(details.annotation).startswith("Unpack[")
+            if parameter != "self" and parameter not in described and not is_unpacked:
+                missing.append(f"{name}({parameter})")
+    assert not missing, ", ".join(missing)
 
 
 @pytest.mark.extended

@@ -166,8 +166,7 @@ class ClusterIdentity(MeshObserver):
         )
 
     def check_cluster(self, connection: Connection, hello: Hello) -> None:
-        """Raise ProtocolError if this is a non-member node and the peer has another cluster (spec
-        CLIENT-1).
+        """Raise ProtocolError if this non-member node meets a peer from another cluster (spec CLIENT-1).
 
         A member with an empty log accepts peers from any cluster, since any of them might add it, but sends
         commands to only one.

@@ -1,5 +1,4 @@
-"""Detects peers that restarted from a stale copy of their data directory (spec HELLO-10, HELLO-11,
-PEER-11). Pure.
+"""Detects peers that restarted from a stale copy of their data directory. Pure.
 
 A directory's storage revision increases with every write and every boot (process start), and is advertised
 only once it is durable. A process that starts below the revision last advertised must therefore be running
@@ -7,7 +6,7 @@ on an older copy of the directory.
 
 A stale copy can reach any revision through further writes, so the handshake also lists the directory's
 recent boots with their starting revisions. That history must include the last boot this node saw, with all
-its writes, and must not include a boot that was rejected.
+its writes, and must not include a boot that was rejected (spec HELLO-10, HELLO-11, PEER-11).
 """
 
 from __future__ import annotations
