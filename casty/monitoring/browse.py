@@ -22,6 +22,7 @@ from casty.replicated.admin import inspection
 from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX, Item, Listing
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
+from casty.replicated.protocol.replies import display_error
 from casty.replicated.server.engine import Engine
 from casty.replicated.store import keys as store_keys
 
@@ -310,4 +311,10 @@ def _letter_row(letter: Item) -> Row:
     if "job_id" in letter:
         label = _job_link(letter, letter["receiver"].removeprefix(QUEUES))
     route = [_actor_link(letter["sender"]), _actor_link(letter["receiver"])]
-    return [label, *route, time_text(letter["time"]), value_text(letter["message"]), letter["error"]]
+    return [
+        label,
+        *route,
+        time_text(letter["time"]),
+        value_text(letter["message"]),
+        display_error(letter["error"]),
+    ]

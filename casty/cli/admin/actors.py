@@ -15,6 +15,7 @@ from casty.errors import ActorNotFoundError, ChangeRefusedError
 from casty.monitoring.report import aligned, counted, duration, job_rows, job_warnings, outbox_summary, top_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, time_text, value_text
 from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX
+from casty.replicated.protocol.replies import display_error
 from casty.replicated.server.admin_service import Message
 from casty.replicated.store.keys import UNKNOWN_SUFFIX, address_of
 
@@ -217,7 +218,7 @@ def _letter_lines(letters: list[Message], count: int, action: str, options: str)
     yield from ("", "Dead letters:")
     for item in letters:
         yield f"  {item['id']}  {_route(item)}, failed {item['time']}"
-        yield from (f"    {clipped(item['message'])}", f"    {item['error']}")
+        yield from (f"    {clipped(item['message'])}", f"    {display_error(item['error'])}")
     yield from _more("  ", count - len(letters))
     yield from ("", "Fix the cause and retry the dead letter, or drop it:")
     yield from (f"  casty actors {action} --{op} ID{options}" for op in ("retry", "drop"))

@@ -44,7 +44,7 @@ CAUSES: Final[Mapping[str, str]] = {
     "NotPermittedError": "not_permitted",
     "OverloadedError": "overloaded",
     "ResultLostError": "result_lost",
-    "SetAside": "set_aside",
+    "SetAside": "poison_message",
     "StoreFullError": "store_full",
     "TimeLimitExceeded": "time_limit",
     "UnhandledMessage": "unhandled_message",

@@ -27,6 +27,7 @@ from casty.replicated.protocol.requests import (
     NOT_PERMITTED,
     OK,
     OVERLOADED,
+    POISON_MESSAGE,
     REJECTED,
     STORE_FULL,
     Response,
@@ -62,7 +63,17 @@ def reply_in(codec: ValueCodec, response: Response, address: str, message: objec
         raise CursorExpiredError(f"{text}; clear your copy of {address!r} and start again without a cursor")
     if kind in _ERRORS:
         raise _ERRORS[kind](with_actor(f"the message had no effect: {text}", address, message))
-    raise ActorFailedError(kind, text, None, address, type(message).__qualname__).with_effect("no")
+    raise ActorFailedError(display_error(kind), text, None, address, type(message).__qualname__).with_effect(
+        "no"
+    )
+
+
+def display_error(error: str) -> str:
+    """Return an error ("Type" or "Type: message") as users see it. Poison messages have another wire name."""
+    kind, separator, text = error.partition(": ")
+    if kind == POISON_MESSAGE:
+        return f"PoisonMessage{separator}{text}"
+    return error
 
 
 def error_text(response: Response) -> str:

@@ -11,6 +11,7 @@ from itertools import count, cycle, islice
 
 from casty import ActorFailedError, Client, StoreFullError
 from casty.replicated.leader.delivery import MAX_TIMEOUTS
+from casty.replicated.protocol.replies import display_error
 from casty.replicated.protocol.requests import POISON_MESSAGE, TIME_LIMIT
 from casty.replicated.store import keys as store_keys
 from tests.replicated.inside import store_of
@@ -53,7 +54,7 @@ def _attack(world: World, act: str, way: str, times: int, failure: str | None) -
         try:
             await client.ref(name).ask(Peek(act) if way == "query" else [way, act], timeout=PATIENCE_SECONDS)
         except ActorFailedError as error:
-            if not must_fail or str(failure) not in str(error) or error.effect != "no":
+            if not must_fail or display_error(str(failure)) not in str(error) or error.effect != "no":
                 raise
         else:
             if must_fail:
