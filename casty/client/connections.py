@@ -173,7 +173,7 @@ class Connections:
             else:
                 quiet = IDLE_PING_SECONDS
             if target.silent_checks >= SUSPECT_CHECKS:
-                target.problem = f"{target.address} does not answer"
+                target.problem = f"{target.address} is not responding"
             if target.silent_checks >= DEAD_CHECKS:
                 connection.has_failed = True
                 connection.abort()
@@ -222,7 +222,7 @@ class Connections:
         context = None
         if self._certificates is not None:
             context = self._certificates.for_dialing()
-        target.problem = target.problem or f"{target.address} has not answered yet"
+        target.problem = target.problem or f"{target.address} has not responded yet"
         try:
             transport = await self._dialer.connect(target.address, DEAD_CHECKS * CHECK_SECONDS, context)
             target.connection = Connection(self, Dial(target.address, "actor"))
@@ -318,7 +318,7 @@ class Connections:
                 members[NodeId(node_id)] = parse_address(text)
         target.is_member = True
         target.leads = view.leader == hello.node_id
-        target.problem = "" if view.leader else f"node {hello.node_id} knows no leader"
+        target.problem = "" if view.leader else f"node {hello.node_id} does not know the leader"
         if target.leads:  # Only the leader's member list is sure to be current.
             self._forget_others(members.values())
         elif connection is self.leader:

@@ -106,6 +106,6 @@ class ClientLeader(LeaderRoute):
 
     def end(self, error: CastyError) -> None:
         super().end(error)
-        self.sender.abandon(lambda connection: True, "is no longer asked")
+        self.sender.abandon(lambda connection: True, "is no longer in use")
         for answer in self._asks.drain():
             fail(answer, NodeUnreachableError(f"{error}; the message may have been handled"))

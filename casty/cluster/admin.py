@@ -226,7 +226,7 @@ class LeaderCalls:
         make = _event_of(request, self._host.policy.best())
         raft = self._host.raft
         if raft is None:
-            return _answer(Result.BUSY, f"node {self._node.known_as} takes no part in Raft")
+            return _answer(Result.BUSY, f"node {self._node.known_as} is not a cluster member")
         try:
             outcome = await self._host.request(make)
         except SystemStoppedError as error:

@@ -84,7 +84,7 @@ class SingletonRef[M](ActorRef[M]):
         target = self._singletons.target(self.address)
         if target is None:
             await asyncio.sleep(0)  # so that a loop of calls does not block the event loop
-            return Terminated(self, "unknown", f"no node runs {self.address}")
+            return Terminated(self, "unknown", f"no node is running {self.address}")
         return replace(await target.terminated(), ref=self)
 
 
@@ -258,7 +258,7 @@ class Singletons:
             try:
                 self._node.require_not_stopped("ask()")
             except StorageError as error:
-                text = f"singleton {name} cannot be found any more: {error}"
+                text = f"singleton {name} is no longer reachable: {error}"
                 raise ActorStoppedError(text).with_effect("no") from None
             left = None if deadline is None else max(0.0, deadline - loop.time())
             change = self._held.next_change(_lease_of(name))

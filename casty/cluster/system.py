@@ -237,7 +237,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     async def _start(self) -> None:
         node = self._parts.node
         if node.is_started:
-            msg = "this node has been started already; make a new DistributedActorSystem to start again"
+            msg = "this node was already started; create a new DistributedActorSystem to start again"
             raise RuntimeError(msg)
         self._require_open()
         self._registry.bind()

@@ -48,7 +48,7 @@ def log_line(notice: Notice) -> LogLine:
     level = logging.INFO
     match notice:
         case Campaigning(term, quorum):
-            text = f"campaigning in term {term}: {quorum} votes are needed"
+            text = f"starting an election in term {term}: {quorum} votes are needed"
         case Leading(term):
             text = f"leading in term {term}"
         case Following(leader, term):

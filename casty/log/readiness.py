@@ -209,7 +209,7 @@ def diagnosis(
     the current membership, if known.
     """
     if configuration is not None:
-        return "this node knows no leader", _describe_quorum(me, here, configuration)
+        return "this node found no leader", _describe_quorum(me, here, configuration)
     if bound_to is not None:
         there = [member for member in bound_to if member in here]
         return (

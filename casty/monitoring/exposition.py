@@ -85,7 +85,7 @@ class Exposition:
         if self._collected.done():
             problem = self._collected.result()
         else:
-            problem = "has not returned in time"
+            problem = "timed out"
         if problem:
             text = f"/metrics is missing application metrics, because a collector {problem}"
             self._log.warning(text, key=("collector",))

@@ -292,15 +292,15 @@ class Report:
     def unavailable_reason(self) -> str | None:
         """Why the cluster cannot process commands, or None if it can."""
         if self.spare < 0:
-            return "it accepts no commands"
+            return "it cannot accept writes"
         if self.leader is None:
             is_silent = self.problems.get(self.known_leader or "") is State.UNREACHABLE
             if is_silent:
-                return "its leader does not answer"
+                return "its leader is not responding"
             return "an election is in progress"
         status = self.nodes[self.leader] or {}
         if refusing := status.get("refusing"):
-            return f"it accepts no commands, because {refusing}"
+            return f"it cannot accept writes, because {refusing}"
         if refusing := status.get("memory", {}).get("refusing"):
             return f"it refuses messages that add data, because {refusing}"
         leader = self.members.get(self.leader)
@@ -628,7 +628,7 @@ def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
             names = ", ".join(report.missing_code(node_id))
             return f"Other members have {names}. Start the same version of your program on all members."
         case State.APPLY_BLOCKED:
-            return f"{_sentence(status['impaired'])} It stores the log, but takes no snapshot."
+            return f"{_sentence(status['impaired'])} It stores the log, but cannot take snapshots."
         case State.STUCK:
             return (
                 f"It has applied nothing for {status['stuck']:,.0f} s. Check what its apply callback waits for."
@@ -646,7 +646,9 @@ def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
             way = "ahead of" if status["skew"] > 0 else "behind"
             return f"It is {abs(status['skew']):,.1f} s {way} the other voters. Synchronize its clock."
         case State.EXPIRING:
-            return f"It {status['expiring']}. Replace the files; it needs no restart: casty certificates --help"
+            return (
+                f"It {status['expiring']}. Replace the files; no restart is needed: casty certificates --help"
+            )
         case _:
             return None
 

@@ -223,7 +223,7 @@ async def first_of[T](
             for result in won:
                 discard(result)
             raise
-    raise min(errors, key=_error_rank, default=OSError("the name has no address"))
+    raise min(errors, key=_error_rank, default=OSError("the host name did not resolve to any address"))
 
 
 def _discard_result[T](discard: Callable[[T], object], attempt: asyncio.Task[T]) -> None:

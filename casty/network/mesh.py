@@ -573,7 +573,7 @@ class Mesh:
     # ------------------------------------------------------------------------------------- faults and losses
 
     def _on_error(self, connection: Connection, message: ErrorFrame) -> None:
-        text = f"node {connection.node_id} says: {shown_error(message)}"
+        text = f"node {connection.node_id} reported: {shown_error(message)}"
         if connection.is_new(text):
             self._log.warning(text, key=("said", text), peer=connection.peer)
         else:
@@ -585,7 +585,7 @@ class Mesh:
         """Handle an ERROR sent in response to this node's hello, without replying (spec ERROR-1)."""
         said = self._refusal_in(frame)
         where = connection.location
-        explanation = shown_error(said) if said else "it gives no reason"
+        explanation = shown_error(said) if said else "no reason given"
         text = f"{where} refuses this node: {explanation}"
         connection.has_failed = True
         self.refusals.record_problem(where, text)
@@ -661,7 +661,7 @@ class Mesh:
 
     def peer_stalled(self, connection: Connection) -> None:
         """Log that a peer is being disconnected for not reading its replies (spec MSG-10)."""
-        text = f"{connection!r} does not read: {connection.out.backlog:,} unsent bytes; closing it"
+        text = f"{connection!r} is not reading: {connection.out.backlog:,} unsent bytes; closing it"
         self._log.warning(text, key=("unread", connection.node_id), peer=connection.peer)
 
     def connection_ended(self, connection: Connection) -> None:

@@ -41,7 +41,7 @@ class Failure:
         if isinstance(error, StorageError):
             self.set_error(error)
             return
-        failure = StorageError(f"{what} has failed on this node: {text_of(error, repr)}")
+        failure = StorageError(f"{what} failed on this node: {text_of(error, repr)}")
         failure.__cause__ = error
         self.set_error(failure)
 

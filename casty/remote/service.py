@@ -112,7 +112,9 @@ class ActorService(Service):
                 check_name(name, "group")
                 self.groups.answer((node_id, name), ctx, partial(self._members_of, name, known))
             case _:
-                raise ValueError(f"{ACTOR} takes the ops watch and group with their fields, not {shown(msg)}")
+                raise ValueError(
+                    f"{ACTOR} supports the ops watch and group with their fields, not {shown(msg)}"
+                )
 
     async def _end_of(self, address: str) -> list[str]:
         cell = self._registry.find(address)

@@ -212,7 +212,7 @@ class Registry(Host["Cell"]):
             accepted = cell.accepted
             if accepted is not None and not isinstance(message, accepted):
                 kind = type(message).__qualname__
-                text = f"actor {address} takes {_list(accepted)}, not {kind}"
+                text = f"actor {address} accepts {_list(accepted)}, not {kind}"
                 raise ActorFailedError("UnhandledMessage", text, self.system.node_id, address, kind)
             if isinstance(cell.inbox, BoundedMailbox):
                 apply_overflow_policy(cell, can_wait=False)

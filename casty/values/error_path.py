@@ -60,7 +60,7 @@ def locate_error(
 def _reason(error: Exception) -> str:
     if isinstance(error, UnicodeEncodeError):
         text = shown(error.object)
-        return f"the str {text} cannot be sent as UTF-8: it has half a surrogate pair at {error.start}"
+        return f"the str {text} cannot be sent as UTF-8: it has an unpaired surrogate at {error.start}"
     return text_of(error)
 
 

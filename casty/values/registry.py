@@ -359,7 +359,7 @@ class TypeRegistry:
             in_script = f"{_MAIN}:{name.partition(':')[2]}"
             is_of_script = (_loaded(in_script) is None) == (name == in_script)
             advice = ADVICE_ON_SCRIPTS if is_of_script else _ADVICE
-            raise UnknownTypeError(f"type {shown(name)} is not admitted here: {advice}")
+            raise UnknownTypeError(f"type {shown(name)} is not registered on this node: {advice}")
         return cls
 
     def _is_trusted(self, name: str, packages: set[str]) -> bool:

@@ -141,7 +141,7 @@ async def test_mistakes_are_logged_once_although_the_peer_connects_again(
         ["shop:Order", "was dropped"],
         ["node peer: ", "BAD_PAYLOAD"],
         ["frame type 200"],
-        ["node peer says: yours"],
+        ["node peer reported: yours"],
         ["actor odd", "of node peer", "that cannot be sent"],
         ["ended after 2 of at least 7 bytes"],
         ["closing the connection with 127.0.0.1: ", "HELLO_EXPECTED"],

@@ -174,7 +174,7 @@ def test_the_commands_stop_start_and_deploy_nodes(shop: Path) -> None:
         run.say("kill", "was killed")
         run.say("stop", "has stopped")
         run.say("kill", "there is no leader; name a node")
-        run.say("status", "it accepts no commands")
+        run.say("status", "it cannot accept writes")
         shop.write_text(SHOP + "raise ValueError('a typo')")
         run.say("start", "ValueError: a typo", "failed to start")
         shop.write_text(SHOP + "import logging; logging.getLogger('shop').info('version two')")

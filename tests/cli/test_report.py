@@ -79,7 +79,7 @@ def test_no_command_is_proposed_that_needs_a_leader() -> None:
     nodes = {**cluster("n1", n2=None, n3=None), "n4": answer("n4", [], None)}
     report = Report(nodes | {"n1": answer("n1", rows("n1", "n2", "n3"), None)})
     assert report.exit_status == 2
-    assert "needs 2: it accepts no commands" in text(report)
+    assert "needs 2: it cannot accept writes" in text(report)
     assert "casty members" not in text(report)
     assert "casty recover" in text(report)
 
@@ -234,7 +234,7 @@ def test_a_log_that_is_ahead_of_the_clocks_is_only_mentioned() -> None:
 def test_stopped_leader_is_not_reported_as_leading_although_peers_name_it() -> None:
     nodes = cluster("n1", "n2", "n3")
     silent = Report(nodes | {"n1": None})
-    assert (silent.exit_status, silent.unavailable_reason) == (2, "its leader does not answer")
+    assert (silent.exit_status, silent.unavailable_reason) == (2, "its leader is not responding")
     failed = Report(nodes | {"n1": nodes["n1"] | {"failure": "no space left", "role": "none", "members": []}})
     assert (failed.exit_status, failed.unavailable_reason) == (2, "an election is in progress")
 

@@ -93,7 +93,7 @@ async def test_members_that_cannot_reach_each_other_are_cut_off(
     await asyncio.sleep(10)
     report = await fetch_report(system)
     assert (report.exit_status, {*report.problems.values()}) == (2, {State.CUT_OFF})
-    assert "it accepts no commands" in format_report(report, "")
+    assert "it cannot accept writes" in format_report(report, "")
     assert "recover" not in format_report(report, "")
 
 

@@ -178,7 +178,7 @@ async def test_usage_errors_are_explained(tmp_path: Path, monkeypatch: pytest.Mo
     for words, status, text in (
         (seeds, 64, "no application given"),
         (f"{__name__}:work", 64, "--seeds HOST:PORT"),
-        (f"{__name__}:idle {seeds}", 64, "idle has declared no worker"),
+        (f"{__name__}:idle {seeds}", 64, "idle registered no workers"),
         (f"{__name__}:print_and_read {seeds}", 64, "one argument, the client"),
         (f"{__name__}:setup {seeds}", 70, "setup failed, so the worker cannot start"),
         (f"{__name__}:work {seeds} {tls('web')}", 64, "has the role client"),

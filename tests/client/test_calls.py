@@ -170,7 +170,7 @@ async def test_clients_with_one_name_take_turns_with_a_lease(cluster: Cluster, c
                 return second.token
 
         async with client.lease("job") as first:
-            with pytest.raises(TimeoutError, match="web has it"):
+            with pytest.raises(TimeoutError, match="web holds it"):
                 await hold(other, timeout=1)
             taken = asyncio.ensure_future(take())
             await cluster.kill(await cluster.leader())

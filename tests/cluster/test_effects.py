@@ -138,5 +138,5 @@ async def test_a_proxy_says_that_no_leader_has_taken_the_message(cluster: Cluste
     for name in ("n2", "n3"):
         await cluster.kill(name)
     await asyncio.sleep(10)
-    with pytest.raises(NotSentError, match="no leader took the message"):
+    with pytest.raises(NotSentError, match="no leader accepted the message"):
         await system.ref("notes", node="n1").ask(1, timeout=None)

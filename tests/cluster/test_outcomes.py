@@ -146,7 +146,7 @@ async def test_actors_are_gone_after_shutdown() -> None:
     await system.stop(here)
     await asyncio.gather(system.shutdown(), system.shutdown())
     for start in (system.serve, system.__aenter__):
-        with pytest.raises(RuntimeError, match="make a new"):
+        with pytest.raises(RuntimeError, match="create a new"):
             await start()
 
 

@@ -134,7 +134,7 @@ async def test_several_shutdown_calls_share_one_shutdown() -> None:
     await asyncio.gather(*(system.shutdown() for _ in range(3)))
     await within(serving)
     await system.shutdown()
-    with pytest.raises(RuntimeError, match="started already"):
+    with pytest.raises(RuntimeError, match="already started"):
         await system.serve()
     unstarted = node()
     await unstarted.shutdown()

@@ -63,7 +63,7 @@ def test_a_cluster_that_has_formed_without_this_node() -> None:
 def test_a_member_of_a_cluster_that_has_formed() -> None:
     """A leader is missing, and perhaps a majority to elect one."""
     known: dict[str, Any] = {"bound_to": THREE, "configuration": CLUSTER}
-    words = "this node knows no leader: it is a member of the cluster of n1, n2, n3; "
+    words = "this node found no leader: it is a member of the cluster of n1, n2, n3; "
     alone = f"{words}1 of them is connected (n1)"
     assert said(N1, N4, **known) == f"{alone}, and 2 of 3 are needed to elect a leader"
     assert said(N1, N3, **known) == f"{words}2 of them are connected (n1, n3)"
@@ -75,7 +75,7 @@ def test_a_learner_and_a_removed_server() -> None:
     for configuration, what in ((CLUSTER._replace(learners=(other,)), "a learner"), (CLUSTER, "not a member")):
         words = said(other, N1, me=other, bound_to=THREE, configuration=configuration)
         assert words == (
-            f"this node knows no leader: it is {what} of the cluster of n1, n2, n3; 1 of them is connected "
+            f"this node found no leader: it is {what} of the cluster of n1, n2, n3; 1 of them is connected "
             "(n1), and 2 of 3 are needed to elect a leader"
         )
 

@@ -29,7 +29,10 @@ from casty.raft.types import Index, Term
 from tests.raft.shorthand import N1, N2, N4, THREE, configuration
 
 LINES: list[tuple[Notice, str]] = [
-    (Campaigning(Term(3), quorum_of(configuration(3))), "INFO campaigning in term 3: 2 of 3 votes are needed"),
+    (
+        Campaigning(Term(3), quorum_of(configuration(3))),
+        "INFO starting an election in term 3: 2 of 3 votes are needed",
+    ),
     (Leading(Term(3)), "INFO leading in term 3"),
     (Following(N2, Term(3)), "INFO following n2/02020202 in term 3"),
     (

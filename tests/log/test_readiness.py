@@ -64,7 +64,7 @@ async def test_a_node_that_restarts_alone_is_not_ready_and_says_what_is_missing(
         with pytest.raises(TimeoutError) as raised:
             await alone.wait_ready(0.05)
         assert str(raised.value).startswith(
-            "this node knows no leader within 0.05 s: it is a member of the cluster of n1, n2, n3; "
+            "this node found no leader within 0.05 s: it is a member of the cluster of n1, n2, n3; "
             "1 of them is connected (n1), and 2 of 3 are needed to elect a leader"
         )
         waiting = asyncio.create_task(alone.wait_ready(BOUND))
@@ -191,7 +191,7 @@ async def test_a_leader_without_a_majority_stops_being_ready() -> None:
         leader = await leader_of(nodes)
         await others(nodes, leader)[0].shutdown()
         await until(lambda: not leader.is_leader)
-        with pytest.raises(TimeoutError, match=r"knows no leader .* 2 of them are connected|of 2"):
+        with pytest.raises(TimeoutError, match=r"found no leader .* 2 of them are connected|of 2"):
             await leader.wait_ready(0.01)
 
 

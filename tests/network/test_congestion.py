@@ -230,7 +230,7 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected(
             for ctx in mute.asked:
                 ctx.reply(bytes(1 << 20))
             await until(lambda: not routes_of(a).accepted)
-    assert "does not read" in caplog.text
+    assert "is not reading" in caplog.text
 
 
 @pytest.mark.slow

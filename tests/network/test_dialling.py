@@ -160,7 +160,7 @@ async def test_a_timeout_names_the_step_that_was_slow(monkeypatch: pytest.Monkey
 async def test_a_name_without_an_address_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is dialled again like any other."""
     monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **kwargs: [])
-    with pytest.raises(OSError, match="the name has no address"):
+    with pytest.raises(OSError, match="did not resolve to any address"):
         await Dialer().connect(Address("empty.test", 1), 5.0, None)
 
 

@@ -28,7 +28,7 @@ async def test_a_node_that_cannot_listen_raises_and_leaves_nothing_open() -> Non
             with pytest.raises(OSError, match="address already in use"):
                 await getattr(other, start)()
             assert stopped.is_set()
-            with pytest.raises(RuntimeError, match="started already"):
+            with pytest.raises(RuntimeError, match="already started"):
                 await other.serve()
 
 

@@ -29,7 +29,7 @@ async def test_a_failing_tick_fails_the_node(caplog: pytest.LogCaptureFixture) -
             endpoint.loop.call_soon(endpoint.tick)
             await asyncio.Event().wait()
 
-    with pytest.raises(StorageError, match=r"a periodic task has failed.*a bug"):
+    with pytest.raises(StorageError, match=r"a periodic task failed.*a bug"):
         await within(serve())
     assert live[0] is False
     assert "in broken" in caplog.text

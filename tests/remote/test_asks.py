@@ -42,7 +42,7 @@ async def test_each_failure_of_an_ask_has_its_exception_at_once() -> None:
         with pytest.raises(ActorNotFoundError, match=r"^there is no actor Nobody on node a \(message int\)$"):
             await b.ref("Nobody", node="a").ask(1, timeout=None)
         with pytest.raises(
-            ActorFailedError, match="UnhandledMessage: actor Counter takes Add or Total, not str"
+            ActorFailedError, match="UnhandledMessage: actor Counter accepts Add or Total, not str"
         ):
             await b.ref("Counter", node="a").ask("what", timeout=None)
         with pytest.raises(ResultLostError, match="cannot send a value of type object"):

@@ -50,9 +50,9 @@ async def test_a_repeated_mistake_is_logged_once(
     told = [line for line in logged(caplog) if "shop:Type" in line or "says" in line]
     assert [line.partition("dropped: ")[2][:16] or line for line in told] == [
         "type 'shop:Type1",
-        "node peer says: no 1 [BAD_PAYLOAD, FRAME-5]",
+        "node peer reported: no 1 [BAD_PAYLOAD, FRAME-5]",
         "type 'shop:Type2",
-        "node peer says: no 2 [BAD_PAYLOAD, FRAME-5]",
+        "node peer reported: no 2 [BAD_PAYLOAD, FRAME-5]",
     ]
 
 
@@ -126,5 +126,5 @@ async def test_undeliverable_message_becomes_a_dead_letter_and_never_raises() ->
             ("counter", "not accepted"),
             ("counter", None),
         ]
-        assert "not admitted" in there[2].reason
+        assert "not registered" in there[2].reason
         assert (a.dead_letter_count, b.dead_letter_count) == (3, 1)

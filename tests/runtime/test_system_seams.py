@@ -85,7 +85,7 @@ async def test_a_message_of_another_type_is_refused() -> None:
         with pytest.raises(ActorFailedError) as caught:
             asker.outcome.result()
         assert caught.value.error_type == "UnhandledMessage"
-        assert caught.value.message == "actor doubler takes int, not str"
+        assert caught.value.message == "actor doubler accepts int, not str"
         assert caught.value.node_id == "node-1"
     (letter,) = letters
     assert (letter.message, letter.address) == ("text", "doubler")

@@ -249,7 +249,8 @@ def test_a_class_defined_again_takes_the_place_of_the_first() -> None:
 def test_unknown_type_error_explains_how_to_register_it() -> None:
     """VALUE-2: UNKNOWN_TYPE says what to do about it, and repeats little of the name."""
     with pytest.raises(
-        UnknownTypeError, match=r"type 'shop:Refund' is not admitted here: .*register_type.*trusted_modules"
+        UnknownTypeError,
+        match=r"type 'shop:Refund' is not registered on this node: .*register_type.*trusted_modules",
     ):
         value_codec().decode(named("shop:Refund"))
     with pytest.raises(UnknownTypeError) as caught:

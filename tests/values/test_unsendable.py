@@ -137,7 +137,7 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
         (Shadow(), "is not found by its name, tests.values.test_unsendable:Shadowed"),
         (
             {"k": ["\ud800"]},
-            "dict['k'][0]: the str '\\ud800' cannot be sent as UTF-8: it has half a surrogate pair at 0",
+            "dict['k'][0]: the str '\\ud800' cannot be sent as UTF-8: it has an unpaired surrogate at 0",
         ),
         ([dt.datetime(2024, 1, 1, tzinfo=Zone())], "list[0]: its tzinfo"),
         (memoryview(b"abcd")[::2], "memoryview: "),

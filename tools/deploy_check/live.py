@@ -212,7 +212,7 @@ FAULTS: Final = (
     ),
     Fault(stuck_outbox, "CastyOutboxStuck: .* of n1", "1 waiting message.*It needs attention"),
     Fault(no_worker, "CastyJobsUnattended: .* Print", "Print has 1 waiting job, and no worker"),
-    Fault(no_leader, "CastyNoLeader: n3", "it accepts no commands"),
+    Fault(no_leader, "CastyNoLeader: n3", "it cannot accept writes"),
 )
 
 

@@ -199,7 +199,7 @@ def _recover(arguments: argparse.Namespace) -> int:
     try:
         found = store.load(CHUNK_BYTES)
         if not found.last_index:
-            raise UnusableStorageError(f"{data_dir}: has no log; start the node as a new one")
+            raise UnusableStorageError(f"{data_dir}: has no log to recover; choose another node's directory")
         print(
             f"{arguments.directory}: node {store.node_id} has the log up to entry {found.last_index:,}.\n"
             "Entries that only other nodes stored will be lost. Uncommitted entries may take effect.\n"

@@ -58,7 +58,7 @@ def loss_of_tolerance(report: Report, leaving: Collection[str]) -> str | None:
     if working >= needed:
         outcome = f"{working - needed or 'none'} may fail"
     else:
-        outcome = "it accepts no commands"
+        outcome = "it cannot accept writes"
     voters = f"{working} of {len(after)} voters and needs {needed}"
     return f"This lowers the fault tolerance. Afterwards the cluster has {voters}: {outcome}."
 

@@ -160,7 +160,7 @@ class LocalCluster:
             while not (health := (await node.status()).get("health", {})).get("is_ready"):
                 if not node.runs or asyncio.get_running_loop().time() > end:
                     raise CommandError(
-                        f"{node.name} is not ready: {health.get('reason', 'it does not answer')}"
+                        f"{node.name} is not ready: {health.get('reason', 'it is not responding')}"
                     )
                 await asyncio.sleep(POLL_SECONDS)
             self._show("dev", f"{node.name} is ready; its page is http://127.0.0.1:{node.http}/")

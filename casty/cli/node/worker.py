@@ -95,7 +95,7 @@ async def _serve(client: Client, app: Application) -> None:
         name = parts_of(client).known_as
         classes = parts_of(client).workers.by_class
         if not classes:
-            raise ValueError(f"{app.name} has declared no worker: it must call client.worker(job, handler)")
+            raise ValueError(f"{app.name} registered no workers: it must call client.worker(job, handler)")
         await client.wait_ready()
         jobs = ", ".join(kind.__qualname__ for kind in classes)
         logger.info("worker %s is accepting jobs: %s", name, jobs, extra={"node": name})

@@ -274,7 +274,7 @@ class CallbackApplier:
             failure = ApplyError(f"entry {index} is committed, but the apply callback raised {what}")
             failure.__cause__ = error
             return failure
-        return CommitUncertainError(f"the command is committed, but this node has failed: {what}")
+        return CommitUncertainError(f"the command is committed, but this node failed: {what}")
 
     async def _yield_to_loop(self) -> None:
         self._measure()

@@ -50,7 +50,7 @@ class ReadBarriers:
         """Wait until the store is up to date, or raise NotExecutedError after `seconds`."""
         await self._node.require_running("a read")
         if self._host.raft is None:
-            raise NotExecutedError(f"node {self._node.known_as} has no log")
+            raise NotExecutedError(f"node {self._node.known_as} is not a cluster member")
         await self._wait(self._for_store, self._node.loop.create_future(), seconds)
 
     async def _wait(self, waiters: Waiters, passed: asyncio.Future[None], seconds: float) -> None:

@@ -131,7 +131,7 @@ class PoisonDetector(MeshObserver):
         if message_id in self._quarantined:
             return None
         if sum(each & _NAME_BITS == name for each in self._quarantined) > 1:
-            return f"several messages for this actor type have crashed the process within {CRASH_SECONDS} s"
+            return f"several messages for this actor type crashed the process within {CRASH_SECONDS} s"
         if not is_committed and any(each & _NAME_BITS == name for each, _ in self._all):
             return "the message must commit first, so that it keeps its id after a crash"
         return None

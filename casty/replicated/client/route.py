@@ -50,7 +50,7 @@ class Route:
         Raises NotExecutedError at `deadline`, which is a loop time; `seconds` is the call's original timeout.
         Errors that a retry cannot fix are raised immediately.
         """
-        reason = "there is no answer yet"
+        reason = "the request is still pending"
         while True:  # `retry` would need a timer for each call
             try:
                 outcome = self.attempt(self._with_budget(request, seconds, deadline))
@@ -62,7 +62,7 @@ class Route:
             await self.leader.pause()
             if self._endpoint.loop.time() >= deadline:
                 break
-        raise NotExecutedError(f"no leader has answered within {seconds:g} s: {reason}")
+        raise NotExecutedError(f"no leader responded within {seconds:g} s: {reason}")
 
     def _with_budget(self, request: OutgoingRequest, seconds: float, deadline: float) -> OutgoingRequest:
         """Add the budget for one attempt to a query. Other requests, such as lease renewals, are never shed."""

@@ -456,7 +456,7 @@ class SessionClient:
         elif outcome.status == EXPIRED:
             self._expire(call)
         elif outcome.status == OUTDATED:  # a successor has run, so this message must have run too
-            text = "the message has taken effect or has failed, but the cluster no longer has its reply"
+            text = "the message was handled, but its outcome is unknown: the cluster no longer has its reply"
             self._finish(call, CommitUncertainError(text), outcome)
         else:
             self._finish(call, outcome, outcome)
@@ -556,7 +556,7 @@ class SessionClient:
             self._deadline.set(loop, heap[0][0])
 
     def _time_out(self, call: Call) -> None:
-        why = call.reason or self._opening_problem or "there is no answer yet"
+        why = call.reason or self._opening_problem or "the request is still pending"
         reason = f"within {call.seconds:g} s: {why}"
         if call.may_have_effect:
             text = f"the message may have taken effect, but there was no reply {reason}"
@@ -564,7 +564,7 @@ class SessionClient:
         elif self._is_crowded_out(call):
             self._shed(call)
         else:
-            self._finish(call, NotExecutedError(f"no leader took the message {reason}"))
+            self._finish(call, NotExecutedError(f"no leader accepted the message {reason}"))
 
 
 def _and_set(done: OutcomeCallback, ended: asyncio.Event, outcome: Response | CastyError) -> None:

@@ -134,7 +134,7 @@ class ActorClass:
         if self.accepted is None or isinstance(message, self.accepted):
             return None
         kinds = " or ".join(kind.__qualname__ for kind in self.accepted)
-        return f"{self.kind.__qualname__} takes {kinds}, not {type(message).__qualname__}"
+        return f"{self.kind.__qualname__} accepts {kinds}, not {type(message).__qualname__}"
 
     def initial(self) -> Values:
         """Return a new actor's attributes, round-tripped through the codec as if they had been stored."""

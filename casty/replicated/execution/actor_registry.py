@@ -71,7 +71,7 @@ class ActorRegistry:
         address = invocation.address
         actor_class = self.classes.get(name) or self.built_in.get(name)
         if actor_class is None:
-            raise UnreadableError(NOT_FOUND, f"no replicated actors have the name {name!r}", address)
+            raise UnreadableError(NOT_FOUND, f"unknown actor type {name!r}; call replicate() for it", address)
         decode: Callable[[bytes], object]
         if name not in self.classes:
             decode = _plain_value

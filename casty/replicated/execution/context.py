@@ -52,7 +52,7 @@ class ActorContext(ReplicatedContext[Any]):
         if is_reserved(head):
             raise ValueError(f"cannot refer to {name!r}: names that start with $ are reserved by Casty")
         if (actor_class := self._invocation.environment.classes.get(head)) is None:
-            raise ActorNotFoundError(f"no replicated actors have the name {head!r}: {ONLY_REPLICATED}")
+            raise ActorNotFoundError(f"unknown actor type {head!r}: {ONLY_REPLICATED}")
         kind: Any = None if actor is actor_class.kind else get_origin(actor) or actor
         if kind is not None and not issubclass(actor_class.kind, kind):
             raise TypeError(f"actor {name!r} is a {actor_class.kind.__qualname__}, not a {kind.__qualname__}")

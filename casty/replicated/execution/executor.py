@@ -187,7 +187,7 @@ class Executor:
         finally:
             invocation.end()
             if place := limit.leave():
-                raise InspectionTimeoutError(f"has taken more than {limit.seconds:g} s, at {place}")
+                raise InspectionTimeoutError(f"took longer than {limit.seconds:g} s, at {place}")
 
     def check_query(self, view: View, name: str, message: bytes) -> None:
         """Raise UnreadableError unless clients may send this query to actors of the type `name`."""

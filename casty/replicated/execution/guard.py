@@ -89,7 +89,7 @@ class Guard:
         who = self._interrupted or f"{_kind_in(message)} for {address}"
         self._interrupted = None
         text = (
-            f"{who} has taken more than {limit.seconds:g} s, at {place}; "
+            f"{who} took longer than {limit.seconds:g} s, at {place}; "
             "move slow work to a job, or set transaction_timeout=0 while debugging"
         )
         raise self._abort(address, TIME_LIMIT, text)
@@ -100,5 +100,5 @@ class Guard:
             self._interrupted = f"{_kind_in(message)} for {address}"
 
     def _abort(self, address: str, kind: str, text: str) -> AbortedError:
-        self._log.error(f"{text}; nothing has changed", key=(kind, actor_type_of(address)), actor=address)
+        self._log.error(f"{text}; it was rolled back", key=(kind, actor_type_of(address)), actor=address)
         return AbortedError(kind, text)

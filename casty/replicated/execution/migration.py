@@ -124,7 +124,7 @@ class Migration:
         unused = given.unread(migrated)
         migrated |= {name: values[name] for name in unused}
         if may_repeat and migrated.keys() == values.keys() and self._class.snapshot(migrated) != before:
-            why = "`migrate` changes values only, so each message would repeat that; remove the old name"
+            why = "`migrate` only changes values, so it would run on every message; remove the old name"
             raise self._error(why)
         sources = {id(value): name for name, value in values.items()}
         old_names = {name: sources[id(value)] for name, value in migrated.items() if id(value) in sources}

@@ -132,7 +132,7 @@ class Telemetry:
         suffix = self._node.log_limiter.allow(key, "", self._node.loop.time())
         level = logging.DEBUG if suffix is None else logging.ERROR
         if logger.isEnabledFor(level):
-            text = "replicated actor %s failed in receive of %s, so nothing has changed: %s%s"
+            text = "replicated actor %s failed in receive of %s, and was rolled back: %s%s"
             kind = type(message).__qualname__
             fields = {"node": self._node.known_as, "actor": address}
             logger.log(

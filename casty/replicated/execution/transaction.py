@@ -123,7 +123,7 @@ class Transaction:
             if address in self._running:
                 why = "it is running"
             else:
-                why = f"asks nest at most {DEPTH_MAX} deep"
+                why = f"asks are nested {DEPTH_MAX} deep"
             chain = " → ".join([*self._running, address])
             raise ReentrancyError(f"{address} cannot be asked, because {why}: {chain}; use send")
 

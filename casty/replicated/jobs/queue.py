@@ -322,7 +322,7 @@ class JobQueue(SystemActor):
         entry = Entry(*self.entries[revision])
         progress = self._leave(revision)
         if progress.error is None and progress.attempts == entry.max_attempts:
-            progress.error = self._error(f"attempt {progress.attempts} was the last: {progress.problem}")
+            progress.error = self._error(f"gave up after attempt {progress.attempts}: {progress.problem}")
         if progress.result is not None:
             done = _done(entry, progress.result) if entry.takes_done else b""
             self._notify_actor(entry, done, JobEnd(revision, None, ""))
@@ -357,7 +357,7 @@ class JobQueue(SystemActor):
     def _record_late_success(self, revision: bytes, result: bytes) -> None:
         """Dead-letter a success that arrived after the actor was sent `Failed`, for an operator to resolve."""
         entry = Entry(*self.entries[revision])
-        text = "the job has succeeded after its actor was sent Failed; check its side effects"
+        text = "the job succeeded after its actor was sent Failed; check its side effects"
         letter = DeadLetterRecord(self.context.view.now, _done(entry, result), entry.context, entry.id, text)
         self.context.add_dead_letter(entry.actor, letter)
         self._leave(revision)

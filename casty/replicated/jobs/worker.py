@@ -314,7 +314,7 @@ class Worker:
             if scope.expired():
                 text = f"timed out after {timeout:g} s"
             who = f"attempt {ctx.attempt} of the job {type(job).__qualname__} of {ctx.actor}"
-            self._warn(type(failure), f"{who} has failed: {text}", failure)
+            self._warn(type(failure), f"{who} failed: {text}", failure)
             return "failed", _text(text)
         return self._encoded("done", job_results.marked(job, result))
 

@@ -255,5 +255,7 @@ class ClientWrites:
         for receiver in {channel.receiver: None for channel in sent if not is_reserved(channel.sender)}:
             size = self._pipeline.pending.data.count(store_keys.prefix_of(OUTBOX, receiver))
             if size >= OUTBOX_MAX:
-                return failure(OVERLOADED, f"{size:,} messages wait for {receiver}; see `casty actors outbox`")
+                return failure(
+                    OVERLOADED, f"{size:,} messages queued for {receiver}; see `casty actors outbox`"
+                )
         return None

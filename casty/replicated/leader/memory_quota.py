@@ -64,7 +64,7 @@ class MemoryQuota(MeshObserver):
             else:
                 level = logging.WARNING
                 state = "nearly full"
-            sizes = f"it takes {in_units(status['size'])} of memory, and its limit is {in_units(self._own)}"
+            sizes = f"it uses {in_units(status['size'])} of memory, and its limit is {in_units(self._own)}"
             text = f"the store of {self._node.known_as} is {state}: {sizes}; {REMEDY}"
             self._log.log(level, text, key=("store", state))
 

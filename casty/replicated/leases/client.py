@@ -108,7 +108,7 @@ class _Renewer:
         self._lease = lease
         self.deadlines = deadlines
         self._scope = scope
-        self.reason = "there is no answer yet"
+        self.reason = "the request is still pending"
         """Why the lease could not be renewed, or was lost."""
         self._timer: asyncio.TimerHandle | None = None
         self._task = client.endpoint.create_task(self._renew())
@@ -136,7 +136,7 @@ class _Renewer:
                 continue
             if not is_renewed:
                 deadlines.end()
-                self.lose("the leader has freed it")
+                self.lose("it expired or was revoked")
                 return
             deadlines.renewed(asked_at)
 
@@ -206,10 +206,10 @@ class LeaseClient:
             raise  # some Casty errors are also TimeoutErrors, and must not be rewritten below
         except TimeoutError:
             if holders:
-                why = f"node {holders[-1]} has it"
+                why = f"node {holders[-1]} holds it"
             else:
-                why = "no leader has granted it"
-            raise TimeoutError(f"this node did not get the lease {name!r} in {timeout:g} s: {why}") from None
+                why = "no leader responded; see `casty status`"
+            raise TimeoutError(f"could not acquire the lease {name!r} in {timeout:g} s: {why}") from None
         token, deadlines = taken
         if self._ended is not None:
             self._start_release(name, token, duration)

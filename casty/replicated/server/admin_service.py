@@ -263,7 +263,7 @@ def _handler_for(request: Message) -> Handler:
     if isinstance(op, str) and op in HANDLERS and HANDLERS[op].accepts(request):
         return HANDLERS[op]
     ops = ", ".join(OPERATIONS[ACTOR])
-    raise SerializationError(f"{ACTOR} takes the ops {ops} with their fields, not {shown(request)}")
+    raise SerializationError(f"{ACTOR} supports the ops {ops} with their fields, not {shown(request)}")
 
 
 def _checked_user_address(address: object) -> str:

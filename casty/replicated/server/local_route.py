@@ -41,7 +41,7 @@ class LocalRoute(Route):
         if connection.server is not None and connection.has_listed:
             schema = self._host.compatibility.schema_of(connection.server)
             if schema is None or STORE not in schema.machines:  # it would drop the frame
-                raise UnsupportedError(f"there is no store on the leader, {connection.node_id}")
+                raise UnsupportedError(f"the leader, {connection.node_id}, does not support replicated actors")
         self._sender.send(connection, request, done)
 
     def _deliver(self, frame: RequestFrame, size: int) -> None:

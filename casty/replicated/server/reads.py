@@ -266,7 +266,7 @@ class Reads:
         def end(outcome: Response | CastyError) -> None:
             frame.usage.add(-size)
             if isinstance(outcome, CastyError):
-                outcome = NotExecutedError(f"another member can run the query, but has not answered: {outcome}")
+                outcome = NotExecutedError(f"another member can run the query, but did not respond: {outcome}")
             done(outcome)
 
         frame.usage.add(size)

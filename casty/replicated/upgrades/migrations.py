@@ -83,10 +83,12 @@ class Migrations(PipelineObserver):
         if others:
             return f"the code of {', '.join(others)} differs from the leader's; finish the deploy first"
         if silent:
-            raise NotExecutedError(f"the code of {', '.join(silent)} is not known; all members must be running")
+            raise NotExecutedError(
+                f"the application version of {', '.join(silent)} is unknown; all members must be running"
+            )
         if name in self._registry.classes:
             return None
-        return f"no replicated actors have the name {shown(name)}"
+        return f"unknown actor type {shown(name)}; use a name that was passed to replicate()"
 
     def begin(self, name: str, pending: PendingState) -> None:
         """Start migrating an actor type, or resume its unfinished migration. Run through `Pipeline.change`."""

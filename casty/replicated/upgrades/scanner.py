@@ -352,7 +352,9 @@ class StoreScanner:
                 for kind, is_sent in ((Done, entry.takes_done), (Failed, entry.takes_failed)):
                     if is_sent and not actor_class.takes(kind, job):
                         message = f"{kind.__name__}[{type(job).__qualname__}]"
-                        raise TypeError(f"{actor_class.kind.__qualname__} takes no {message} in this version")
+                        raise TypeError(
+                            f"{actor_class.kind.__qualname__} does not accept {message} in this version"
+                        )
             return job
 
         return entry._replace(job=self._reencode(invocation, entry.job, decode))

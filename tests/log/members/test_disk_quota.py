@@ -208,7 +208,7 @@ async def test_a_refusing_cluster_does_everything_else(
     assert await alarm.ask(Rings()) == 0
     full = report(cluster)
     assert (full.exit_status, full.problems) == (2, dict.fromkeys(NAMES, State.FULL))
-    assert "accepts no commands, because disk space is too low" in "".join(conclusions(full, ""))
+    assert "cannot accept writes, because disk space is too low" in "".join(conclusions(full, ""))
     assert "the disk of n1 is full" in caplog.text
     for name in NAMES:
         cluster.resize_disk(name, 100 * SIZE)

@@ -68,7 +68,7 @@ async def test_message_moves_leadership_to_a_version_that_can_run_it(cluster: Cl
     system = await mixed(cluster, {"n3"}, "n1")
     await cluster.kill("n3")
     await asyncio.sleep(2)
-    with pytest.raises(ActorFailedError, match="UnhandledMessage: Old takes bytes or Removed, not Added"):
+    with pytest.raises(ActorFailedError, match="UnhandledMessage: Old accepts bytes or Removed, not Added"):
         await system.ref("it", New).ask(Added())
     await cluster.restart("n3")
     assert await asyncio.gather(*(answer(system, each) for each in (b"", Added(), b""))) == [

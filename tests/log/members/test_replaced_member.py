@@ -41,7 +41,7 @@ async def test_the_listed_member_gets_its_id_back(tmp_path: Path, caplog: pytest
         await append([n1, n3], "after")
         assert node_of(learner).is_started
     told = [line.message for line in caplog.records if line.levelno == logging.WARNING]
-    assert any(text.startswith("node n1 says: the server that the cluster knows as n3") for text in told)
+    assert any(text.startswith("node n1 reported: the server that the cluster knows as n3") for text in told)
 
 
 async def test_two_processes_of_one_id_do_not_displace_each_other(

@@ -179,11 +179,11 @@ async def test_an_error_says_whether_the_message_has_an_effect(cluster: Cluster,
     long = bytes(1 << 24)
     errors: list[tuple[str, Any, type[CastyError], str]] = [
         ("it", do(lambda self, ctx: 1 // 0), ActorFailedError, "ZeroDivisionError"),
-        ("it", 5, ActorFailedError, "Scripted takes Do or Read, not int"),
+        ("it", 5, ActorFailedError, "Scripted accepts Do or Read, not int"),
         ("it", echo(long), ActorFailedError, r"MessageTooLargeError: .* 16,777,\d+ bytes"),
         ("it", object(), SerializationError, "object"),
         ("it", long, MessageTooLargeError, r"16,777,\d+ bytes; the limit is"),
-        ("other", ADD, ActorNotFoundError, "no replicated actors have the name 'other'"),
+        ("other", ADD, ActorNotFoundError, "unknown actor type 'other'"),
     ]
 
     async def work(caller: Caller) -> None:
@@ -234,7 +234,9 @@ async def test_a_timeout_says_whether_the_message_was_sent(cluster: Cluster, cli
     await asyncio.gather(*map(cluster.restart, names))
     assert await ref.ask(ADD) == 1
     await hold_commits(cluster)
-    with pytest.raises(AskTimeoutError, match=r"may have taken effect.*within 0\.1 s: there is no answer yet"):
+    with pytest.raises(
+        AskTimeoutError, match=r"may have taken effect.*within 0\.1 s: the request is still pending"
+    ):
         await ref.ask(ADD, timeout=0.1)
     with pytest.raises(NotExecutedError, match="an earlier message of this client is still pending"):
         await ref.ask(COUNT, timeout=0.1)

@@ -71,7 +71,7 @@ MISTAKES: dict[str, tuple[Script, str]] = {
         lambda self, ctx: self.notes.append(Job().tried()),
         "attribute 'attempts' of .*Job would be lost",
     ),
-    "wrong message": (lambda self, ctx: ctx.ref("it/b").send(1), "Scripted takes Do or Read, not int"),
+    "wrong message": (lambda self, ctx: ctx.ref("it/b").send(1), "Scripted accepts Do or Read, not int"),
 }
 
 

@@ -246,7 +246,7 @@ async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path)
         ]
         for message in messages:
             text = (
-                rf"type '{type(message).__name__}' for buggy/a has taken more than 0.2 s, at "
+                rf"type '{type(message).__name__}' for buggy/a took longer than 0.2 s, at "
                 ".*test_time_limit.py:.*transaction_timeout=0 while debugging"
             )
             with pytest.raises(ActorFailedError, match=text) as caught:

@@ -151,7 +151,7 @@ async def test_the_error_names_the_chain_and_the_depth_is_limited(client: Client
     with pytest.raises(ActorFailedError, match="it is running: it/a → it/b → it/a; use send"):
         await client.ref("it/a").ask(do(lambda self, ctx: ctx.ref("it/b").ask(back)))
     deeper: Do = do(lambda self, ctx: ctx.ref(f"it/{int(ctx.key) + 1}").ask(deeper))
-    with pytest.raises(ActorFailedError, match="asks nest at most 32 deep"):
+    with pytest.raises(ActorFailedError, match="asks are nested 32 deep"):
         await client.ref("it/1").ask(deeper)
     with pytest.raises(ActorFailedError, match="from a read-only query; ask a Query"):
         await client.ref("it/a").ask(read(lambda self, ctx: ctx.ref("it/b").ask(ADD)))

@@ -221,7 +221,7 @@ def raising(error: BaseException) -> Callable[[], object]:
 ENDINGS: dict[str, tuple[Callable[[], object], str, str, bool]] = {
     "rejected": (raising(DeclinedError("no funds")), "DeclinedError", "no funds", False),
     "foreign value": (raising(DeclinedError(HTTPStatus.GONE)), "ApplicationError", "DeclinedError: 410", False),
-    "error": (raising(OSError("reset")), "ApplicationError", "attempt 1 was the last: OSError: reset", True),
+    "error": (raising(OSError("reset")), "ApplicationError", "gave up after attempt 1: OSError: reset", True),
     "cancelled inside": (raising(asyncio.CancelledError()), "ApplicationError", "CancelledError", True),
     "timeout": (lambda: asyncio.sleep(11), "ApplicationError", "timed out after 10 s", True),
     "no value": (object, "ApplicationError", "cannot be sent", True),
@@ -283,7 +283,7 @@ async def test_a_success_after_failed_is_a_dead_letter(world: World) -> None:
     assert "did not report before the deadline" in text
     assert may_have_acted
     [letter] = (await world.operate("outbox"))["letters"]
-    assert "has succeeded after" in letter["error"]
+    assert "job succeeded after" in letter["error"]
 
 
 async def test_jobs_survive_their_workers_and_the_leader(cluster: Cluster) -> None:

@@ -68,7 +68,7 @@ async def test_a_query_needs_a_majority(cluster: Cluster, system: DistributedAct
     """[ACTOR-44], REPLICA-11: a leader or a follower that is cut off may have an old store."""
     cluster.partition(*([name] for name in cluster.systems))
     for name in cluster.systems:
-        with pytest.raises(NotExecutedError, match=r"no leader has answered within 0\.1 s"):
+        with pytest.raises(NotExecutedError, match=r"no leader responded within 0\.1 s"):
             await cluster.run_on(name, lambda member: member.ref("it").ask(COUNT, timeout=0.1))
 
 

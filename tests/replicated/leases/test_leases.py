@@ -75,7 +75,7 @@ async def test_to_wait_for_a_lease_costs_no_entry_in_the_log(cluster: Cluster, c
     takers = [asyncio.create_task(held(client, 1000, duration=600)) for _ in range(3)]
     await asyncio.sleep(1)
     index = cluster.systems["n1"].commit_index
-    with pytest.raises(TimeoutError, match="'reports' in 30 s: node client has it"):
+    with pytest.raises(TimeoutError, match="'reports' in 30 s: node client holds it"):
         await cluster.run_on("n1", lambda member: held(member, timeout=30))
     assert cluster.systems["n1"].commit_index == index
     for taker in takers:
@@ -208,7 +208,7 @@ async def test_a_late_grant_is_renewed_before_its_block_begins(
 async def test_a_refused_renewal_ends_the_lease_at_once(client: Client, raw: RawClient) -> None:
     """[ACTOR-51], LEASE-4."""
     began = now()
-    with pytest.raises(LeaseLostError, match="the leader has freed it"):  # noqa: PT012
+    with pytest.raises(LeaseLostError, match="it expired or was revoked"):  # noqa: PT012
         async with client.lease(NAME, duration=8) as lease:
             await raw.lease(NAME, "release", lease.token)
             await asyncio.sleep(60)

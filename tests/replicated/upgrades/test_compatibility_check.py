@@ -353,9 +353,7 @@ def setup(system: DistributedActorSystem) -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    ("strike", "why"), [("hang", "has taken more than"), ("end", "has crashed this process")]
-)
+@pytest.mark.parametrize(("strike", "why"), [("hang", "took longer than"), ("end", "has crashed this process")])
 async def test_code_that_hangs_or_crashes_the_process_is_tried_only_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, strike: str, why: str
 ) -> None:

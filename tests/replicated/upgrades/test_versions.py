@@ -96,7 +96,7 @@ async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.Monk
             with pytest.raises(ActorFailedError, match=text):
                 await world.ask("it", message)
     await world.ask("other", do(lambda self, ctx: ctx.ref("it").send(note("sent"))))
-    with pytest.raises(OverloadedError, match="no effect: 1 messages wait for it"):
+    with pytest.raises(OverloadedError, match="no effect: 1 messages queued for it"):
         await world.ask("other", do(lambda self, ctx: ctx.ref("it").send(note("refused"))))
     await asyncio.sleep(200)
     outbox = await world.operate("outbox")
@@ -380,7 +380,7 @@ async def test_retired_actors_are_deleted_when_no_member_has_their_class(world: 
     assert await it.ask(read(lambda self, ctx: len(self.rows))) == 1
     await world.deploy(program(None), "n3")
     await asyncio.sleep(600)
-    with pytest.raises(ActorNotFoundError, match="no replicated actors have the name 'it'"):
+    with pytest.raises(ActorNotFoundError, match="unknown actor type 'it'"):
         await it.ask(TOUCH)
     assert not any(stored(world.cluster.systems["n2"], bytes([space])) for space in b"artid")
 
