@@ -168,7 +168,7 @@ class BlockingRef[M]:
         return self._of(self._starter.thread().client)
 
     def _of(self, client: Client) -> ReplicatedRef[Any]:
-        return parts_of(client).replicas.ref(self.address)
+        return parts_of(client).actor_client.ref(self.address)
 
     def send(self, msg: M, *, timeout: float | None = 5.0, idempotency_key: str | None = None) -> None:
         """Send a message and block until its transaction has committed, discarding the reply.

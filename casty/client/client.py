@@ -155,9 +155,9 @@ class ClientParts(Endpoint):
         self._cluster = checked_cluster_name(checked_text("cluster", cluster))
         self.leader = leader = ClientLeader(self, addresses, checked_tls(tls))
         codec = partial(ValueCodec, ref_parts=ref_parts, make_ref=self.ref)
-        self.replicas = ActorClient(self, Route(self, leader, leader.sender), types, codec)
-        self.leases = LeaseClient(self, self.replicas)
-        self.workers = Workers(self, self.replicas, types)
+        self.actor_client = ActorClient(self, Route(self, leader, leader.sender), types, codec)
+        self.leases = LeaseClient(self, self.actor_client)
+        self.workers = Workers(self, self.actor_client, types)
         self.actors = TrustedTypes(self.types)
         self._closing: asyncio.Task[None] | None = None
         self._failure: SystemStoppedError | None = None
@@ -167,7 +167,7 @@ class ClientParts(Endpoint):
     def ref(self, node_id: str, address: str) -> ActorRef[Any]:
         """Build an actor ref from its decoded wire fields."""
         if node_id == EVERY_MEMBER:
-            return self.replicas.ref(address)
+            return self.actor_client.ref(address)
         return ForeignRef(node_id, address, _ONLY_REPLICATED)
 
     def check_loop(self) -> None:
@@ -208,7 +208,7 @@ class ClientParts(Endpoint):
         for job in self.workers.by_class:
             self.workers.retire(job)
         self.leases.end(self._failure)
-        self.replicas.session.end(self._failure)
+        self.actor_client.session.end(self._failure)
         self.leader.end(self._failure)
 
     def require_not_stopped(self, call: str) -> None:
@@ -230,9 +230,9 @@ class ClientParts(Endpoint):
         await self.workers.stop()
         self.leases.end(error)
         await self.leases.drain()
-        await self.replicas.drain()
+        await self.actor_client.drain()
         self.is_ending = True
-        self.replicas.session.end(error)
+        self.actor_client.session.end(error)
         self.leader.end(error)
         self.stop_ticking()
         await self.leader.connections.close()
@@ -355,7 +355,7 @@ class Client:
         """
         checked_replicated(name, actor)
         self._parts.actors.add(actor)
-        return self._parts.replicas.ref(name)
+        return self._parts.actor_client.ref(name)
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> AsyncGenerator[str]:
         """List the keys of an actor type, fetching one page at a time.
@@ -371,7 +371,7 @@ class Client:
         Raises:
             NotExecutedError: No leader answered in time.
         """
-        return self._parts.replicas.keys(*checked_keys(name, prefix), checked_seconds("timeout", timeout))
+        return self._parts.actor_client.keys(*checked_keys(name, prefix), checked_seconds("timeout", timeout))
 
     def changes[R](self, name: str, query: Query[R], *, after: str | None = None) -> AsyncGenerator[Change[R]]:
         """Read the change feed of an actor type, like `DistributedActorSystem.changes`.
@@ -389,7 +389,7 @@ class Client:
             ActorNotFoundError: The actor type has no change feed.
             ActorFailedError: The actor class does not accept the query.
         """
-        return read_changes(self._parts.replicas, checked_keys(name, "")[0], query, after)
+        return read_changes(self._parts.actor_client, checked_keys(name, "")[0], query, after)
 
     def worker[J, R](
         self,

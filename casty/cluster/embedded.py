@@ -97,7 +97,7 @@ async def embedded(
         with _explain_second_process():
             await stack.enter_async_context(system)
         await system.wait_ready()
-        await parts_of(system).replicas.check.wait_until_passed()
+        await parts_of(system).engine.check.wait_until_passed()
         yield system
 
 

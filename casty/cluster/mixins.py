@@ -157,7 +157,7 @@ class MessagingMixin(ClusterSystem):
         ref = self._lookup_here(name, actor)
         if ref is not None:
             return ref
-        replicated_class = self._parts.replicas.class_at(name)
+        replicated_class = self._parts.engine.class_at(name)
         if replicated_class is None:
             found = await self._parts.remote.lookups.find(name, timeout)
             check_class(name, actor, found.actor_class)
@@ -205,7 +205,7 @@ class MessagingMixin(ClusterSystem):
         checked_replicated(name, actor)
         kind: Any = get_origin(actor) or actor
         if kind not in (None, ReplicatedActor):
-            declared = self._parts.replicas.class_at(name)
+            declared = self._parts.engine.class_at(name)
             if declared is not None:
                 check_class(name, kind, declared)
         self._parts.actors.add(actor)
@@ -459,7 +459,7 @@ class ReplicatedActorsMixin(ClusterSystem):
         if not (isinstance(kind, type) and issubclass(kind, ReplicatedActor)):
             raise TypeError(f"actor must be a subclass of ReplicatedActor, not {shown_value(actor)}")
         self._parts.types.admit_commands(cast("object", kind), message_hint(actor))
-        self._parts.replicas.add(name, actor, kwargs, changes=checked_flag("changes", changes))
+        self._parts.engine.add(name, actor, kwargs, changes=checked_flag("changes", changes))
 
     def worker[J, R](
         self,
@@ -543,7 +543,7 @@ class ReplicatedActorsMixin(ClusterSystem):
             SystemStoppedError: The node has shut down.
         """
         self._parts.node.require_not_stopped("retire()")
-        self._parts.replicas.retire(checked_name("replicated actor type", name))
+        self._parts.engine.retire(checked_name("replicated actor type", name))
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None

@@ -207,7 +207,7 @@ class _View:
 
     def _statistics(self, title: str, queues: Iterable[StoredQueue]) -> Section:
         def to_row(queue: StoredQueue) -> Row:
-            _, cells = job_rows({queue.name: queue.figures(self._now)})
+            _, cells = job_rows({queue.name: queue.statistics(self._now)})
             return [_actor_link(queue.address), *cells[1:]]
 
         (header,) = job_rows({})

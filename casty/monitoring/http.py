@@ -114,7 +114,7 @@ class HttpPort:
             self._hosts.add(advertise.host)
         self._slots = Slots[asyncio.Task[Any]]()
         self._parts = parts
-        self._browser = StoreBrowser(parts.replicas) if browse else None
+        self._browser = StoreBrowser(parts.engine) if browse else None
         self._server: asyncio.Server | None = None
         self._requests: dict[asyncio.Task[Any], asyncio.StreamWriter] = {}
         self._tasks: list[asyncio.Task[None]] = []
@@ -250,7 +250,7 @@ class HttpPort:
             if path == "/metrics":
                 return await self._metrics()
             if path == "/top":
-                return _json(top_rows(await self._parts.replicas.top()))
+                return _json(top_rows(await self._parts.engine.top()))
             if path == "/status":
                 return _json(self._status())
             return _json(await self._cluster())
@@ -272,7 +272,7 @@ class HttpPort:
         cells = [cell for cell in parts.node.registry.cells() if cell.queued and cell.ref.address[0] != "$"]
         return {
             "health": dataclasses.asdict(parts.probe.health()),
-            **(status(parts.raft_host, parts.replicas) if parts.node.is_running else {}),
+            **(status(parts.raft_host, parts.engine) if parts.node.is_running else {}),
             "time": platform.current().time(),
             "events": list(self._events),
             "actors": {name: value for name, value in sample.items() if name.startswith("actor")},

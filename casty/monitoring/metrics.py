@@ -169,19 +169,19 @@ def collect_actor_metrics(registry: Registry, stored: Mapping[type, int]) -> Sam
 def collect_node_metrics(parts: Parts) -> Sample:
     """Collect all of a node's metrics. Call this in the node's event loop, after `measure`."""
     node = parts.node
-    data = parts.replicas.store.data
+    data = parts.engine.store.data
     stored = Counter[type]()
-    for name, actor_class in parts.replicas.registry.classes.items():
+    for name, actor_class in parts.engine.registry.classes.items():
         key = store_keys.actor_key(name)
         stored[actor_class.kind] += data.count(key + b"/") + (data.get(key) is not None)
     sample = collect_actor_metrics(node.registry, stored) | {"node_ready": parts.probe.health().is_ready}
     if not node.is_running:
         return sample
-    now = status(parts.raft_host, parts.replicas)
+    now = status(parts.raft_host, parts.engine)
     labels: tuple[str, ...] = now["node"], now["cluster"], now["version"]
     sample["node_info"] = {labels: 1}
     failures = Counter[tuple[str, ...]]()
-    for (kind, cause), count in parts.replicas.telemetry.failures.items():
+    for (kind, cause), count in parts.engine.telemetry.failures.items():
         kind_label = ""
         if kind is not None:
             kind_label = class_label(kind)
@@ -215,8 +215,8 @@ def _collect_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
         "store_unreadable": now["check"]["unreadable"],
         "store_checking": not now["check"]["is_done"],
         "clock_skew_seconds": now["skew"],
-        "sessions": parts.replicas.store.data.count(store_keys.SESSIONS),
-        "leases": len(parts.replicas.leases.grants),
+        "sessions": parts.engine.store.data.count(store_keys.SESSIONS),
+        "leases": len(parts.engine.leases.grants),
         "outbox_messages": now["outbox"]["waiting"],
         "outbox_age_seconds": now["outbox"]["age"],
         "outbox_dead_letters": now["outbox"]["dead"],

@@ -118,7 +118,7 @@ class AddressBook:
             return
         peer = self._peers.get(node_id)
         if peer is None:
-            if len(self._peers) < PEERS_MAX and not self._holds(address):
+            if len(self._peers) < PEERS_MAX and not self._is_connected_to(address):
                 self._peers[node_id] = Peer(node_id, address, unreachable_since=now)
         elif not peer.is_confirmed:
             peer.address = address
@@ -382,7 +382,7 @@ class AddressBook:
     def _rank(self, peer: Peer) -> tuple[bool, bool]:
         return peer.node_id not in self._keep, not peer.is_confirmed
 
-    def _holds(self, address: Address) -> bool:
+    def _is_connected_to(self, address: Address) -> bool:
         """Return whether an outgoing connection to `address` is open."""
         return any(dial.address == address for dial in self._open.values())
 

@@ -181,10 +181,10 @@ class AdmissionControl:
         identity: str,
         pools: tuple[Pool, Pool],
         refuse: Callable[[str, str], None],
-        weight_max: int | None,
+        max_cost: int | None,
     ) -> Quota:
         requests, observers = pools
-        return Quota(identity, requests.open(identity), observers.open(identity), refuse, weight_max)
+        return Quota(identity, requests.open(identity), observers.open(identity), refuse, max_cost)
 
     def _refuse_peer(self, connection: Connection, identity: str, reason: str, text: str) -> None:
         self.refuse(reason, _who(connection), text, identity)
@@ -262,9 +262,9 @@ class AdmissionControl:
                 quota.refuse("name", text)
                 self._answer(connection, frame, "ACTOR_NOT_FOUND", text)
                 return None
-            if size > CHEAP_BYTES_MAX and quota.weight_max is not None:
-                if (cost := self._measure_cost(payload, quota.weight_max)) > quota.weight_max:
-                    return self._reject_expensive(connection, frame, too_expensive_error(quota.weight_max))
+            if size > CHEAP_BYTES_MAX and quota.max_cost is not None:
+                if (cost := self._measure_cost(payload, quota.max_cost)) > quota.max_cost:
+                    return self._reject_expensive(connection, frame, too_expensive_error(quota.max_cost))
                 size += VALUE_BYTES * cost
             if kind == p.ASK_REQ:
                 usage = quota.observers if name == "$actors" else quota.requests
@@ -353,14 +353,14 @@ class AdmissionControl:
 
     def admit_inner(self, connection: Connection, data: bytes) -> bool:
         """Return whether an encoded value nested in an admitted frame is cheap enough to decode."""
-        most = connection.quota.weight_max
+        most = connection.quota.max_cost
         if most is None or self._measure_cost(data, most) <= most:
             return True
         connection.quota.refuse("decoding", str(too_expensive_error(most)))
         return False
 
-    def _measure_cost(self, data: bytes, weight_max: int) -> int:
-        cost = decoding_cost(data, weight_max)
+    def _measure_cost(self, data: bytes, max_cost: int) -> int:
+        cost = decoding_cost(data, max_cost)
         self._cost += cost
         if self._cost >= THROTTLE_COST:
             # Start the delay only after this frame has been handled, however long that takes.

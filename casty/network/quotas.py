@@ -150,7 +150,7 @@ class Quota:
     observers: Usage
     refuse: Callable[[str, str], None]
     """Counts and logs a rejection, given its metric label and a message."""
-    weight_max: int | None
+    max_cost: int | None
     """The limit for decoding one value (spec CLIENT-6); None for a member or an administrator."""
     unsent_bytes: int = 0
     """The size of the responses held back because the peer is not reading."""

@@ -55,7 +55,7 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
             if inspect.isawaitable(done):
                 await done
             parts = parts_of(system)
-            findings = ScanResult(parts.replicas.reader)
+            findings = ScanResult(parts.engine.reader)
             deque(findings.read_all(View(data, Millis(0))), maxlen=0)
             return findings, parts.raft_host.applier.callbacks.has_snapshots
         finally:

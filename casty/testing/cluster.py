@@ -258,7 +258,7 @@ class Cluster:
         system = self.systems[await self.leader()]
         index = system.commit_index
         await asyncio.sleep(QUIET_SECONDS)
-        replicas = parts_of(system).replicas
+        replicas = parts_of(system).engine
         return idle_seconds(replicas) if replicas.pipeline.is_ready and system.commit_index == index else 0.0
 
     def worker[J, R](self, job: Callable[..., JobOf[J, R]], handler: Handler[J, R]) -> None:

@@ -195,7 +195,7 @@ class _States(NamedTuple):
 async def _states(system: DistributedActorSystem) -> _States:
     await system.read_barrier()
     parts = parts_of(system)
-    states = _States(system.last_applied, b"".join(parts.replicas.store.snapshot() or ()), None)
+    states = _States(system.last_applied, b"".join(parts.engine.store.snapshot() or ()), None)
     if (callbacks := parts.raft_host.applier.callbacks).has_snapshots:
         return states._replace(callback=SnapshotData(None, await callbacks.create()).whole())
     return states

@@ -82,8 +82,8 @@ class _NodeRecorder:
         wrap(parts.replica_client.session, "begin", self._begin_message)
         wrap(parts.replica_client, "ask", partial(self._check_outcome, recorder.messages))
         wrap(parts.replica_client, "_query", self._query)
-        wrap(parts.replicas.executor, "run", self._run)
-        parts.replicas.store.subscribe(self._record_batch)
+        wrap(parts.engine.executor, "run", self._run)
+        parts.engine.store.subscribe(self._record_batch)
         wrap(parts.raft_host.proposals, "propose", self._propose)
         wrap(parts.raft_host.proposals, "append", partial(self._check_outcome, recorder.commands))
         wrap(parts.raft_host.applier, "submit", self._submit)
@@ -91,7 +91,7 @@ class _NodeRecorder:
 
     @property
     def _revision(self) -> int:
-        return int.from_bytes(self._parts.replicas.store.revision)
+        return int.from_bytes(self._parts.engine.store.revision)
 
     async def _check_outcome(
         self, history: History, method: Callable[..., Awaitable[object]], *arguments: object

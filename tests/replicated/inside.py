@@ -36,7 +36,7 @@ async def until(condition: Callable[[], object], seconds: float = 60) -> None:
 
 def stored(member: DistributedActorSystem, prefix: bytes) -> dict[bytes, bytes]:
     """The keys with this prefix in the store of a member."""
-    return dict(parts_of(member).replicas.store.data.with_prefix(prefix))
+    return dict(parts_of(member).engine.store.data.with_prefix(prefix))
 
 
 def host_of(cluster: Cluster, node: str) -> Host:
@@ -90,7 +90,9 @@ class RawClient:
     async def request(self, kind: str, *fields: object, session: bytes = b"", first_open: int = 0) -> Response:
         """Sends it once. Raises the error of a refusal."""
         await self._client.wait_ready(30)
-        return await self._parts.replicas.route.attempt(OutgoingRequest(kind, fields, 0, session, first_open))
+        return await self._parts.actor_client.route.attempt(
+            OutgoingRequest(kind, fields, 0, session, first_open)
+        )
 
     async def open(self) -> bytes:
         return (await self.request(OPEN)).data
@@ -104,7 +106,7 @@ class RawClient:
     async def lease(self, name: str, *message: object) -> Any:
         """The reply of a lease to a message in the client's own session, or the text of its failure."""
         await self._client.wait_ready(30)
-        status, data = await self._parts.replicas.session.call(PREFIX + name, pack(message), None, 30)
+        status, data = await self._parts.actor_client.session.call(PREFIX + name, pack(message), None, 30)
         return data.decode() if status == FAILED else unpack(data)
 
     async def take(self, name: str, millis: int, seen: int = 0, store: bytes = b"s", boot: bytes = b"b") -> Any:
@@ -113,11 +115,11 @@ class RawClient:
 
 
 def store_of(system: DistributedActorSystem) -> Store:
-    return parts_of(system).replicas.store
+    return parts_of(system).engine.store
 
 
 def engine_of(system: DistributedActorSystem) -> Engine:
-    return parts_of(system).replicas
+    return parts_of(system).engine
 
 
 def lease_client_of(system: DistributedActorSystem) -> LeaseClient:

@@ -19,10 +19,10 @@ from typing import Any, Final
 
 from child import read_line, start
 
+from bench.internals import engine_of
 from bench.results import Figure
 from bench.systems import BASELINE, CASTY, ROOT, System, variables_of
 from casty import DistributedActorSystem
-from casty.cluster.system import parts_of
 
 TARGET_SECONDS: Final = 12
 TARGET_RATIO: Final = 0.1
@@ -99,10 +99,10 @@ async def _fill(system: DistributedActorSystem, actors: int) -> None:
         await system.ref(f"meter/rare-{number}").ask(-1, timeout=None)
     template = system.ref("meter/template")
     await template.ask(1, timeout=None)
-    replicas = parts_of(system).replicas
+    engine = engine_of(system)
     # The baseline, version 0.3, calls the pipeline `leader`.
-    pipeline = vars(replicas).get("leader") or replicas.pipeline
-    record = replicas.store.data.get(b"ameter/template")
+    pipeline = vars(engine).get("leader") or engine.pipeline
+    record = engine.store.data.get(b"ameter/template")
 
     def copy(numbers: Sequence[int], pending: Any) -> None:
         for number in numbers:
@@ -112,7 +112,7 @@ async def _fill(system: DistributedActorSystem, actors: int) -> None:
         pipeline.change(partial(copy, numbers))
         await template.ask(1, timeout=None)  # commits after the copies
     await system.read_barrier()
-    stored = replicas.store.data.count(b"ameter/")
+    stored = engine.store.data.count(b"ameter/")
     if stored < actors:
         raise RuntimeError(f"the store has {stored:,} actors; expected {actors:,}")
     await system.create_snapshot()
@@ -121,7 +121,7 @@ async def _fill(system: DistributedActorSystem, actors: int) -> None:
 async def _wait_for_check(system: DistributedActorSystem) -> float:
     """Return the seconds for which the check would hold up `casty status --restarted`."""
     await system.read_barrier(timeout=TIMEOUT_SECONDS)
-    check = parts_of(system).replicas.check
+    check = engine_of(system).check
     began = time.perf_counter()
     while not check.status()["is_ready"]:
         await asyncio.sleep(0.005)

@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from child import Child, read_line, start
 
+from bench.internals import engine_of
 from bench.results import Figure
 from bench.systems import CASTY, System, variables_of
 from casty import (
@@ -37,7 +38,6 @@ from casty import (
     connect,
 )
 from casty.cli.console import program
-from casty.cluster.system import parts_of
 
 ACTORS: Final = 1_000_000
 """The targets are for this many actors, and for a tenth as many rows and timers."""
@@ -364,7 +364,7 @@ async def serve(nodes: str, *seeds: str) -> None:
 async def check_of(system: DistributedActorSystem) -> dict[str, float]:
     """A further class makes the member check its whole store again. The times are in seconds."""
     system.replicate("more", Device)
-    check = parts_of(system).replicas.check
+    check = engine_of(system).check
     await asyncio.sleep(0)
     began, cpu, longest = time.monotonic(), time.process_time(), 0.0
     while not check.is_done:

@@ -166,7 +166,7 @@ def is_checking(system: DistributedActorSystem, seconds: float) -> bool:
     """
     parts = parts_of(system)
     may_find_leader = parts.raft_host.cluster.configuration is not None and seconds < LEADER_SECONDS
-    return bool(parts.replicas.check.not_ready_reason) and (system.leader_id is not None or may_find_leader)
+    return bool(parts.engine.check.not_ready_reason) and (system.leader_id is not None or may_find_leader)
 
 
 def _named(what: dict[str, Any]) -> dict[str, Any]:

@@ -338,7 +338,7 @@ async def offer(system: DistributedActorSystem) -> Replica:
     """Spawn the actors that the conformance suite uses, and return the key-value replica."""
     replica = Replica(system)
     system.register_type(Get, "counter:Get")
-    parts_of(system).replicas.add("$counter", Counter, {}, changes=False)
+    parts_of(system).engine.add("$counter", Counter, {}, changes=False)
     await system.spawn(Echo, name="$echo")
     await system.spawn(Sleep, name="$sleep")
     await system.spawn(KV, name="$kv", system=system, replica=replica)

@@ -158,8 +158,8 @@ class DiskQuota(MeshObserver):
         self._margins[server] = margin
         self._least = min(self._limits.values())
 
-    def _headroom(self, server: ServerId, margin_share: float = 0.0) -> float:
-        return self._limits.get(server, inf) - self._spent + margin_share * self._margins.get(server, 0)
+    def _headroom(self, server: ServerId, margin_fraction: float = 0.0) -> float:
+        return self._limits.get(server, inf) - self._spent + margin_fraction * self._margins.get(server, 0)
 
     def _warn(self, space: Space) -> None:
         if space.room < space.warning:
@@ -241,12 +241,12 @@ class DiskQuota(MeshObserver):
         """Charge a proposed entry of `size` bytes against the quota."""
         self._spent += COST * (size + ENTRY_BYTES)
 
-    def _full_voters(self, cost: int, margin_share: float = 0.0) -> list[str]:
+    def _full_voters(self, cost: int, margin_fraction: float = 0.0) -> list[str]:
         """Return the voters with less than `cost` headroom, unless a connected majority has enough."""
         voters = self._health.voters
         me = self._node.server
         here = [voter for voter in voters if voter == me or self._mesh.routes.of(voter.node_id)]
-        full: list[str] = [voter.node_id for voter in here if self._headroom(voter, margin_share) < cost]
+        full: list[str] = [voter.node_id for voter in here if self._headroom(voter, margin_fraction) < cost]
         return full if len(here) - len(full) < majority(len(voters)) else []
 
     @property
@@ -264,26 +264,26 @@ class DiskQuota(MeshObserver):
         cost = COST * (size + ENTRY_BYTES)
         return space is None or self._headroom(self._node.server) + space.reserve - cost > space.margin // 2
 
-    def refusal(self, size: int, margin_share: float = 0.0) -> NotExecutedError | None:
+    def refusal(self, size: int, margin_fraction: float = 0.0) -> NotExecutedError | None:
         """Return the error for appending `size` bytes, or None if there is enough disk space.
 
-        `margin_share` is the fraction of each disk's margin that the command may use. If only the leader's
+        `margin_fraction` is the fraction of each disk's margin that the command may use. If only the leader's
         disk is full, it transfers leadership or waits for compaction, and the error is a retryable
         NotExecutedError rather than DiskFullError.
         """
         if self.has_space(size):
             return None
         cost = COST * (size + ENTRY_BYTES)
-        reason = _reason(self._full_voters(cost, margin_share))
+        reason = _reason(self._full_voters(cost, margin_fraction))
         if reason:
             return DiskFullError(reason)
         space = self.space
-        if space is None or cost <= self._headroom(self._node.server, margin_share):
+        if space is None or cost <= self._headroom(self._node.server, margin_fraction):
             return None
-        measured = space.room + int(margin_share * space.margin)
+        measured = space.room + int(margin_fraction * space.margin)
         if cost <= measured or self._node.loop.time() < self._compacted_at + COMPACTION_SECONDS:
             cost = max(cost, measured + COST * space.log)  # avoid flapping between equally full disks
-        successor = self._policy.successor(lambda server: self._headroom(server, margin_share) >= cost)
+        successor = self._policy.successor(lambda server: self._headroom(server, margin_fraction) >= cost)
         if successor is not None:
             self._policy.transfer(successor, "its own disk is full")
         return NotExecutedError(f"the disk of the leader, {self._node.known_as}, is full")

@@ -342,6 +342,6 @@ def _channels(data: SortedMap, problems: Mapping[bytes, str]) -> list[Item]:
     return [
         message_item(key, OutboxMessage.decode(value))
         | {"timer": False, "size": data.count(prefix), "problem": problems.get(prefix, "")}
-        | {"held": pauses.holds(store_keys.address_in(key))}
+        | {"held": pauses.is_paused(store_keys.address_in(key))}
         for prefix, key, value in firsts[:ITEMS_MAX]
     ]

@@ -144,7 +144,7 @@ class Feeds:
         _, name, query, _, known, is_up_to_date = request
         if not store_keys.is_address(name) or has_key(name):
             text = f"cannot read the changes of {shown(name)}; expected the name of an actor type"
-            frame.caller.share.refuse("name", text)
+            frame.caller.quota.refuse("name", text)
             return SerializationError(text)
         data = self._store.data
         keys = (feed_state_key(name), last_change_key(name))

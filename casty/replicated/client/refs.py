@@ -141,9 +141,9 @@ class ActorClient:
         self.route = route
         self._endpoint = endpoint
         self.name_collisions = NameCollisionCache(route.leader)
-        moves = Relocations(types, self.name_collisions.groups_for)
-        self.messages = codec(types, CodecMode.STATE, relocations=moves)
-        self.replies = codec(types, CodecMode.REPLY, relocations=moves)
+        relocations = Relocations(types, self.name_collisions.groups_for)
+        self.messages = codec(types, CodecMode.STATE, relocations=relocations)
+        self.replies = codec(types, CodecMode.REPLY, relocations=relocations)
 
     def ref(self, address: str) -> ReplicatedRef[Any]:
         """Return a reference to the replicated actor at `address`, without checking that it exists."""

@@ -34,13 +34,13 @@ def _plain_value(data: bytes) -> object:
 class ActorRegistry:
     """The replicated actor classes of one node, and the value types that they store."""
 
-    def __init__(self, types: TypeRegistry, moves: Relocations, states: ValueCodec) -> None:
+    def __init__(self, types: TypeRegistry, relocations: Relocations, states: ValueCodec) -> None:
         self.classes: dict[str, ActorClass] = {}
         """The application's actor classes, by actor type."""
         self.built_in: dict[str, ActorClass] = {}
         """The lease and job queue classes, by actor type."""
         self.types = types
-        self.moves = moves
+        self.relocations = relocations
         self.states = states
         """The codec for states and messages."""
 

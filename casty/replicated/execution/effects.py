@@ -137,7 +137,7 @@ class Effects:
         prefix = store_keys.actor_key(job_messages.PREFIX)
         if data.get(prefix + name.encode()) is None:
             others = [key[len(prefix) :].decode() for key, _ in data.with_prefix(prefix)]
-            if len(found := invocation.environment.moves.find_candidates(name, others)) == 1:
+            if len(found := invocation.environment.relocations.find_candidates(name, others)) == 1:
                 name = found[0]
         return job_messages.PREFIX + name
 

@@ -107,7 +107,7 @@ class Executor:
         self._environment = Environment(
             registry.classes,
             registry.types,
-            registry.moves,
+            registry.relocations,
             registry.states,
             replies,
             node.tracing,

@@ -53,7 +53,7 @@ class Environment:
 
     classes: Mapping[str, ActorClass]
     types: TypeRegistry
-    moves: Relocations
+    relocations: Relocations
     states: ValueCodec
     """The codec for stored values, which every member must be able to decode later."""
     replies: ValueCodec

@@ -234,7 +234,7 @@ class JobQueue(SystemActor):
             room -= key_bytes + len(pack([entry, self.progress[revision]]))
             if len(taken) == count or ((taken or skipped) and room < 0):
                 break
-            if pauses and pauses.holds(entry.actor):
+            if pauses and pauses.is_paused(entry.actor):
                 skipped = True
                 # Within the current millisecond, another job could still be inserted ahead of this one.
                 if store_keys.time_of(ready_key) < self._now:

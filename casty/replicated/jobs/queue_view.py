@@ -69,7 +69,7 @@ class StoredQueue:
     def revision_in(row: bytes) -> bytes:
         return cast("bytes", unpack(split_row(row)[0]))
 
-    def figures(self, now: int) -> dict[str, Any]:
+    def statistics(self, now: int) -> dict[str, Any]:
         """Return the queue's statistics (spec REPLICA-12). `now` is the log's time in milliseconds."""
         counts = self._value("counts")
         oldest = dict(self._oldest())
@@ -106,7 +106,7 @@ class StoredQueue:
         if not pauses:
             return False
         job = self.find(revision)
-        return job is not None and pauses.holds(job.entry.actor)
+        return job is not None and pauses.is_paused(job.entry.actor)
 
     def oldest(self) -> list[OpenJob]:
         """Return the oldest unfinished jobs, in the order in which they were enqueued."""
@@ -150,4 +150,4 @@ def _decoded(row: bytes) -> list[Any]:
 
 def job_statistics(data: SortedMap, now: int) -> dict[str, dict[str, Any]]:
     """Return the statistics of every job queue, keyed by the wire name of its job class."""
-    return {queue.name: queue.figures(now) for queue in StoredQueue.all_in(data)}
+    return {queue.name: queue.statistics(now) for queue in StoredQueue.all_in(data)}

@@ -48,7 +48,7 @@ def priority_of(address: str, client_message: bytes | None = None) -> Priority:
 class DiskAllowance(NamedTuple):
     """The fraction of the disks' reserve that a write may use."""
 
-    reserve_share: float
+    reserve_fraction: float
     while_it_fits: bool = False
     """Admit the write as long as it physically fits: another program may have taken the reserve."""
 
@@ -81,7 +81,7 @@ class AdmissionPolicy:
         self._reply_growth = reply_bytes if reply_bytes > SMALL_REPLY_BYTES else 0
         self._depends_on_growth = priority in (Priority.ACTOR, Priority.JOB_QUEUE)
 
-    def memory_share(self) -> float | None:
+    def memory_fraction(self) -> float | None:
         """Return the fraction of the memory quota at which the write is refused, or None if it never is."""
         if self._depends_on_growth and not self._frees_less_than(0, KEY_BYTES):
             return None

@@ -78,8 +78,8 @@ class ClientWrites:
         requests = frame.requests
         if self._pipeline.is_ready and (session := self._session_of(frame)) is not None:
             self._pipeline.sessions.acknowledge(session, requests.first_open)
-            if session.identity != frame.caller.share.identity:
-                session.count_for(frame.caller.share.identity)
+            if session.identity != frame.caller.quota.identity:
+                session.count_for(frame.caller.quota.identity)
 
     def run(self, frame: QueuedFrame, request: MessageRequest | SessionRequest) -> bool:
         """Run a message, or open or close a session. Return False if the request needs another step."""
@@ -115,7 +115,7 @@ class ClientWrites:
         if isinstance(error, DiskFullError):
             self._node.refused["disk_full"] += 1
         if isinstance(error, SerializationError):
-            caller.share.refuse("name", str(error))
+            caller.quota.refuse("name", str(error))
         caller.respond_soon(refusal(number, error))
 
     # ---------------------------------------------------------------------------------------------- sessions
@@ -130,7 +130,7 @@ class ClientWrites:
             self._node.refused["sessions"] += 1
             text = "all sessions are in use; evicting the least recently used one of the client with the most"
             self._log.warning(text, key=("sessions",))
-        return sessions.open(caller.owner.name, caller.share.identity).id
+        return sessions.open(caller.owner.name, caller.quota.identity).id
 
     def _close(self, frame: QueuedFrame) -> bytes:
         self._pipeline.commit(Writes(), Priority.EXEMPT, reply_bytes=RECORD_BYTES)

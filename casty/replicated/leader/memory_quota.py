@@ -74,9 +74,9 @@ class MemoryQuota(MeshObserver):
         limit = self._own
         return {"size": size, "limit": limit, "is_low": size >= WARNING_SHARE * limit, "is_full": size >= limit}
 
-    def refusal(self, size: int, share: float = 1.0) -> StoreFullError | None:
-        """Return an error if `size` bytes reach the fraction `share` of the lowest limit, or else None."""
-        if size < share * self.least:
+    def refusal(self, size: int, fraction: float = 1.0) -> StoreFullError | None:
+        """Return an error if `size` bytes reach `fraction` of the lowest limit, or else None."""
+        if size < fraction * self.least:
             return None
         limits = {server.node_id: limit for server, limit in self._reported.items()}
         limits[self._node.identity.node_id] = self._own

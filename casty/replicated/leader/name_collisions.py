@@ -31,11 +31,11 @@ class NameCollisions(PipelineObserver):
     """Stores the leader's name collisions before its first transaction, and checks for new ones every tick."""
 
     def __init__(
-        self, node: Node, pipeline: Pipeline, compatibility: MemberSchemas, moves: Relocations
+        self, node: Node, pipeline: Pipeline, compatibility: MemberSchemas, relocations: Relocations
     ) -> None:
         self._pipeline = pipeline
         self._compatibility = compatibility
-        self._moves = moves
+        self._relocations = relocations
         self._listed: dict[str, list[str]] = {}
         pipeline.subscribe(self)
         node.on_tick(self.store)  # a program may import modules later
@@ -49,7 +49,7 @@ class NameCollisions(PipelineObserver):
         pipeline = self._pipeline
         if not pipeline.is_ready or not self._compatibility.here.classes:
             return
-        own = self._moves.local_collisions()
+        own = self._relocations.local_collisions()
         if own == self._listed:
             return
         self._listed = own
@@ -74,7 +74,7 @@ class NameCollisions(PipelineObserver):
         here = self._compatibility.here.types or {}
         reported = [schema.types or {} for schema in self._compatibility.members.values() if schema is not None]
         versions = [
-            self._moves.local_collisions(),
+            self._relocations.local_collisions(),
             *(find_collisions(each) for each in reported if each.keys() != here.keys()),
         ]
         return {

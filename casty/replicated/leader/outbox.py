@@ -58,7 +58,7 @@ class Outbox(Delivery):
             return False
         self._unseen = end_of(key[:-REVISION_BYTES])
         channel = Channel.of(key)
-        if self._pipeline.pending.pauses.holds(channel.receiver):  # its name may have a million channels
+        if self._pipeline.pending.pauses.is_paused(channel.receiver):  # its name may have a million channels
             name, slash, _ = channel.receiver.partition("/")
             if slash:
                 self._unseen = end_of(OUTBOX + f"{name}/".encode())
@@ -69,7 +69,7 @@ class Outbox(Delivery):
 
     def message_sent(self, channel: Channel) -> None:
         pauses = self._pipeline.pending.pauses
-        if pauses and pauses.holds(channel.receiver):
+        if pauses and pauses.is_paused(channel.receiver):
             return
         if not self.problems or channel.prefix() not in self.problems:
             self._ready[channel] = None

@@ -295,15 +295,15 @@ class Pipeline(SliceObserver):
         self._enforce(AdmissionPolicy(self.pending, Writes(), priority, size), size)
 
     def _enforce(self, policy: AdmissionPolicy, size: int) -> None:
-        share = policy.memory_share()
-        if share is not None and (store_full := self.limit.refusal(self.pending.data.size, share)):
+        fraction = policy.memory_fraction()
+        if fraction is not None and (store_full := self.limit.refusal(self.pending.data.size, fraction)):
             raise store_full
         allowance = policy.disk_allowance(size)
         if allowance is None:
             return
         disks = self._host.disks
         batch_size = self.pending.size + size
-        error = disks.refusal(batch_size, allowance.reserve_share)
+        error = disks.refusal(batch_size, allowance.reserve_fraction)
         if isinstance(error, DiskFullError) and allowance.while_it_fits and disks.fits(batch_size):
             return
         if error is not None:

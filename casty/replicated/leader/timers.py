@@ -115,7 +115,7 @@ class Timers(Delivery, SliceObserver):
         if due is None or store_keys.time_of(due[len(DUE) :]) > pending.now:
             return False
         key = store_keys.timer_key(due)
-        if pending.pauses and pending.pauses.holds(store_keys.address_in(key)):
+        if pending.pauses and pending.pauses.is_paused(store_keys.address_in(key)):
             self._skip_paused(due)
             return True
         if key not in self.problems:
@@ -136,7 +136,7 @@ class Timers(Delivery, SliceObserver):
         key = self._pipeline.pending.data.first(
             store_keys.prefix_of(TIMERS, address), self._starts.get(address, b"")
         )
-        if key is None or store_keys.due_time(key) > time or self._pipeline.pending.pauses.holds(address):
+        if key is None or store_keys.due_time(key) > time or self._pipeline.pending.pauses.is_paused(address):
             return False
         self._run_timer(key)
         return True

@@ -55,7 +55,7 @@ class QueuedFrame:
     arrived: Millis
     may_wait: bool = True
     """Whether the frame's requests may long-poll for a change."""
-    weight_max: int | None = None
+    max_cost: int | None = None
     """The maximum decoding cost of each value in the frame, or None if no check is needed."""
     position: int = 0
     """The index of the next request to run."""
@@ -83,17 +83,17 @@ class QueuedFrame:
 
     def refuse_name(self, number: int, error: SerializationError) -> None:
         """Refuse a request whose address or key is invalid."""
-        self.caller.share.refuse("name", str(error))
+        self.caller.quota.refuse("name", str(error))
         self.respond(number, error)
 
     def refuse_if_too_expensive(self, request: IncomingRequest) -> bool:
         """Refuse a request that is too expensive to decode (spec CLIENT-6). Return whether it was refused."""
-        most = self.weight_max
+        most = self.max_cost
         if most is None or self.progress is not None:
             return False
         for part in request:
             if type(part) is bytes and len(part) > CHEAP_BYTES_MAX and decoding_cost(part, most) > most:
-                self.caller.share.refuse("decoding", str(error := too_expensive_error(most)))
+                self.caller.quota.refuse("decoding", str(error := too_expensive_error(most)))
                 self.respond(request.id, error)
                 return True
         return False
@@ -152,7 +152,7 @@ class RequestQueue:
             frame.position += 1  # before the run, so that a request that raises does not run again
             request = REQUEST_TYPES[frame.requests.kind](*items[frame.position - 1])
             try:
-                is_refused = frame.weight_max is not None and frame.refuse_if_too_expensive(request)
+                is_refused = frame.max_cost is not None and frame.refuse_if_too_expensive(request)
                 is_done = is_refused or self._run(frame, request)
             except Exception:
                 self.resume()  # the scheduler forgets a source that raises, but the other requests still wait
@@ -175,12 +175,12 @@ class Caller:
         endpoint: Endpoint,
         scheduler: Scheduler,
         owner: Owner,
-        share: Quota,
+        quota: Quota,
         send: Callable[[list[Answer]], None],
         out: SendQueue | None,
     ) -> None:
         self.owner = owner
-        self.share = share
+        self.quota = quota
         self.is_busy = False
         """Whether the caller's requests are paused because its responses have backed up."""
         self._endpoint = endpoint
@@ -246,11 +246,11 @@ class Caller:
         while self._unsent and (out is None or not out.is_paused):
             self._send_frame()
         is_unread = out is not None and out.is_paused and not out.is_closed
-        if is_unread or self.share.unsent_bytes:
+        if is_unread or self.quota.unsent_bytes:
             if is_unread:
-                self.share.record_unsent(sum([len(data) for _, _, data in self._unsent]))
+                self.quota.record_unsent(sum([len(data) for _, _, data in self._unsent]))
             else:
-                self.share.record_unsent(0)
+                self.quota.record_unsent(0)
         if not is_unread:
             self._unsent.clear()
         elif not self._waits_for_reader:

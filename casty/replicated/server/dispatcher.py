@@ -76,17 +76,17 @@ class Dispatcher(MeshObserver, PipelineObserver):
         connection.send(self._node.wire.encode(Responses(pack(answers))), flush=True)
 
     def _dispatch(self, caller: Caller, requests: RequestFrame, size: int) -> None:
-        share = caller.share
-        usage = share.observers if requests.kind in (OBSERVE, FEED) else share.requests
+        quota = caller.quota
+        usage = quota.observers if requests.kind in (OBSERVE, FEED) else quota.requests
         held = size + REQUEST_BYTES * (1 + len(requests.items))
-        weight_max = None
-        if size > CHEAP_BYTES_MAX and share.weight_max is not None:
+        max_cost = None
+        if size > CHEAP_BYTES_MAX and quota.max_cost is not None:
             sizes = [len(part) for item in requests.items for part in item if type(part) is bytes]
             if max(sizes, default=0) > CHEAP_BYTES_MAX:
-                weight_max = share.weight_max
+                max_cost = quota.max_cost
             else:
-                weight_max = None
-        frame = QueuedFrame(caller, requests, usage, held, self._clock.now(), weight_max=weight_max)
+                max_cost = None
+        frame = QueuedFrame(caller, requests, usage, held, self._clock.now(), max_cost=max_cost)
         error = self._refusal(frame)
         usage.add(held)
         if error is not None:
@@ -103,12 +103,12 @@ class Dispatcher(MeshObserver, PipelineObserver):
 
     def _refusal(self, frame: QueuedFrame) -> CastyError | None:
         kind = frame.requests.kind
-        share = frame.caller.share
+        quota = frame.caller.quota
         if kind == FORWARD and not frame.caller.owner.is_member:
-            share.refuse("role", text := f"a request of the kind {FORWARD} needs the role {MEMBER}")
+            quota.refuse("role", text := f"a request of the kind {FORWARD} needs the role {MEMBER}")
             return SerializationError(text)
         if not frame.usage.has_room(frame.size):
-            return OverloadedError(share.refuse_more(frame.usage))
+            return OverloadedError(quota.refuse_more(frame.usage))
         return None if kind in READS else self._pipeline.refusal()
 
     def writes_refused(self, error: CastyError) -> None:

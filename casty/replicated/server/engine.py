@@ -85,7 +85,7 @@ class Engine:
         scheduler.subscribe(self.time_limit)
         self.pipeline = pipeline = Pipeline(node, host, store, clock, scheduler)
         self.versions = versions = MixedVersions(node, host, pipeline, registry)
-        self.name_collisions = NameCollisions(node, pipeline, host.compatibility, registry.moves)
+        self.name_collisions = NameCollisions(node, pipeline, host.compatibility, registry.relocations)
         self.timers = Timers(node, pipeline, scheduler, executor, telemetry, host.crashes, versions)
         self.outbox = Outbox(node, pipeline, scheduler, executor, telemetry, host.crashes, versions)
         self.repairs = Repairs(node, host, pipeline, registry, (self.timers, self.outbox))

@@ -36,7 +36,7 @@ class Pauses(dict[str, str]):
             return cls()
         return cls({key[len(PAUSES) :].decode(): reason.decode() for key, reason in data.with_prefix(PAUSES)})
 
-    def holds(self, address: str) -> bool:
+    def is_paused(self, address: str) -> bool:
         """Return whether the actor at `address` is paused."""
         name = actor_type_of(address)
         return name in self or (ALL in self and name not in BUILT_IN)
@@ -56,7 +56,7 @@ class Pauses(dict[str, str]):
         """Return the index of the first timer that is not paused, or `len(due_keys)` if all are."""
         addresses = [key[store_keys.DUE_ADDRESS_START :] for key in due_keys]
         names = {address.partition(b"/")[0] for address in addresses}
-        paused = {name for name in names if self.holds(name.decode())}
+        paused = {name for name in names if self.is_paused(name.decode())}
         free = (index for index, address in enumerate(addresses) if address.partition(b"/")[0] not in paused)
         return next(free, len(due_keys))
 

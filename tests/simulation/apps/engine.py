@@ -46,8 +46,8 @@ class Engine(PipelineObserver):
         self._depth = 0
         self._node = node
         self._world = node.world
-        self._pipeline = parts.replicas.pipeline
-        self._store = parts.replicas.store
+        self._pipeline = parts.engine.pipeline
+        self._store = parts.engine.store
         self._runs: list[Run] = []
         """Those of the next batch."""
         self._open: deque[bytes] = deque()

@@ -123,14 +123,14 @@ class Node(Program):
         add_crowd(system, self.world, self.process if self.is_member else None)
         add_hostile(system, self if self.is_member else None)
         self.engine = Engine(self, parts)
-        watch_requests(self, parts.replicas.route)
+        watch_requests(self, parts.engine.route)
         return system
 
     def _new_client(self) -> Client:
         client = connect(self.world.seeds, name=self.name, trusted_modules=[], on_dead_letter=self._note_dead)
         add_accounts(client, self)
         add_crowd(client, self.world, None)
-        watch_requests(self, client_parts(client).replicas.route)
+        watch_requests(self, client_parts(client).actor_client.route)
         return client
 
     def _note_dead(self, dead: DeadLetter) -> None:
