@@ -11,6 +11,13 @@ from casty.errors import ApplicationError
 _RENAMED_SETTINGS = {"pause": "retry_delay", "pause_max": "max_retry_delay"}
 
 
+def reject_renamed_settings(cls: type) -> None:
+    """Raise TypeError if a job class uses the old name of a setting, which would be silently ignored."""
+    for old, new in _RENAMED_SETTINGS.items():
+        if type(getattr(cls, old, None)) in (int, float):
+            raise TypeError(f"{cls.__qualname__}.{old} was renamed in Casty 0.4; set {new} instead")
+
+
 class Internal:
     """A base class for messages that only replicated actors and their timers may send (ACTOR-79).
 
@@ -58,9 +65,7 @@ class Job[R]:
 
     def __init_subclass__(cls, **kwargs: object) -> None:
         super().__init_subclass__(**kwargs)
-        for old, new in _RENAMED_SETTINGS.items():
-            if type(getattr(cls, old, None)) in (int, float):
-                raise TypeError(f"{cls.__qualname__}.{old} was renamed in Casty 0.4; set {new} instead")
+        reject_renamed_settings(cls)
 
     if TYPE_CHECKING:
         # As in `Request`: these connect a job with its result, and make R invariant.

@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Any, Final, Literal, NamedTuple, cast
 
 from casty.base.arguments import checked_count, checked_seconds
-from casty.replicated.api.jobs import Job
+from casty.replicated.api.jobs import Job, reject_renamed_settings
 from casty.values.packing import pack, unpack
 
 NAME: Final = "$jobs"
@@ -55,6 +55,7 @@ class Limits(NamedTuple):
             seconds = checked_seconds(f"{kind.__qualname__}.{name}", getattr(kind, name), least=0.001)
             return math.ceil(1000 * seconds)
 
+        reject_renamed_settings(kind)  # one may have been assigned after the class was defined
         if kind.max_attempts is not None:
             checked_count(f"{kind.__qualname__}.max_attempts", kind.max_attempts, least=1, most=1 << 31)
         return cls(millis("timeout"), kind.max_attempts, millis("retry_delay"), millis("max_retry_delay"))
