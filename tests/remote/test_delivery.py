@@ -47,7 +47,7 @@ async def test_a_repeated_mistake_is_logged_once(
                 peer.say(p.ACTOR_MSG, "echo", msgpack.ExtType(1, body))
                 peer.say(p.ERROR, "", {"code": "BAD_PAYLOAD", "rule": "FRAME-5", "text": f"no {kind}"})
             await until(lambda: len(letters) == 10)
-    told = [line for line in logged(caplog) if "shop:Type" in line or "says" in line]
+    told = [line for line in logged(caplog) if "shop:Type" in line or "reported" in line]
     assert [line.partition("dropped: ")[2][:16] or line for line in told] == [
         "type 'shop:Type1",
         "node peer reported: no 1 [BAD_PAYLOAD, FRAME-5]",
