@@ -68,7 +68,7 @@ def test_blocking_client_has_the_same_methods_as_the_async_client(client: Blocki
     for call in (ref.ask, ref.send):
         with pytest.raises(casty.ActorFailedError):
             call(Do("fail"))
-    with client.lease("calls") as lease, pytest.raises(TimeoutError, match="has it"):
+    with client.lease("calls") as lease, pytest.raises(TimeoutError, match="holds it"):
         client.lease("calls", timeout=0.5).__enter__()
     with pytest.raises(KeyError), client.lease("calls", timeout=BOUND) as second:
         raise KeyError
@@ -210,7 +210,7 @@ def test_the_exit_loses_no_message_and_frees_leases(seed: str, client: BlockingC
 def test_the_exit_waits_for_no_inflight_call(seed: str, client: BlockingClient) -> None:
     """[ACTOR-68] The last seed accepts connections, and never answers."""
     run_program("exit_with_open_calls", seed)
-    with pytest.raises(TimeoutError, match="has it"):
+    with pytest.raises(TimeoutError, match="holds it"):
         client.lease("exit_with_open_calls", timeout=0.5).__enter__()
     with socket.create_server(("127.0.0.1", 0)) as silent:
         run_program("exit_without_a_cluster", f"127.0.0.1:{silent.getsockname()[1]}")

@@ -175,7 +175,7 @@ async def test_an_error_frame_is_logged_escaped_and_not_answered(caplog: pytest.
         async with served() as (system, _), peer_of(system) as peer:
             peer.say(p.ERROR, "", {"code": "X" * 1000, "rule": "\n", "text": "one\ntwo\x1b[31m" + "y" * 5000})
             assert await peer.ask("nobody", 1)
-    line = next(record.getMessage() for record in caplog.records if "says" in record.getMessage())
+    line = next(record.getMessage() for record in caplog.records if "reported" in record.getMessage())
     assert "one\\ntwo\\x1b[31m" in line
     assert "\n" not in line
     assert len(line) < 1000

@@ -257,7 +257,7 @@ async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path)
         with pytest.raises(ActorFailedError, match=r"TimeLimitExceeded.*Buggy.receive"):
             await buggy.ask(Look("large"), timeout=BOUND)
         assert [key async for key in client.keys("buggy")] == []
-        assert re.search(r"ERROR .*'Act' for buggy/a has taken .*test_time_limit.py:\d+, spin", member.log)
+        assert re.search(r"ERROR .*'Act' for buggy/a took longer .*test_time_limit.py:\d+, spin", member.log)
 
 
 @pytest.mark.extended
