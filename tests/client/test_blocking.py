@@ -128,7 +128,7 @@ def test_each_call_ends_although_the_thread_hangs(seed: str) -> None:
         ref = client.ref("counter/hangs", Counter)
         with pytest.raises(casty.AskTimeoutError, match="thread has not answered"):
             ref.ask(Get(), timeout=1)
-        with pytest.raises(casty.NotSentError, match="thread has not taken"):
+        with pytest.raises(casty.NotSentError, match="thread has not started"):
             ref.send(Add(), timeout=0)
         with pytest.raises(casty.NotExecutedError, match="thread"):
             next(client.keys("counter", timeout=0.01))
