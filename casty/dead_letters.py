@@ -30,7 +30,7 @@ class DeadLetter:
     reason: str
     """A human-readable explanation of why delivery failed."""
     may_be_handled: bool = False
-    """True if the outcome is unknown: a replicated actor may have handled the message, or may still do so."""
+    """True if the outcome is unknown, so a replicated actor may have handled the message or may yet do so."""
 
     @property
     def location(self) -> str:

@@ -57,7 +57,7 @@ class Member(NamedTuple):
     storage_id: bytes
     """Identifies the member's data directory. A node with another id is a different member (spec FORM-1)."""
     address: str | None
-    """The member's address as `host:port`, or `None` if unknown."""
+    """The member's host and port, or `None` if unknown."""
     is_connected: bool
     """Whether the local node is connected to this member, or is this member."""
     match: int | None = None

@@ -36,7 +36,7 @@ _python_inventory = os.environ.get("CASTY_PYTHON_INVENTORY")
 if _python_inventory:
     intersphinx_mapping = {"python": ("https://docs.python.org/3", _python_inventory)}
 else:
-    nitpick_ignore = [("py:exc", name) for name in dir(builtins)]
+    nitpick_ignore = [("py:exc", name) for name in (*dir(builtins), "ssl.SSLError")]
 
 add_module_names = False
 maximum_signature_line_length = 80
