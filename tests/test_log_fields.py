@@ -69,7 +69,7 @@ async def test_each_record_names_the_node_that_wrote_it(
         await cluster.restart("n2")
     assert writers == {("n1", "n1"), ("n2", "n2"), ("n3", "n3"), ("test", "test"), ("test", "client")}
     assert fields(caplog, "failed in receive") == {(leader, "shop/1", None)}
-    assert fields(caplog, "follows") >= {("client", None, leader)}
+    assert fields(caplog, "connected to leader") >= {("client", None, leader)}
     assert {(node, peer) for node, _, peer in fields(caplog)} >= {("n1", "n2"), ("n2", "n3"), ("n3", "test")}
 
 

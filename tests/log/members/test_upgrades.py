@@ -237,7 +237,9 @@ async def test_members_without_a_store_get_plain_values_and_no_batch(
         assert await within(leader.append_command({"a": 1}))
         await until(lambda: seen == [{"a": 1}] * 3)
         for each in nodes:
-            with pytest.raises(NotExecutedError, match=r"not supported by (n., n.|the leader)"):
+            with pytest.raises(
+                NotExecutedError, match=r"not supported by n., n.|the leader, n., does not support"
+            ):
                 await each.ref("sum", Sum).ask(1, timeout=0.5)
         raft = raft_of(leader)
         assert raft.log.entry(raft.log.last_index).data == b"\x81\xa1a\x01"

@@ -66,7 +66,7 @@ class Contacts:
             peer = self.peers[other.server.node_id] = Peer(other)
         peer.connections.append(connection)
         peer.cluster_id = other.cluster_id
-        self.book.greet(other.server.node_id, address_of(other.host), member=True, now=now)
+        self.book.record_hello(other.server.node_id, address_of(other.host), member=True, now=now)
         self.book.arrived(other.server)
 
     def clusters(self) -> dict[ServerId, ClusterId]:

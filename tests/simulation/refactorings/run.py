@@ -20,7 +20,7 @@ from unittest.mock import patch
 from casty import ApplicationError, CastyError, Client, DistributedActorSystem, Done, Failed, JobContext
 from casty.replicated.jobs.queue import UNREADABLE_MILLIS
 from casty.replicated.store.pending import View
-from casty.replicated.upgrades.scanner import Findings
+from casty.replicated.upgrades.scanner import ScanResult
 from casty.testing import Cluster, expect_failure, run
 from casty.testing.sim.loop import SimulatedLoop
 from tests.replicated.inside import engine_of
@@ -364,10 +364,10 @@ async def _unreadable_keys(member: DistributedActorSystem) -> tuple[set[bytes], 
     """Run the filtered and the complete pass on the same state, and return the keys that each reports."""
     replicas = engine_of(member)
     view = View(replicas.store.data.copy(), replicas.store.time)
-    filtered = Findings(replicas.reader)
+    filtered = ScanResult(replicas.reader)
     if replicas.check.changes:
         list(filtered.read_changed(view, replicas.check.changes))
-    complete = Findings(replicas.reader)
+    complete = ScanResult(replicas.reader)
     list(complete.read_all(view))
     return set(dict(filtered.keys.items(b"", b"\xff"))), set(dict(complete.keys.items(b"", b"\xff")))
 
