@@ -165,7 +165,7 @@ def test_the_command_line_selects_by_name_and_knows_baselines(tmp_path: Path) ->
     ended = conformance_run(tmp_path, ["contention"], [*TOY, "early-cas"], *options)
     assert ended.status == 0 and "It does not prove" in ended.err, ended
     assert json.loads((tmp_path / "results.json").read_text())["summary"] == {"XFAIL": 1}
-    assert "What has happened" in (tmp_path / "report.html").read_text()
+    assert "What happened" in (tmp_path / "report.html").read_text()
     ended = conformance_run(tmp_path, ["calm"], [*TOY, "chatty"], "--profile", "store")
     assert ended.status == 3 and "got the line 'connecting'" in ended.err, ended
     assert "'calm' needs --profile store" in conformance_run(tmp_path, ["calm"], TOY).err
