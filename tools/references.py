@@ -30,8 +30,8 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> Iterator[str]
 
 def metrics() -> Iterator[str]:
     yield "# Metrics\n"
-    yield "[Monitoring](../operations/monitoring.md) says how to get them. A node leaves out those that do"
-    yield "not apply to it, such as the disk of a node in memory. Counters begin at 0 in each process.\n"
+    yield "See [Monitoring](../operations/monitoring.md) for how to collect these metrics. Nodes omit metrics"
+    yield "that don't apply, such as disk usage on an in-memory node. Counters reset when a node restarts.\n"
     yield from table(
         ("name", "type", "labels", "meaning"),
         ((f"`casty_{name}`", of.kind, ", ".join(of.labels), of.help) for name, of in METRICS.items()),
@@ -62,20 +62,21 @@ def _node_settings() -> Iterator[Sequence[str]]:
 
 def options() -> Iterator[str]:
     yield "# Options\n"
-    yield "[The API](api/index.md) has the types of the keywords.\n"
+    yield "See the [API reference](api/index.md) for each option's type.\n"
     yield "## `ActorSystem`\n"
     yield from _keywords(ActorSystem, ActorSystem)
-    yield "\n## `DistributedActorSystem`\n\nIt also takes the options of `ActorSystem`.\n"
+    yield "\n## `DistributedActorSystem`\n\nThis class also accepts every `ActorSystem` option.\n"
     yield from _keywords(DistributedActorSystem, DistributedActorSystem)
-    yield "\n## `connect` and `connect_blocking`\n\nOnly `connect` has `on_dead_letter`.\n"
+    yield "\n## `connect` and `connect_blocking`\n\nOnly `connect` accepts `on_dead_letter`.\n"
     yield from _keywords(ClientParts, connect)
     yield "\n## `casty node`\n"
-    yield "A setting has one name and one unit: the keyword `persistence_dir` is the flag `--persistence-dir`,"
-    yield "the variable `CASTY_PERSISTENCE_DIR`, and the key `persistence_dir` in the file of `--config`."
-    yield "The settings `tls_*` are the arguments of `TLS`, and `http*` are those of `serve_http`.\n"
-    yield "A flag overrides the variable, and the variable overrides the file. A variable for a switch is 0 or"
-    yield "1. A list has commas. The conformance suite has [its own variables](../../../spec/launch.md),"
-    yield "which begin with `CF_`. Each of them, also an empty one, hides the variable of this table.\n"
+    yield "Settings use the same names and units everywhere. For example, the `persistence_dir` argument is"
+    yield "`--persistence-dir` on the command line, `CASTY_PERSISTENCE_DIR` in the environment, and"
+    yield "`persistence_dir` in a `--config` file. The `tls_*` settings are passed to `TLS`, and the `http*`"
+    yield "settings to `serve_http`.\n"
+    yield "Flags override environment variables, which override the configuration file. In a variable, write"
+    yield "booleans as 0 or 1 and separate list items with commas. The conformance suite's"
+    yield "[`CF_` variables](../../../spec/launch.md) override the matching ones below, even when empty.\n"
     yield from table(("flag", "variable", "default", "meaning"), _node_settings())
 
 
@@ -91,14 +92,14 @@ def errors() -> Iterator[str]:
     rows = re.findall(r"(\w+Error) +(no|yes|maybe) +(.*)", casty.errors.__doc__ or "")
     said = {name: (effect, meaning) for name, effect, meaning in rows}
     yield "# Errors\n"
-    yield "All errors of Casty derive from `CastyError`. An arrow marks a subclass of the error above its"
-    yield "group. Your own business errors derive from `ApplicationError`, which is no `CastyError`."
-    yield "[The API](api/exceptions.md) has their whole texts and attributes.\n"
-    yield "`error.effect` says whether the message or command of the failed call took effect:\n"
-    yield "- **no**: it did not, and never will. You can repeat the call."
-    yield "- **maybe**: it did, or did in part, or may do so later. Repeat the call only if twice does no harm."
-    yield "- **yes**: it did, or the log has it. Do not repeat the call.\n"
-    yield "The table has the usual value. A single error may know more, so read its attribute.\n"
+    yield "Casty's errors derive from `CastyError`; arrows in the table mark subclasses. Derive your business"
+    yield "errors from `ApplicationError`, which is not a `CastyError`. See the"
+    yield "[API reference](api/exceptions.md) for full descriptions and attributes.\n"
+    yield "`error.effect` tells you whether the failed call took effect:\n"
+    yield "- **no**: the call had no effect and never will. You can safely retry."
+    yield "- **maybe**: some or all of the call may have run, or may run later. Retry only idempotent calls."
+    yield "- **yes**: the call took effect or was committed to the log. Do not retry.\n"
+    yield "The table shows each class's usual `effect`. Instances can differ, so check the error you catch.\n"
     lines: list[Sequence[str]] = []
     for cls, depth in list(_subclasses(CastyError))[1:]:
         effect, meaning = said[cls.__name__]
@@ -156,8 +157,8 @@ def _command(name: str, parser: argparse.ArgumentParser, summary: str = "") -> I
 
 def commands() -> Iterator[str]:
     yield "# Commands\n"
-    yield "Each command shows the same with `--help`. A value in brackets at the end of a line is the default."
-    yield "`wire-dump` is installed as `casty-wire-dump`."
+    yield "This page collects each command's `--help` text. A value in parentheses after a description is the"
+    yield "default. `wire-dump` is installed as `casty-wire-dump`."
     for module in (casty.cli.arguments, conformance.cli, wire_dump.arguments):
         parser = module._parser()
         yield from _command(parser.prog, parser)
