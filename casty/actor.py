@@ -140,7 +140,7 @@ def checked_strategy(strategy: Supervision) -> Supervision:
 
 
 class Receiver[M]:
-    """Common base of `Actor` and `ReplicatedActor`, which carries the message type M."""
+    """The common base class of `Actor` and `ReplicatedActor`. M is the type of the messages they accept."""
 
     __slots__ = ()
 
@@ -196,7 +196,8 @@ class Actor[M](Receiver[M], ABC):
     def on_error(self, exc: Exception) -> bool | Awaitable[bool]:
         """Decide whether the actor survives an exception in `receive`.
 
-        By default, it survives only a failed ask to another actor. An override may be `async`.
+        By default, the actor survives only if the exception came from a failed `ask` to another actor. You
+        can override this hook with either a regular or an `async` method.
 
         Args:
             exc: The exception that was raised.
@@ -271,7 +272,10 @@ class Request[R]:
 
 
 class Question[M, R](Protocol):
-    """A `Request[R]` that is also an M. This replaces an intersection type, which Python does not have."""
+    """The static type of a message that an `Actor[M]` accepts and answers with a reply of type R.
+
+    This class stands in for the intersection of M and `Request[R]`, which Python cannot express.
+    """
 
     def _asked(self) -> tuple[M, R]: ...
 
@@ -390,11 +394,14 @@ class ActorRef[M](ABC):
 
     @property
     def _incarnation(self) -> object:
-        """A token that distinguishes successive actors at this address; a fresh one if that is unknown."""
+        """A token that distinguishes successive actors at this address.
+
+        If the ref cannot identify the current actor, the token is a new, unique object.
+        """
         return None
 
     async def _watch(self, watcher: object) -> Terminated | None:
-        """Wait like `terminated`, but return None if a later call by the same watcher supersedes this one."""
+        """Wait for the actor to terminate. Return None if `watcher` starts a newer watch on the actor."""
         return await self.terminated()
 
     def __eq__(self, other: object) -> bool:
@@ -492,7 +499,7 @@ class Group[M](ABC):
             key: The routing key, such as a user id.
 
         Returns:
-            The key's member. Nodes that know the same members pick the same one.
+            The member that is assigned to the key. Nodes that know the same members pick the same one.
 
         Raises:
             ActorNotFoundError: The group is empty.
@@ -573,8 +580,8 @@ class Spawner(Protocol):
             actor: An `Actor` subclass, or a function that returns a new actor instance.
             *args: Positional arguments for `actor`.
             name: A name for `lookup`, unique on this node, or `None` for an anonymous actor.
-            supervision: The strategy for failures, such as `Restart()`. Defaults to the class's strategy,
-                then to the system's. Without any, a failed actor stops.
+            supervision: The strategy for failures, such as `Restart()`. Defaults to the actor class's
+                strategy, then to the system's. If no strategy is set, a failed actor stops.
             **kwargs: Keyword arguments for `actor`.
 
         Returns:
@@ -604,7 +611,7 @@ class Spawner(Protocol):
 
 
 class System(Spawner, Protocol):
-    """The part of `ActorSystem` that actors use, as the type of `Context.system`."""
+    """The `ActorSystem` interface that is available to actors through `Context.system`."""
 
     @property
     def node_id(self) -> str | None: ...
@@ -752,7 +759,10 @@ class Context[M](Spawner, ABC):
 
 
 class Timer(Protocol):
-    """A handle to a message that an actor has scheduled for itself. Stopping the actor cancels it."""
+    """A handle to a message that an actor has scheduled for itself.
+
+    The timer is cancelled automatically when the actor stops.
+    """
 
     def cancel(self) -> None:
         """Cancel the timer. A message that is already in the mailbox is still delivered."""
@@ -784,7 +794,10 @@ class Asker(Protocol):
     """Updated by the actor's cell."""
 
     def done(self) -> bool:
-        """Return whether the ask was answered, failed, was cancelled or expired. If so, it is not handled."""
+        """Return whether the ask has been answered, has failed, was cancelled or has timed out.
+
+        The actor skips a queued message if its ask is already done.
+        """
         ...
 
     def reply(self, value: object, /) -> None: ...

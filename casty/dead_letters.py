@@ -41,7 +41,7 @@ class DeadLetter:
 
 
 class DeadLetters:
-    """Counts the dead letters of one system. It does not keep the messages, so their memory is freed."""
+    """Counts an actor system's undeliverable messages, without keeping the messages in memory."""
 
     __slots__ = ("_hook", "count")
 

@@ -154,7 +154,10 @@ class ActorUnavailableError(CastyError):
 
 
 class ActorStoppedError(ActorUnavailableError):
-    """The actor has stopped. A queued message was not handled; one in progress may have taken effect."""
+    """The target actor has stopped.
+
+    A message that was still queued was not handled. A message that was being handled may have taken effect.
+    """
 
 
 class ActorNotFoundError(ActorUnavailableError, LookupError):
@@ -205,7 +208,10 @@ class CursorExpiredError(CastyError):
 
 
 class ActorStartError(CastyError):
-    """The actor's constructor or `on_start` raised the exception in `__cause__`. The name can be reused."""
+    """The actor did not start because its constructor or `on_start` hook raised an exception.
+
+    `__cause__` holds the original exception. The actor's name is free to be used again.
+    """
 
     effect = "no"
 
@@ -305,11 +311,15 @@ class CommitUncertainError(CastyError, TimeoutError):
 
 
 class LeaseLostError(CastyError):
-    """A lease could not be renewed in time, so the block that held it was cancelled."""
+    """A lease could not be renewed in time, so the `async with` block that held the lease was cancelled."""
 
 
 class ApplyError(CastyError):
-    """The command is committed, but the apply callback failed (see `__cause__`) or `skip_entries` lists it."""
+    """The command was committed to the log, but could not be applied.
+
+    Either the apply callback raised an exception (see `__cause__`), or the command's log entry is listed in
+    the `skip_entries` option.
+    """
 
     effect = "yes"
 

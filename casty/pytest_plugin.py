@@ -55,7 +55,7 @@ def virtual_time(request: pytest.FixtureRequest) -> Generator[None]:
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Generator[None, object]:
-    """Run a virtual-time test's async fixtures in its event loop, hiding them from other async plugins."""
+    """Run async fixtures in the test's virtual-time event loop, bypassing other async pytest plugins."""
     function = fixturedef.func
     is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
     if not is_async or request.scope != "function" or "virtual_time" not in request.fixturenames:

@@ -303,7 +303,10 @@ class ActorSystem(Spawner):
         """In a cluster, disconnect from the peers and release resources (shutdown phases 4 to 7)."""
 
     def _lookup_here(self, name: str, actor: type[Receiver[Any]] | None) -> ActorRef[Any] | None:
-        """Return the local actor called `name`, or None. Raise TypeError if its class is not `actor`."""
+        """Return a ref to the local actor with the given name, or None if there is no such actor.
+
+        Raise TypeError if the actor that was found does not have the expected class, `actor`.
+        """
         checked_text("an actor's name", name)
         _check_actor_class("lookup", actor)
         self._registry.check_loop()

@@ -1,4 +1,4 @@
-"""The command line of `casty`: its commands and their options."""
+"""Defines and parses the subcommands and options of the `casty` command."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
 
 
 class _Parser(argparse.ArgumentParser):
-    """An argument parser with the exit status that launchers expect."""
+    """An argument parser that exits with status 64 on a usage error, as spec/launch.md requires."""
 
     def error(self, message: str) -> NoReturn:
         if "argument command: invalid choice: 'transfer'" in message:
@@ -122,7 +122,7 @@ def _add_setting(parser: argparse.ArgumentParser, setting: Setting) -> None:
 
 
 class _Join(argparse.Action):
-    """Joins the values of a repeated flag with commas, so that the last one does not hide the others."""
+    """An argparse action that joins a repeated flag's values with commas instead of keeping only the last."""
 
     def __call__(
         self,

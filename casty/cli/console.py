@@ -1,4 +1,4 @@
-"""Standard streams for all programs of the project: `casty`, `conformance`, `wire-dump`, and the scripts.
+"""Standard stream handling shared by `casty`, `conformance`, `wire-dump` and the project's scripts.
 
 An output stream may have a limited encoding, be closed or full, or lose its reader. None of these should
 crash a program with a traceback.

@@ -1,4 +1,4 @@
-"""The `casty` command: reads the command line and starts a program."""
+"""The `casty` command: parses the command line and runs the selected subcommand."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A wrapper process that stops a command and all its descendants, even if its own parent is killed.
+"""A wrapper process that stops a command's whole process tree, even if the wrapper's parent is killed.
 
 It runs as a script, in a session of its own, and imports only the standard library, so it starts fast.
 

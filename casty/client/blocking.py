@@ -176,7 +176,8 @@ class BlockingRef[M]:
         Args:
             msg: The message to deliver.
             timeout: Seconds to wait, or `None` to wait indefinitely.
-            idempotency_key: Makes your own retries safe, even from another process.
+            idempotency_key: A unique key for this operation. Retrying with the same key, even from another
+                process, does not apply the message a second time.
 
         Raises:
             ApplicationError: The actor rejected the message. Nothing changed.
@@ -209,7 +210,8 @@ class BlockingRef[M]:
         Args:
             msg: The message or query to deliver.
             timeout: Seconds to wait, or `None` to wait indefinitely.
-            idempotency_key: Makes your own retries safe, even from another process.
+            idempotency_key: A unique key for this operation. Retrying with the same key, even from another
+                process, does not apply the message a second time.
 
         Returns:
             The value passed to `ctx.reply`, or `None`.
@@ -303,7 +305,15 @@ class BlockingClient:
         encode: Callable[[T], object] | None = None,
         decode: Callable[[Any], T] | None = None,
     ) -> None:
-        """Allow a class in messages and replies. Register the same types as the members do.
+        """Register a class so that its instances can be used in messages and replies.
+
+        Register the same classes, under the same names, as the cluster members do.
+
+        Casty decodes only classes that are registered or belong to a trusted package. Registering a
+        dataclass or enum also marks its top-level package as trusted: after you register
+        `shop.orders.Order`, dataclasses and enums from other imported `shop` modules are accepted too. The
+        package is not marked as trusted if you pass `encode` and `decode`, or if you list the trusted
+        packages yourself with the `trusted_modules` option.
 
         Args:
             cls: A dataclass, enum or `ApplicationError` subclass, or any class with `encode` and `decode`.
@@ -312,8 +322,12 @@ class BlockingClient:
             decode: Rebuilds an instance from the value that `encode` returned.
 
         Raises:
-            TypeError: The class needs both `encode` and `decode`.
-            ValueError: The name is taken, or the class was already sent or registered without these functions.
+            TypeError: `encode` and `decode` were omitted for a class that is not a dataclass, enum or
+                `ApplicationError` subclass; only one of the two functions was given, or one is not
+                callable; or they were given for a built-in type that Casty already serializes.
+            ValueError: `name` is already registered for another class; `name` was omitted for a class
+                defined inside a function; or `encode` and `decode` were given for a class that has already
+                been sent or registered without them.
         """
         self._starter.client.register_type(cls, name, encode=encode, decode=decode)
         self._starter.types.append(lambda client: client.register_type(cls, name, encode=encode, decode=decode))
@@ -327,8 +341,9 @@ class BlockingClient:
 
         Args:
             name: The actor's type name and key, such as `"account/42"`.
-            actor: The actor's class, or `ReplicatedActor[M]` if you only have its message types. It gives
-                the ref its static type, and allows the types of its package in replies.
+            actor: The actor's class, or `ReplicatedActor[M]` if you only have the message types. Type
+                checkers use this argument to check messages. Passing a replicated actor class also allows
+                replies to contain types from the package that defines the class.
 
         Returns:
             A reference to the actor, which need not exist yet.
@@ -378,13 +393,14 @@ class BlockingClient:
         Args:
             name: An actor type that the members registered with `changes=True`.
             query: The query to run on each changed actor. Its handler cannot ask other actors.
-            after: The `cursor` of an earlier item to resume from, which may come from another process.
+            after: The `cursor` of the last item that you processed. The feed resumes with the next item. A
+                cursor saved by another process also works.
 
         Yields:
             `Changed`, `Deleted`, `QueryFailed` and `UpToDate` items.
 
         Raises:
-            CursorExpiredError: The cursor is no longer valid. Start again without `after`.
+            CursorExpiredError: The cursor is no longer valid. Restart the feed without a cursor.
             ActorNotFoundError: The actor type has no change feed.
             ActorFailedError: The actor class does not accept the query.
         """
@@ -417,7 +433,10 @@ class BlockingClient:
 
 
 class _Holder:
-    """Holds a lease in a task, from `acquire` until the caller releases the `block` lock."""
+    """Holds a lease in a background task on behalf of synchronous code.
+
+    The task keeps the lease from the call to `acquire` until the caller releases the lock named `block`.
+    """
 
     def __init__(self, name: str, duration: float, timeout: float | None) -> None:
         self.block = threading.Lock()

@@ -319,7 +319,15 @@ class Client:
         encode: Callable[[T], object] | None = None,
         decode: Callable[[Any], T] | None = None,
     ) -> None:
-        """Allow a class in messages and replies. Register the same types as the members do.
+        """Register a class so that its instances can be used in messages and replies.
+
+        Register the same classes, under the same names, as the cluster members do.
+
+        Casty decodes only classes that are registered or belong to a trusted package. Registering a
+        dataclass or enum also marks its top-level package as trusted: after you register
+        `shop.orders.Order`, dataclasses and enums from other imported `shop` modules are accepted too. The
+        package is not marked as trusted if you pass `encode` and `decode`, or if you list the trusted
+        packages yourself with the `trusted_modules` option.
 
         Args:
             cls: A dataclass, enum or `ApplicationError` subclass, or any class with `encode` and `decode`.
@@ -328,8 +336,12 @@ class Client:
             decode: Rebuilds an instance from the value that `encode` returned.
 
         Raises:
-            TypeError: The class needs both `encode` and `decode`.
-            ValueError: The name is taken, or the class was already sent or registered without these functions.
+            TypeError: `encode` and `decode` were omitted for a class that is not a dataclass, enum or
+                `ApplicationError` subclass; only one of the two functions was given, or one is not
+                callable; or they were given for a built-in type that Casty already serializes.
+            ValueError: `name` is already registered for another class; `name` was omitted for a class
+                defined inside a function; or `encode` and `decode` were given for a class that has already
+                been sent or registered without them.
         """
         self._parts.types.register(cls, name, encode=encode, decode=decode)
 
@@ -343,8 +355,9 @@ class Client:
 
         Args:
             name: The actor's type name and key, such as `"account/42"`.
-            actor: The actor's class, or `ReplicatedActor[M]` if you only have its message types. It gives
-                the ref its static type, and allows the types of its package in replies.
+            actor: The actor's class, or `ReplicatedActor[M]` if you only have the message types. Type
+                checkers use this argument to check messages. Passing a replicated actor class also allows
+                replies to contain types from the package that defines the class.
 
         Returns:
             A reference to the actor, which need not exist yet.
@@ -379,13 +392,14 @@ class Client:
         Args:
             name: An actor type that the members registered with `changes=True`.
             query: The query to run on each changed actor. Its handler cannot ask other actors.
-            after: The `cursor` of an earlier item to resume from, which may come from another process.
+            after: The `cursor` of the last item that you processed. The feed resumes with the next item. A
+                cursor saved by another process also works.
 
         Yields:
             `Changed`, `Deleted`, `QueryFailed` and `UpToDate` items.
 
         Raises:
-            CursorExpiredError: The cursor is no longer valid. Start again without `after`.
+            CursorExpiredError: The cursor is no longer valid. Restart the feed without a cursor.
             ActorNotFoundError: The actor type has no change feed.
             ActorFailedError: The actor class does not accept the query.
         """
@@ -401,7 +415,8 @@ class Client:
     ) -> None:
         """Run jobs of one class in the background until the client is closed.
 
-        Several processes may work on the same class. With TLS, this needs a worker or member certificate.
+        Several processes may run workers for the same job class. If TLS is enabled, this process needs a
+        certificate with the worker or member role.
 
         Args:
             job: The `Job` subclass to run.

@@ -104,7 +104,7 @@ class Connections:
     """Owns all the connections of one client."""
 
     def __init__(self, endpoint: Endpoint, calls: Calls, seeds: Iterable[Address], tls: TLS | None) -> None:
-        """Load the TLS files, raising ssl.SSLError if one is unusable."""
+        """Set up the connection state. Raise ssl.SSLError if a TLS certificate or key cannot be loaded."""
         self.leader: Connection | None = None
         self.binding = ClusterBinding()
         self._endpoint = endpoint
@@ -185,7 +185,7 @@ class Connections:
         self._timer.set(self._endpoint.loop, now + CHECK_SECONDS)
 
     def _rotate_seed(self, connection: Connection, target: _Target) -> None:
-        """Disconnect from a node that offers no leader, if its seed name has other IP addresses to try."""
+        """Disconnect from a seed that reports no leader, if its host name resolves to other IP addresses."""
         if self.leader is not None or not connection.is_open or self._calls.waits_on(connection):
             target.leaderless_checks = 0
             return
@@ -195,7 +195,7 @@ class Connections:
             connection.close()
 
     def _search(self) -> None:
-        """Select the leader among the connected members, or dial one more address if there is none."""
+        """Look for the leader among the connected members. If none is the leader, dial another address."""
         if self._endpoint.is_ending:
             return
         leading = [each for each, target in self._connected.items() if target.leads and _is_usable(target)]
@@ -330,7 +330,10 @@ class Connections:
         self._search()
 
     def _check_cluster(self, target: _Target, hello: Hello) -> None:
-        """Raise ProtocolError if the member belongs to another cluster, unless that cluster replaces ours."""
+        """Check that a member belongs to the cluster that this client is bound to.
+
+        Raise ProtocolError if it does not, unless the member's cluster has replaced the original cluster.
+        """
         before = self.binding.cluster_id
         seed = target.address if target.address in self._seeds else None
         has_leader = self.leader is not None and _is_usable(self._connected[self.leader])

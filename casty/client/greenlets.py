@@ -1,4 +1,4 @@
-"""Runs an asyncio event loop in a greenlet while hiding it from all other greenlets.
+"""Runs an asyncio event loop in one greenlet, and hides that loop from all other greenlets.
 
 gevent turns threads into greenlets. Using a native thread instead would not help: gevent's patched sockets
 and locks would create a second hub, and a forked child crashes when it frees that hub.

@@ -1,4 +1,4 @@
-"""A client's route to the leader, and the asks that are in flight on it."""
+"""Routes a client's requests to the cluster leader, and tracks the requests that are in flight."""
 
 from __future__ import annotations
 
@@ -48,7 +48,10 @@ class ClientLeader(LeaderRoute):
         return connection
 
     async def retry[T](self, attempt: Callable[[], Awaitable[T]], seconds: float | None) -> T:
-        """Retry until a leader answers. With no timeout there is no error, so warn about a long wait."""
+        """Retry a request until a leader answers.
+
+        A call without a timeout could wait silently forever, so log a warning if the wait is long.
+        """
         if seconds is not None:
             return await super().retry(attempt, seconds)
         now = self._endpoint.loop.time

@@ -75,7 +75,10 @@ class _Call[T]:
             self._lock.release()
 
     def claim(self) -> bool:
-        """Return True exactly once: to the thread starting the call, or to the caller abandoning it."""
+        """Claim this call, and return True only for the first claim.
+
+        This settles the race between the client thread starting the call and the caller abandoning it.
+        """
         return next(self._claims, False)
 
     async def run(self, work: Work[T], client: Client) -> None:
@@ -96,7 +99,7 @@ class ClientThread:
     """A client's background thread. Any thread or greenlet of the creating process may submit calls."""
 
     def __init__(self, client: Client, retire: Callable[[], object]) -> None:
-        """Prepare a thread that starts on first use. `retire` is called when it needs to be replaced."""
+        """Prepare a thread that starts on first use. `retire` is called when the thread must be replaced."""
         self.client = client
         self._retire = retire
         self._failure: BaseException | None = None
@@ -115,7 +118,7 @@ class ClientThread:
         return not self._is_stopped and self._pid == os.getpid()
 
     def _run(self) -> None:
-        """Run the event loop, unless another thread already does."""
+        """Run the client's event loop, unless another thread is already running it."""
         # A signal can interrupt `Thread.start`, so every caller starts a thread until one is running.
         if not next(self._claims, False):
             return
@@ -170,7 +173,7 @@ class ClientThread:
         return self._loop is not None and running_loop() is self._loop
 
     def wait[T](self, work: Work[T], timeout: float | None) -> T:
-        """Run `work` in the thread and return its result. An exception in the caller cancels it.
+        """Run `work` in the client thread and return the result. Interrupting the caller cancels the work.
 
         `work` must enforce `timeout` itself; the caller only gives up after a further grace period.
 
@@ -240,7 +243,10 @@ class ClientThread:
                 self._thread.join(CHECK_SECONDS)
 
     def close_at_exit(self) -> None:
-        """Cancel in-flight calls and close. A later `atexit` handler that uses the client gets a new thread."""
+        """Cancel in-flight calls and close the client when the interpreter exits.
+
+        If a later `atexit` handler uses the client, a new thread is started.
+        """
         if self.is_open:
             self._retire()
         for call in list(self._calls):

@@ -173,7 +173,10 @@ class LeaderCalls:
             raise CommitUncertainError(f"the outcome is unknown: {error}") from None
 
     async def _attempt(self, call: _Call) -> None:
-        """Try one node, following at most one redirect. Raise NotExecutedError to request a retry."""
+        """Send the request to one node, following at most one redirect to the leader.
+
+        Raise NotExecutedError if the caller should retry.
+        """
         target = self._candidate(call.attempts)
         call.attempts += 1
         for _ in range(2):
@@ -265,7 +268,10 @@ ANSWER_SECONDS = 2.0
 
 
 class Operations(Service):
-    """The `$cluster` actor: serves `status` and `snapshot`, plus `change` and `transfer` on the leader."""
+    """The internal `$cluster` actor, which serves administrative requests.
+
+    Any member answers `status` and `snapshot` requests. Only the leader executes `change` and `transfer`.
+    """
 
     def __init__(self, host: RaftHost, replicas: Engine, remote: RemoteMessaging, calls: LeaderCalls) -> None:
         super().__init__()

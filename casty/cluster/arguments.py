@@ -13,7 +13,7 @@ from casty.runtime.registry import check_name
 
 
 def checked_name(what: str, name: str) -> str:
-    """Validate and return a user-chosen name. `what` describes the named thing in the error."""
+    """Validate and return a user-chosen name. The `what` argument labels the name in error messages."""
     check_name(checked_text("name", name))
     if is_reserved(name):
         msg = f"invalid name {name!r} for a {what}: names starting with $ are reserved for Casty"

@@ -23,7 +23,10 @@ KEEP_SECONDS: Final = 120.0
 
 
 class Backups:
-    """Tracks the backups being downloaded from this node. Each has a number and pins its snapshot."""
+    """Tracks the backups being downloaded from this node.
+
+    Each download is identified by a number, and keeps its snapshot available while in progress.
+    """
 
     def __init__(self, host: RaftHost) -> None:
         self._host = host

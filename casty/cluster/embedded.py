@@ -119,7 +119,7 @@ def _check_arguments(setup: object, options: dict[str, Any]) -> None:
 
 
 def _check_layout(path: Path) -> None:
-    """Refuse a `casty dev` directory, where the node would start empty next to the existing data."""
+    """Reject a directory created by `casty dev`, because an embedded node would not find the data in it."""
     first_node = path / "n1"
     if is_data_directory(first_node) and not is_data_directory(path):
         raise UnusableStorageError(
@@ -130,7 +130,7 @@ def _check_layout(path: Path) -> None:
 
 @contextmanager
 def _explain_second_process() -> Generator[None]:
-    """Add the alternatives to the errors that a second copy of the application gets at startup."""
+    """Add advice to the startup error that is raised when the data directory or port is already in use."""
     try:
         yield
     except UnusableStorageError as error:

@@ -110,7 +110,7 @@ class Events(MeshObserver):
         )
 
     def changed(self) -> None:
-        """Update readiness and wake the iterators."""
+        """Recompute whether the node is ready, and wake the iterators that are waiting for cluster events."""
         leader = self._host.cluster.leader_id
         if leader != self._ready_with:
             self._ready_with = None

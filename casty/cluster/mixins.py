@@ -53,7 +53,7 @@ class PeerMixin(ClusterSystem):
 
     @property
     def node_id(self) -> NodeId | None:
-        """This node's id. Unless it was passed to the constructor, it is `None` until the node starts."""
+        """This node's id. If no id was passed to the constructor, the value is `None` until the node starts."""
         return self._parts.node.known_as
 
     @property
@@ -86,7 +86,7 @@ class PeerMixin(ClusterSystem):
 
 
 class MessagingMixin(ClusterSystem):
-    """Finding and messaging actors on other nodes."""
+    """Methods for finding actors on other nodes and sending messages to them."""
 
     def register_type[T](
         self,
@@ -96,14 +96,20 @@ class MessagingMixin(ClusterSystem):
         encode: Callable[[T], object] | None = None,
         decode: Callable[[Any], T] | None = None,
     ) -> None:
-        """Allow a class in messages from other nodes (spec VALUE-2).
+        """Register a class so that this node accepts its instances from other nodes (spec VALUE-2).
 
-        Registering a dataclass or enum also trusts its package; registering a class with `encode` and
-        `decode` does not. The message types of spawned actors are registered automatically. You can call
-        this method at any time.
+        Casty decodes only classes that are registered or belong to a trusted package. Registering a
+        dataclass or enum also marks its top-level package as trusted: after you register
+        `shop.orders.Order`, dataclasses and enums from other imported `shop` modules are accepted too. The
+        package is not marked as trusted if you pass `encode` and `decode`, or if you list the trusted
+        packages yourself with the `trusted_modules` option.
 
-        `decode` receives data from the network. For commands, it must always give the same result on every
-        member. An exception in `encode` or `decode` becomes a `SerializationError`.
+        The message types of spawned actors are registered automatically. You can call this method at any
+        time.
+
+        `decode` receives data from the network. If the class is used in replicated commands, `decode` must
+        return the same result on every member. An exception in `encode` or `decode` becomes a
+        `SerializationError`.
 
         Args:
             cls: A dataclass, enum or `ApplicationError` subclass, or any class with `encode` and `decode`.
@@ -112,8 +118,12 @@ class MessagingMixin(ClusterSystem):
             decode: Rebuilds an instance from the value that `encode` returned.
 
         Raises:
-            TypeError: The class needs both `encode` and `decode`.
-            ValueError: The name is taken, or the class was already sent or registered without these functions.
+            TypeError: `encode` and `decode` were omitted for a class that is not a dataclass, enum or
+                `ApplicationError` subclass; only one of the two functions was given, or one is not
+                callable; or they were given for a built-in type that Casty already serializes.
+            ValueError: `name` is already registered for another class; `name` was omitted for a class
+                defined inside a function; or `encode` and `decode` were given for a class that has already
+                been sent or registered without them.
         """
         self._parts.types.register(cls, name, encode=encode, decode=decode)
         self._parts.raft_host.announcer.on_schema_changed()
@@ -186,8 +196,9 @@ class MessagingMixin(ClusterSystem):
         Args:
             name: The address of a replicated actor, such as `"account/42"`, or with `node`, the name of an
                 ordinary actor.
-            actor: The actor's class, or `ReplicatedActor[M]` if you only have its message types. It gives the
-                ref its static type. Passing a replicated class also allows its package's types in replies.
+            actor: The actor's class, or `ReplicatedActor[M]` if you only have the message types. Type
+                checkers use this argument to check messages. Passing a replicated actor class also allows
+                replies to contain types from the package that defines the class.
             node: The id of the node that hosts an ordinary actor.
 
         Returns:
@@ -213,7 +224,7 @@ class MessagingMixin(ClusterSystem):
 
 
 class ElectionMixin(ClusterSystem):
-    """Leadership and readiness."""
+    """Methods for inspecting and transferring leadership, and for waiting until the node is ready."""
 
     @property
     def is_leader(self) -> bool:
@@ -283,7 +294,7 @@ class ElectionMixin(ClusterSystem):
 
 
 class MembershipMixin(ClusterSystem):
-    """Listing and changing the cluster's members."""
+    """Methods for listing and changing the cluster's members."""
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -342,7 +353,7 @@ class PersistenceMixin(ClusterSystem):
 
 
 class LogReplicationMixin(ClusterSystem):
-    """Commands that every member applies in the same order."""
+    """Methods for replicating commands through the Raft log, so that all members apply them in order."""
 
     @property
     def commit_index(self) -> int:
@@ -366,7 +377,8 @@ class LogReplicationMixin(ClusterSystem):
 
         Args:
             callback: A function or coroutine function that takes one command. The types in its parameter
-                annotation are registered as with `register_type`, and its package is trusted.
+                annotation are registered as with `register_type`. By default, dataclasses and enums from
+                the package that defines the callback are accepted too.
 
         Raises:
             RuntimeError: Another callback is already set, or the call was made outside the node's event loop.
@@ -435,7 +447,7 @@ class ReplicatedActorsMixin(ClusterSystem):
     def replicate(
         self, name: str, actor: type[ReplicatedActor[Any]], /, *, changes: bool = False, **kwargs: Any
     ) -> None:
-        """Register a replicated actor type. Call this on every member before it starts.
+        """Register a replicated actor type. Call this method on each member before starting that member.
 
         `ref("name/key")` then refers to one actor of this type, which is created by its first message. Only
         the leader runs the actors, so members may have different versions of the class (ACTOR-62).
@@ -471,7 +483,8 @@ class ReplicatedActorsMixin(ClusterSystem):
     ) -> None:
         """Run jobs of one class in the background for as long as this node is running (ACTOR-80).
 
-        Several processes may work on the same class. With TLS, this needs a worker or member certificate.
+        Several processes may run workers for the same job class. If TLS is enabled, this process needs a
+        certificate with the worker or member role.
 
         Args:
             job: The `Job` subclass to run.
@@ -499,13 +512,14 @@ class ReplicatedActorsMixin(ClusterSystem):
         Args:
             name: An actor type that the members registered with `changes=True`.
             query: The query to run on each changed actor. Its handler cannot ask other actors.
-            after: The `cursor` of an earlier item to resume from, which may come from another process.
+            after: The `cursor` of the last item that you processed. The feed resumes with the next item. A
+                cursor saved by another process also works.
 
         Yields:
             `Changed`, `Deleted`, `QueryFailed` and `UpToDate` items.
 
         Raises:
-            CursorExpiredError: The cursor is no longer valid. Start again without `after`.
+            CursorExpiredError: The cursor is no longer valid. Restart the feed without a cursor.
             ActorNotFoundError: The actor type has no change feed.
             ActorFailedError: The actor class does not accept the query.
         """
@@ -619,7 +633,7 @@ class ReplicatedActorsMixin(ClusterSystem):
 
 
 class SnapshotMixin(ClusterSystem):
-    """Snapshots of the store and of the apply callback's state, which replace old log entries."""
+    """Methods for taking snapshots of the replicated state, so that old log entries can be discarded."""
 
     def set_snapshot_callbacks(
         self, create: CreateSnapshot, restore: RestoreSnapshot, *, chunks: bool = False
@@ -633,7 +647,8 @@ class SnapshotMixin(ClusterSystem):
                 command and the rest in a thread, so open a stable view, such as a read transaction, first.
             restore: Replaces the state with a snapshot's bytes. If it raises, Raft stops on this node,
                 because there is no valid state to apply commands to.
-            chunks: Pass `restore` an iterator of bytes. It then runs in a thread and must not be async.
+            chunks: If true, `restore` receives an iterator of byte chunks, runs in a thread, and must not
+                be async.
 
         Raises:
             RuntimeError: Other callbacks are already set, or the call was made outside the node's event loop.

@@ -28,7 +28,7 @@ class NodeHealth:
 
 
 class Probe:
-    """Compares what this member has applied with the latest commit indexes of the leader."""
+    """Determines a member's health by comparing its last applied index with the leader's commit index."""
 
     def __init__(self, host: RaftHost, check: CompatibilityCheck) -> None:
         self._check = check

@@ -52,7 +52,7 @@ LEASE_PREFIX = "$singleton/"
 
 
 class SingletonRef[M](ActorRef[M]):
-    """A ref that follows a singleton from node to node. It only works on members."""
+    """A ref that reaches a singleton actor on whichever node hosts it. Only cluster members can use the ref."""
 
     __slots__ = ("_singletons",)
 
@@ -161,7 +161,7 @@ class Singletons:
     async def _serve(
         self, name: str, make: Callable[[], Actor[Any]], lease: Lease, supervision: Supervision | None
     ) -> None:
-        """Run the actor until it stops or the lease is lost, which can happen even while it is starting."""
+        """Run the singleton actor until it stops or this node loses the lease, even during actor startup."""
         try:
             cell = self._node.registry.admit(make, (), name, supervision, {}, None)
         except SystemStoppedError:
@@ -191,7 +191,7 @@ class Singletons:
         logger.error(text, name, self._node.known_as, text_of(error), extra={"actor": name})
 
     async def _stop(self, cell: Cell, lease: Lease) -> None:
-        """Stop the actor before its lease expires, or immediately if it has already expired.
+        """Stop the singleton actor before its lease expires, or immediately if the lease has expired.
 
         The caller releases the lease next, so this must not return until the actor has stopped.
         """
@@ -249,7 +249,10 @@ class Singletons:
             self._node.registry.dead_letters.add(letter)
 
     async def ask(self, name: str, message: Any, timeout: float | None) -> Any:
-        """Ask the singleton, waiting for it to start. Raise ActorNotFoundError if it does not start in time."""
+        """Send a message to the singleton actor once it is running, and wait for the reply.
+
+        Raise ActorNotFoundError if no instance starts before the timeout.
+        """
         if not self._node.is_started:
             await self._node.require_running("ask() of a singleton")
         loop = self._node.loop

@@ -278,7 +278,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             self._ended.set_result(None)
 
     def _admitted(self, kind: Any) -> None:
-        """Register a spawned actor's message types and trust its package (VALUE-2)."""
+        """Register a spawned actor's message types, and accept types from the actor's package (VALUE-2)."""
         cls = get_origin(kind) or kind
         self._parts.types.trust(cls)
         self._parts.types.admit(message_hint(kind))

@@ -35,7 +35,7 @@ _PHASES: Final = {"paused": "waiting to retry", **OUTSIDE_QUEUE}
 
 
 class BadQueryError(Exception):
-    """The query string does not describe a view."""
+    """The URL's query string has a missing or invalid parameter."""
 
 
 class NotStoredError(Exception):
@@ -51,7 +51,7 @@ type Row = Sequence[str | Link]
 
 
 class Section(NamedTuple):
-    """One table of a view. Its rows are lazy, so that rendering can pause between them."""
+    """A table on the web page. Rows are generated lazily, so that rendering can yield to the event loop."""
 
     title: str
     header: Sequence[str]
@@ -60,7 +60,11 @@ class Section(NamedTuple):
 
 
 class StoreBrowser:
-    """Renders one view at a time, so that even a flood of requests gets about half of the event loop."""
+    """Renders the web page's views of replicated actors and jobs.
+
+    Views are rendered one at a time, with pauses, so that even a flood of requests uses only about half of
+    the event loop's time.
+    """
 
     def __init__(self, replicas: Engine) -> None:
         self._replicas = replicas
@@ -92,7 +96,7 @@ class StoreBrowser:
         return section._replace(rows=rows)._asdict()
 
     async def _throttle(self, after_seconds: float) -> None:
-        """Sleep for as long as the current time slice has run, if that is at least `after_seconds`."""
+        """Pause rendering once it has run for `after_seconds`, sleeping for as long as it ran."""
         now = asyncio.get_running_loop().time
         elapsed = now() - self._slice_start
         if elapsed >= after_seconds:
@@ -128,7 +132,7 @@ class _View:
     def _paginated[T](
         self, title: str, header: Sequence[str], listing: Listing[T], to_row: Callable[[T], Row]
     ) -> Section:
-        """Build a section whose page number is the query parameter named after its title."""
+        """Build one page of a table. The page number is read from a query parameter named after the table."""
         requested = self._query.get(title, "1")
         if not re.fullmatch("[1-9][0-9]{0,11}", requested):
             raise BadQueryError(f"The page number is {shown(requested)}; expected a positive integer.")

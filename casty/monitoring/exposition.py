@@ -93,7 +93,10 @@ class Exposition:
 
 
 def _collect(taken: set[str], texts: list[bytes], collected: asyncio.Future[str | None]) -> None:
-    """Append the default registry's metrics to `texts`, skipping duplicate names, which break a scrape."""
+    """Append the metrics from the default Prometheus registry to `texts`.
+
+    Metrics whose names are already in use are skipped, because duplicates would make the scrape fail.
+    """
     problem = None
     try:
         for family in REGISTRY.collect():

@@ -182,7 +182,10 @@ class HttpPort:
                 await writer.wait_closed()
 
     def _refusal(self, head: str, peer: str) -> Answer | None:
-        """Return an error response if the `Host` header is not allowed. Only non-browser clients omit it."""
+        """Return an error response if the request's `Host` header is not allowed.
+
+        A request without the header is accepted, because browsers always send one.
+        """
         hosts = _HOST.findall(head)
         if len(hosts) > 1:  # RFC 9112 §3.2. Checking thousands of headers would also block the loop.
             return _text(HTTPStatus.BAD_REQUEST, f"expected one Host header, got {len(hosts)}")

@@ -88,7 +88,10 @@ class Report:
 
     @property
     def clusters(self) -> dict[bytes, list[Status]]:
-        """The statuses grouped by cluster id. The rest of the report is only valid if there is one group."""
+        """The nodes' statuses, grouped by cluster id.
+
+        The rest of the report is valid only if all nodes belong to the same cluster.
+        """
         clusters: dict[bytes, list[Status]] = {}
         for status in self.nodes.values():
             if status is not None and status.get("cluster_id"):
@@ -97,7 +100,10 @@ class Report:
 
     @property
     def newest(self) -> Status | None:
-        """The status of the leader or else the most up-to-date node, or None if no node has a log."""
+        """The most authoritative status response, or None if no node has a log.
+
+        This is the leader's response if available, and otherwise the most up-to-date node's.
+        """
         views = [status for status in self.nodes.values() if status and status["members"]]
         ranks = [(view.get("term", 0), view["role"] == "leader", view["leader"] is not None) for view in views]
         return views[ranks.index(max(ranks))] if views else None
@@ -124,14 +130,14 @@ class Report:
 
     @property
     def listed(self) -> tuple[Listed, ...]:
-        """All servers of the configuration. During a change, one node id may have an old and a new server."""
+        """All servers in the cluster configuration. A node id may appear twice during a membership change."""
         if self.newest is None:
             return ()
         return tuple(starmap(Listed, self.newest["members"]))
 
     @property
     def members(self) -> dict[str, Listed]:
-        """The members by node id. While a server is being replaced, only one entry has its id."""
+        """The cluster members by node id. If a node id is listed twice, the voter takes precedence."""
         members: dict[str, Listed] = {}
         for member in self.listed:  # the voters come first
             members.setdefault(member.node_id, member)
@@ -179,7 +185,7 @@ class Report:
 
     @property
     def paused(self) -> dict[str, str]:
-        """The reason why each paused actor type is paused. An empty name stands for all types."""
+        """A mapping from paused actor types to the reasons for pausing. An empty key means all types."""
         return dict((self.newest or {}).get("paused", {}))
 
     def duplicates_of(self, node_id: str) -> list[str]:
@@ -227,7 +233,7 @@ class Report:
         return [state for state, is_so in found.items() if is_so]
 
     def _is_cut_off(self, member: Listed, status: Status) -> bool:
-        """Return whether a member is partitioned from the leader or, if there is none, from a majority."""
+        """Return whether a member cannot reach the leader, or cannot reach a majority when no node leads."""
         if self.leader is not None:
             return not member.is_connected or status["leader"] != self.leader
         voters = [each for each in starmap(Listed, status["members"]) if each.role in ("voter", "incoming")]
@@ -239,7 +245,10 @@ class Report:
         return next(iter(self.problems_of(member)), State.OK)
 
     def counts(self, member: Listed) -> bool:
-        """Return whether a member counts toward the quorum, which requires storing the log, not applying it."""
+        """Return whether a member counts toward the quorum.
+
+        A member that can store log entries counts even if it cannot apply them.
+        """
         status = self.nodes[member.node_id] or {}
         problems = self.problems_of(member)
         if State.DUPLICATE in problems:
@@ -677,7 +686,7 @@ def _unreadable(check: Mapping[str, Any]) -> str:
 
 
 def _advice(report: Report, node_id: str, state: State, others: Iterator[str], options: str) -> str:
-    """Suggest how to recover a lost member, possibly by replacing it with the next node of `others`."""
+    """Suggest how to recover a lost member. `others` supplies spare nodes that could replace the member."""
     status = report.nodes[node_id] or {}
     replace = f"casty members replace {node_id}"
     why = f"{status['failure']}. " if state is State.FAILED else ""

@@ -98,7 +98,7 @@ class RemoteGroups(MeshObserver):
                 self._follow(name, connection.node_id)
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        """Drop the group members of a peer that is shutting down, so that nothing is routed there (PEER-17)."""
+        """Remove a departing peer's actors from all groups, so that they get no more messages (PEER-17)."""
         if message.leaving:
             self._leaving.add(connection.node_id)
             for name in list(self._groups.found):

@@ -1,4 +1,4 @@
-"""Finds actors by name by querying all peers in parallel, and answers their queries."""
+"""Finds actors by name by querying all peers in parallel, and answers lookup requests from peers."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Found(NamedTuple):
 
 
 class Search:
-    """A lookup in progress, which completes once a node has the actor and the others have responded.
+    """An actor lookup in progress. It completes once there is a match and all queried peers have responded.
 
     Until there is a match, peers are queried repeatedly, including any that connect later.
     """
@@ -78,7 +78,7 @@ class Search:
         fail(self._done, error)
 
     def answered(self, connection: Connection, found: Found | None) -> None:
-        """Record a peer's response. `found` is None if it has no such actor or has disconnected."""
+        """Record a peer's response. `found` is None if the peer has no such actor or has disconnected."""
         self._waiting.pop(connection, None)
         if found is not None:
             self._found[found.node_id] = found
@@ -110,7 +110,7 @@ class Lookups(MeshObserver):
         mesh.handle({p.LOOKUP_REQ: self._on_request, p.LOOKUP_RES: self._on_response})
 
     def find_replicated_with(self, class_at: Callable[[str], str | None]) -> None:
-        """Set the function that maps an address to its replicated actor's class name, or to None."""
+        """Set the function that returns the class name of the replicated actor at an address, if any."""
         self._replicated_class = class_at
 
     async def find(self, name: str, timeout: float | None) -> Found:

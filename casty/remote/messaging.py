@@ -116,7 +116,7 @@ class TracedRemoteRef[M](RemoteRef[M]):
 
 
 class OutgoingAsk:
-    """An ask from this node to another one."""
+    """A request that this node has sent to a remote actor with `ask`, and that is awaiting a reply."""
 
     __slots__ = ("address", "answer", "connection", "context", "deadline", "message", "number", "sent")
 
@@ -350,7 +350,10 @@ class RemoteMessaging(MeshObserver):
             raise
 
     def _send_ask(self, ask: OutgoingAsk, seconds: float | None) -> None:
-        """Register and send an ask with `seconds` left until its timeout. Unregister it if encoding fails."""
+        """Send an ask and track it as in flight, unless the message cannot be encoded.
+
+        `seconds` is the time remaining until the ask times out.
+        """
         connection = ask.connection
         deadline = ask.deadline
         asks = self.asks
@@ -395,7 +398,10 @@ class RemoteMessaging(MeshObserver):
         return NotSentError(f"{why}; {what}")
 
     def _progress(self, connection: Connection, sent: int) -> str:
-        """Describe how far a timed-out ask got. `sent` is its end offset in the connection's output."""
+        """Describe how far a request got before it timed out, for use in the error message.
+
+        `sent` is the byte offset at which the request ends in the connection's output stream.
+        """
         if connection.is_closed:
             return "the connection is being closed"
         if not connection.out.has_left(sent):
@@ -410,7 +416,10 @@ class RemoteMessaging(MeshObserver):
         self._ask_timer.set(self.node.loop, self.asks.next_deadline())
 
     async def _ask_here(self, address: str, message: Any, timeout: float | None) -> Any:
-        """Ask a local actor through a remote ref, as happens when the ref predates the actor."""
+        """Deliver an ask from a `RemoteRef` whose target is on this node.
+
+        This happens when the ref was created before the actor was spawned.
+        """
         cell = self.node.registry.find(address)
         if cell is None:
             text = f"there is no actor {address} on node {self.node.known_as}, the local node"
@@ -436,7 +445,9 @@ class RemoteMessaging(MeshObserver):
         return self.mesh.address_book.is_being_reached(node_id)
 
     async def _wait_for_connection(self, node_id: NodeId, seconds: float) -> Connection | None:
-        """Return the connection to a node, or None, waiting up to `seconds` if a first dial is in progress.
+        """Return the connection to a node, or None if the node is unreachable.
+
+        If the first connection attempt is still in progress, wait for it, with `seconds` as the timeout.
 
         The wait lets an actor use a ref from a peer that has just connected and has not been dialed back yet.
         New callers queue behind those already waiting, to preserve message order.

@@ -54,7 +54,10 @@ class Service(Actor[dict[str, Any]]):
 
 
 class LongPolls:
-    """The pending long polls of one operation. Each operation has its own limit, so none starves another."""
+    """Tracks the pending long-poll requests for one service operation.
+
+    Each operation has its own limit on pending requests, so a busy operation cannot starve the others.
+    """
 
     def __init__(self, service: Service, registry: Registry) -> None:
         self._service = service
@@ -132,7 +135,7 @@ class ActorService(Service):
             await groups.changed(name)
 
     async def on_stop(self) -> None:
-        """Let pending watches report that this node's actors have stopped, then cancel what remains."""
+        """Give pending watch requests time to report that local actors have stopped, then cancel the rest."""
         watches = [task for _, task in self.watches.open.values()]
         if watches:
             await asyncio.wait(watches, timeout=LAST_ANSWERS_SECONDS)

@@ -57,7 +57,7 @@ class RemoteWatches:
         self._open: dict[tuple[NodeId, str], _Watchers] = {}
 
     async def terminated(self, ref: ActorRef[Any], node_id: NodeId, watcher: object) -> Terminated | None:
-        """Wait for a remote actor to terminate. Return None if a later call by `watcher` supersedes this."""
+        """Wait for a remote actor to terminate. Return None if `watcher` starts a newer watch on the actor."""
         loop = asyncio.get_running_loop()
         watchers = self._open.setdefault((node_id, ref.address), _Watchers())
         watchers.latest += 1
@@ -90,7 +90,10 @@ class RemoteWatches:
                 resolve(ended, event)
 
     async def _ask(self, ref: ActorRef[Any], node_id: NodeId) -> Terminated:
-        """Send a watch request and await its event. Raise ActorFailedError if it is refused or replaced."""
+        """Send a watch request to the actor's node, and wait for the termination event.
+
+        Raise ActorFailedError if the node refuses the request or replaces it with a newer one.
+        """
         request = {"op": "watch", "actor": ref.address, "node": self._node.known_as}
         try:
             reason, text = await self._ask_remote(node_id, ACTOR, request, None)

@@ -67,7 +67,7 @@ SLOW_STOP_SECONDS = 1.0
 
 
 class State(Enum):
-    """The phases of a cell, in this order. It may skip phases but never goes back."""
+    """The phases of an actor's life cycle, in order. An actor may skip phases, but never goes back."""
 
     STARTING = "starting"  # `on_start` runs; messages wait
     LIVE = "live"
@@ -325,7 +325,10 @@ class Cell(TreeNode["Cell"]):
         return self.host.meter
 
     async def _renew_context(self, task: asyncio.Task[Any], tracing: Tracing) -> None:
-        """Move the actor to a new task, since a task cannot change its context. The caller must then exit."""
+        """Move the actor to a new task, to give the actor a clean `contextvars` context.
+
+        A running task cannot switch contexts. The old task must exit after calling this method.
+        """
         if task.cancelling():
             await asyncio.sleep(0)  # deliver any pending cancellation
         if self.host.meter is not None:
@@ -335,7 +338,7 @@ class Cell(TreeNode["Cell"]):
         self._launch()
 
     async def _abort(self, exc: BaseException) -> bool:
-        """Stop the actor after `exc` escaped its message loop. Return whether to re-raise `exc`."""
+        """Stop the actor after an unhandled exception, and return whether the caller must re-raise `exc`."""
         if is_torn_down(exc, self.task):
             # The coroutine is being destroyed and cannot await. With a closed loop, waiters cannot be woken.
             if not self.host.loop.is_closed():
@@ -379,7 +382,8 @@ class Cell(TreeNode["Cell"]):
     ) -> None:
         """Handle an exception from actor code: fail the ask, then apply `on_error` and supervision.
 
-        `hook` raised the exception; for `receive`, `kind` is the class name of the message.
+        `hook` names the method that raised. If that method is `receive`, `kind` is the message's class
+        name.
         """
         exc = safe_exception(exc)
         if kind:
@@ -434,7 +438,10 @@ class Cell(TreeNode["Cell"]):
             self.close(drain=False)
 
     async def _supervise(self, fault: Fault) -> bool:
-        """Apply the supervision strategy and return whether the actor survives. A plain cell has none."""
+        """Apply the supervision strategy, and return whether the actor survives.
+
+        This base class has no strategy; `SupervisedCell` overrides the method.
+        """
         return False
 
     def _record_interruption(self, exc: BaseException, where: str) -> None:
@@ -519,7 +526,10 @@ class Cell(TreeNode["Cell"]):
         return self._stop_report
 
     def close(self, *, drain: bool) -> None:
-        """Begin stopping the actor and refuse new messages. With `drain`, handle the queued ones first."""
+        """Begin stopping the actor and refuse new messages.
+
+        If `drain` is true, the actor handles its queued messages before stopping.
+        """
         self._drains = self._drains and drain
         if self.is_open:
             is_idle = self._queue is None

@@ -72,7 +72,7 @@ def _makes_new(kind: Any) -> bool:
 
 
 def _has_context(instance: Actor[Any]) -> bool:
-    """Return whether `context` is set. `hasattr` would be fooled by a custom `__getattr__`."""
+    """Return whether the actor's `context` attribute is set, ignoring any custom `__getattr__`."""
     try:
         _slot.__get__(instance, type(instance))
     except AttributeError:

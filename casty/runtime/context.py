@@ -15,7 +15,7 @@ from casty.runtime.watches import Watches
 
 
 class Owner(Protocol):
-    """The part of a cell that a context needs."""
+    """The interface that `MessageContext` requires from the `Cell` that runs its actor."""
 
     ref: ActorRef[Any]
     actor: Actor[Any]

@@ -21,7 +21,7 @@ type AnyTask = asyncio.Task[Any]
 
 
 class Worker(Protocol):
-    """The part of a cell that this module needs."""
+    """The interface that deadlock detection requires from the `Cell` that runs an actor."""
 
     task: AnyTask | None
 
@@ -47,7 +47,10 @@ class Wait(asyncio.Future[Any]):
 
 
 class SpaceWait(Wait):
-    """A sender's wait for mailbox space. If it is cut short by a deadlock, the result lists the actors."""
+    """A future that a sender awaits while the receiver's mailbox is full.
+
+    If the sender is released early to break a deadlock, the result lists the deadlocked actors.
+    """
 
     __slots__ = ()
 
@@ -89,7 +92,7 @@ def waiting_for(actor: Worker) -> Generator[None]:
 
 
 def _break_cycle(task: AnyTask) -> None:
-    """If `task` is part of a deadlock, release the first sender in it that is blocked on a full mailbox."""
+    """If `task` is deadlocked, release the first sender in the cycle that is blocked on a full mailbox."""
     cycle = awaited_by(task)
     if _next_of(cycle[-1]) is not task:
         return

@@ -33,7 +33,7 @@ class GroupObserver(Protocol):
     def group_created(self, name: str) -> None: ...
 
     def group_used(self, group: SharedGroup) -> None:
-        """Handle a group being looked up, or its membership changing."""
+        """Called when an actor group is looked up or its membership changes."""
 
 
 class Groups:
@@ -234,7 +234,7 @@ def _key_of(ref: ActorRef[Any]) -> bytes:
 
 
 def _bytes_of(key: object) -> bytes:
-    """Encode a routing key identically in every process, which `hash` would not do."""
+    """Convert a routing key to bytes that, unlike the result of `hash`, are the same in every process."""
     match key:
         case str():
             return key.encode(errors="surrogatepass")

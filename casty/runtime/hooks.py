@@ -59,7 +59,10 @@ def hook_signature(hook: str) -> str:
 
 
 def explain_hook_error(exc: BaseException, hook: Callable[..., object]) -> BaseException:
-    """Return a clearer TypeError if `exc` came from awaiting a hook that is not async, or else `exc`."""
+    """Return a descriptive TypeError if `exc` was caused by awaiting a hook that is not async.
+
+    Any other exception is returned unchanged.
+    """
     trace = exc.__traceback__
     was_raised_here = trace is not None and trace.tb_next is None
     if not isinstance(exc, TypeError) or not was_raised_here or inspect.iscoroutinefunction(hook):

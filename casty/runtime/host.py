@@ -87,7 +87,10 @@ class Host[C]:
         raise NotImplementedError
 
     def bind(self) -> None:
-        """Bind the system to the running event loop. Raise RuntimeError if it is bound to another one."""
+        """Bind the actor system to the running event loop.
+
+        Raise RuntimeError if the system is already bound to a different loop.
+        """
         if not self._is_bound:
             self._is_bound = True
             self.loop = asyncio.get_running_loop()

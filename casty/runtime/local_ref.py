@@ -37,7 +37,10 @@ class LocalRef[M](ActorRef[M], Subject):
 
     @property
     def cell(self) -> Cell:
-        """The actor's cell. If that actor has stopped, the cell of the actor that has its name now, if any."""
+        """The `Cell` that runs the target actor.
+
+        If the original actor has stopped and a new actor has taken its name, this is the new actor's cell.
+        """
         if self._cell.state is STOPPED:
             self._cell = self._cell.host.find(self.address) or self._cell
         return self._cell
@@ -68,7 +71,7 @@ class LocalRef[M](ActorRef[M], Subject):
             await asyncio.sleep(0)
 
     def _post(self, envelope: Envelope) -> None:
-        """Deliver a message, waking the actor if it is idle. If it has stopped, record a dead letter."""
+        """Deliver a message and wake the actor, or record a dead letter if the actor has stopped."""
         cell = self.cell
         cell.host.check_loop()
         try:

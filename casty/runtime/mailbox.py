@@ -26,10 +26,11 @@ SWEEP_SIZE = 128
 
 
 class BoundedMailbox(OrderedDict[int, Envelope]):
-    """A FIFO mailbox for `size` messages, keyed by `id` because different senders may send equal messages.
+    """A FIFO mailbox with a capacity of `size` messages.
 
-    Messages over the limit are queued too, to preserve their order. Their senders block until fewer than
-    `size` messages are ahead of theirs, so later messages never delay them.
+    Messages over the limit are queued too, to preserve their order, but each sender blocks until its
+    message is among the first `size` in the queue. Entries are keyed by `id()`, because different senders
+    may send equal messages.
     """
 
     __slots__ = ("_overflow", "_sweep_in", "size", "when_full")
@@ -47,7 +48,10 @@ class BoundedMailbox(OrderedDict[int, Envelope]):
         return self.size is not None and len(self) >= self.size
 
     def has_space(self) -> bool:
-        """Return whether there is space, periodically purging expired asks that remote callers left behind."""
+        """Return whether the mailbox has room for another message.
+
+        This method also periodically removes remote asks that have timed out.
+        """
         self._sweep_in -= SWEEP_SIZE
         if self._sweep_in <= 0:
             remove_all(self, lambda envelope: envelope[1] is not None and envelope[1].done())

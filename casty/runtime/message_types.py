@@ -1,4 +1,4 @@
-"""Resolves type arguments at run time: the M of an `Actor[M]`, and the R of a `Request[R]`."""
+"""Resolves type arguments at run time: an actor's message type and a request's reply type."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ def message_hint(actor_class: Any) -> object:
 
 
 def type_arguments(actor_class: Any, generic: type) -> Types | None:
-    """Return each class T for which the actor accepts `generic[T]` messages, or None if it accepts any."""
+    """Return every class T such that the actor accepts messages of type `generic[T]`.
+
+    Return None if the actor places no restriction on T.
+    """
     try:
         members = _members(_message_argument(actor_class), actor_class, ())
         fitting = [member for member in members if issubclass(generic, _of_class(member))]
@@ -51,9 +54,9 @@ def type_arguments(actor_class: Any, generic: type) -> Types | None:
 
 @functools.lru_cache(maxsize=1024)
 def requires_reply(message_class: Any) -> bool:
-    """Return whether a message class is a `Request[R]` whose R excludes None.
+    """Return whether a message class is a `Request` whose reply type does not allow None.
 
-    An R that cannot be resolved at run time might include None, so it requires no reply.
+    Return False if the reply type cannot be resolved at run time, since that type might allow None.
     """
     try:
         reply_types = _flatten(_base_argument(message_class, Request), message_class)
@@ -72,7 +75,7 @@ class _AnythingError(Exception):
 
 
 def _message_argument(actor_class: Any) -> Any:
-    """Return the M of the class's `Actor[M]` base, with type parameters substituted."""
+    """Return the message type that the class passes to `Actor[...]`, with type variables resolved."""
     return _base_argument(actor_class, Receiver)
 
 
@@ -94,7 +97,7 @@ def _parameters(generic: Any) -> tuple[Any, ...]:
 
 
 def _fill(annotation: Any, filled: dict[Any, Any]) -> Any:
-    """Substitute the type variables in `filled` into `annotation`."""
+    """Replace each type variable in `annotation` with its value from the `filled` mapping."""
     free = getattr(annotation, "__parameters__", ())
     if isinstance(annotation, TypeVar):
         return filled.get(annotation, annotation)

@@ -193,7 +193,10 @@ class Registry(Host["Cell"]):
         self.meter = self.meter or Meter()
 
     def set_fallback(self, take: Callable[[str, Envelope], bool]) -> None:
-        """Set the handler for remote messages to unknown addresses. It returns whether it accepted one."""
+        """Set the handler for remote messages whose address matches no local actor.
+
+        The handler must return whether it accepted the message.
+        """
         self._fallback = take
 
     def deliver(self, address: str, envelope: Envelope, *, eager: bool = True) -> None:

@@ -16,7 +16,7 @@ class Fault(NamedTuple):
 
 
 class StopReport:
-    """Collects failures, an interruption and the number of lost messages while an actor stops."""
+    """Records what went wrong while an actor stopped: exceptions, cancellation and unhandled messages."""
 
     __slots__ = ("_faults", "asks", "cause", "interrupted", "messages")
 
@@ -50,7 +50,7 @@ class StopReport:
         return logging.DEBUG if self.interrupted is None else logging.WARNING
 
     def text(self, *, was_started: bool) -> str:
-        """Format the report as a log message, to follow the actor's name."""
+        """Format the report as a log message. The caller prepends the actor's name."""
         what = "stopped" if was_started else "did not start"
         if self._faults:
             what += ": " + self.faults_text()
@@ -64,7 +64,7 @@ class StopReport:
 
     @property
     def traceback(self) -> BaseException | None:
-        """The exception whose traceback is logged; a group if there were several."""
+        """The exception to log with a traceback, or an exception group if several were recorded."""
         errors = [fault.error for fault in self._faults]
         if len(errors) > 1:
             return BaseExceptionGroup("an actor failed more than once", errors)

@@ -14,7 +14,7 @@ from casty.runtime.mailbox import BoundedMailbox, Queue
 
 
 class Owner(Protocol):
-    """The part of a cell that timers need."""
+    """The interface that timers require from the `Cell` that runs their actor."""
 
     task: asyncio.Task[Any] | None
     inbox: Queue | None
@@ -27,7 +27,7 @@ class Owner(Protocol):
 
 
 class Tick(NamedTuple):
-    """A mailbox entry from a timer. It has its own type so that a restart can find and discard it."""
+    """A mailbox entry created by a timer. The distinct type lets a restart discard these entries."""
 
     message: Any
     asker: None = None
@@ -43,7 +43,7 @@ class Timer:
         self._handle: asyncio.TimerHandle | None = None
 
     def at(self, when: float) -> None:
-        """Schedule the message for `when` on the event loop's clock."""
+        """Schedule the message to be sent at the given time, measured on the event loop's clock."""
         self._handle = self._owner.host.loop.call_at(when, self._fire)
 
     def cancel(self) -> None:

@@ -85,7 +85,7 @@ class Tracing:
         context.run(deliver)
 
     def set_values(self, values: Values) -> None:
-        """Set the propagated context variables, first undoing the previous call."""
+        """Set the propagated context variables to `values`, after resetting those set by the previous call."""
         for token in _tokens.get():
             token.var.reset(token)
         pairs = zip(self.variables, values, strict=True)
@@ -119,7 +119,10 @@ class Tracing:
         return lambda: TracedMailbox(self, mailbox)
 
     def context_of(self, caller: Context) -> Context:
-        """Copy the caller's context for an actor, such that `set_values` can unset the propagated variables."""
+        """Copy the caller's `contextvars` context for use by an actor.
+
+        The copy is prepared so that `set_values` can later unset the propagated variables.
+        """
         # A variable can be reset only in the context where it was set, so start from an empty one.
         context = Context()
         for variable, value in caller.items():
@@ -153,7 +156,7 @@ class TracedMailbox(BoundedMailbox):
 
 
 class TracedActor:
-    """An actor whose `receive` has the context variables of the sender, and runs inside the interceptor."""
+    """Wraps an actor so that `receive` runs inside the interceptor, with the sender's context variables."""
 
     __slots__ = ("_actor", "_ref", "_tracing")
 

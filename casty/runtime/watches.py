@@ -13,7 +13,7 @@ from casty.runtime.host import Host
 
 
 class Owner(Protocol):
-    """The part of a cell that this module needs."""
+    """The interface that `Watches` requires from the `Cell` that runs the watching actor."""
 
     actor: Actor[Any]
 

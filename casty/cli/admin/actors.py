@@ -21,7 +21,7 @@ from casty.replicated.store.keys import UNKNOWN_SUFFIX, address_of
 
 
 class Change(NamedTuple):
-    """How the output describes an operation's target and its successful outcome."""
+    """The wording that `casty actors` uses to name an operation's target and to report success."""
 
     target: str
     done: str

@@ -166,10 +166,10 @@ def _restore(arguments: argparse.Namespace) -> int:
 
 
 def log_of_restore(snapshot: Snapshot, read: Read) -> tuple[bool, list[Entry]]:
-    """Return whether the restored cluster starts paused, and the log entries to append to its snapshot.
+    """Return whether a restored cluster starts paused, and the log entries that follow its snapshot.
 
-    An empty store has nothing to pause. It gets no batch, which would require every member to support
-    batches.
+    If the store is empty, there is nothing to pause and no entries are returned. This lets members that do
+    not support replicated actors join the restored cluster.
     """
     revision, time = head_of(read_chunks(read, *read_contents(read, snapshot.size).store))
     batch = batch_of_restore(revision, time)

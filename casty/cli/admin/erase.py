@@ -61,7 +61,10 @@ async def erase(system: DistributedActorSystem, arguments: argparse.Namespace) -
 
 
 def _pending_reason(report: Report, member: Listed, index: int) -> str | None:
-    """Explain why a member may still hold data deleted before log `index`, or return None if it cannot."""
+    """Explain why a member's disk may still hold data that was deleted before the given log index.
+
+    Return None if the member has erased that data.
+    """
     status = report.nodes.get(member.node_id) or {}
     state = report.state(member)
     if state is State.LOST:

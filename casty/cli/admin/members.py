@@ -101,7 +101,10 @@ def _requested(arguments: argparse.Namespace, members: Mapping[str, Listed]) -> 
 
 
 def _check_listed(node_ids: Iterable[str], members: Mapping[str, Listed]) -> None:
-    """Reject mistyped node ids up front; the leader would wait for such a node or silently do nothing."""
+    """Reject unknown node ids before contacting the leader.
+
+    Given a mistyped id, the leader would either wait for that node or silently do nothing.
+    """
     for node_id in node_ids:
         if node_id not in members:
             raise ChangeRefusedError(

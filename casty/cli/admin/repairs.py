@@ -54,7 +54,10 @@ _CALLS: Final[dict[str, Callable[..., object]]] = {
 
 
 def _encode_literal(text: str) -> bytes:
-    """Encode a Python literal, or a call such as `Decimal('1.5')`, for storage. Raises ValueError."""
+    """Encode a Python literal, or a call such as `Decimal('1.5')`, for storage.
+
+    Raise ValueError if the text is not a supported expression.
+    """
     try:
         match node := ast.parse(text.strip(), mode="eval").body:
             case ast.Call(ast.Name(name), arguments, keywords) if name in _CALLS:
@@ -104,7 +107,11 @@ class _Outcome(NamedTuple):
 
 
 async def _change(system: DistributedActorSystem, request: Message, seconds: float) -> _Outcome:
-    """Retry a write request until a leader responds. Raises ChangeRefusedError or CommitUncertainError."""
+    """Retry a write request until a leader responds.
+
+    Raise ChangeRefusedError if the request had no effect, or CommitUncertainError if the outcome is
+    unknown.
+    """
     leader = parts_of(system).leader
     unanswered = 0
 
@@ -132,7 +139,7 @@ def _failure(why: str, *, was_retried: bool) -> Exception:
 
 
 async def change_one(system: DistributedActorSystem, request: Message, missing: str, seconds: float) -> None:
-    """Ask the leader to change one item, and fail with the message `missing` if it does not exist."""
+    """Ask the leader to change one item. `missing` is the error message to use if the item does not exist."""
     answer, was_retried = await _change(system, request, seconds)
     if not answer["found"]:
         raise _failure(missing, was_retried=was_retried)

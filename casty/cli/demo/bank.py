@@ -1,4 +1,4 @@
-"""The actors of the demonstration: replicated accounts that pay each other, and an auditor on each node."""
+"""The actors used by `casty demo`: replicated accounts that pay each other, and an auditor on each node."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ CALL_SECONDS = 60.0
 
 
 class Load:
-    """A generator of numbered transfers that leaves retries and leader discovery to Casty."""
+    """Generates numbered bank transfers, relying on Casty to find the leader and retry failed requests."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         self.acknowledged: set[int] = set()

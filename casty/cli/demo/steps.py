@@ -1,4 +1,4 @@
-"""The steps of the demonstration, and the checks after each."""
+"""The steps that `casty demo` runs, and the checks that follow each step."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ STEP_SECONDS = 12.0
 
 
 class DemoFailedError(Exception):
-    """A check of the demonstration failed."""
+    """One of the demo's correctness checks failed."""
 
 
 def run_demo(arguments: argparse.Namespace) -> int:

@@ -27,7 +27,7 @@ class Row:
 
 
 class View(Protocol):
-    """Show the events and nodes of the demonstration."""
+    """Base class for displaying the demo's events and the status of its nodes."""
 
     def event(self, text: str, kind: str = "") -> None:
         """Show an event."""

@@ -1,1 +1,1 @@
-"""`casty dev`: a local cluster of an application."""
+"""`casty dev`: runs an application on a local cluster for development."""

@@ -1,4 +1,4 @@
-"""What `breakpoint()` does in the subprocess nodes of `casty dev`, which have no terminal to prompt on."""
+"""Disables `breakpoint()` in the subprocesses that `casty dev` starts, since they have no terminal."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ class CommandError(Exception):
 
 
 def check_size(stored: int, requested: int) -> None:
-    """Raise CommandError if a single node was given the data of a larger cluster, or the reverse.
+    """Raise CommandError if `--nodes 1` is used with multi-node data, or several nodes with single-node data.
 
     Args:
         stored: The number of members in the node's data; 0 if the cluster has not formed yet.
@@ -112,7 +112,7 @@ class LocalCluster:
         return ",".join(f"127.0.0.1:{node.port}" for node in self.nodes if node.port)
 
     async def execute(self, words: list[str]) -> None:
-        """Run one interactive command, such as `kill n1`. Raises CommandError."""
+        """Run one interactive command, such as `kill n1`. Raise CommandError if it is invalid or fails."""
         match words:
             case ["kill" | "stop" as verb, *names]:
                 for node in self._named(names) or [await self.leader()]:
@@ -176,7 +176,7 @@ class LocalCluster:
         return command
 
     async def launch(self, node: LocalNode) -> None:
-        """Start a node's process and wait until it is listening. Raises CommandError."""
+        """Start a node's process and wait until it is listening. Raise CommandError if startup fails."""
         command = [sys.executable, "-X", CHECKS, "-m", "casty", *self.arguments_for(node)]
         if node.child is not None:
             await node.child.end()  # a node that has crashed may have left descendants
@@ -194,7 +194,10 @@ class LocalCluster:
         )
 
     async def leader(self) -> LocalNode:
-        """Return the leader, waiting for an election if a majority is running. Raises CommandError."""
+        """Return the leader, waiting for an election if a majority of the nodes is running.
+
+        Raise CommandError if no leader is found.
+        """
         end = asyncio.get_running_loop().time() + READY_SECONDS
         while sum(node.runs for node in self.nodes) >= 2 and asyncio.get_running_loop().time() < end:
             node = await self._leading()

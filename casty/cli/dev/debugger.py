@@ -1,4 +1,4 @@
-"""Make pdb and signals behave under `casty dev --nodes 1`, where the event loop may be paused at any time."""
+"""Adapts pdb and signal handling for `casty dev --nodes 1`, where a debugger may pause the event loop."""
 
 from __future__ import annotations
 

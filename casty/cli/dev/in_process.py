@@ -1,4 +1,4 @@
-"""The node of `casty dev --nodes 1`, which runs in the command's own process so that debuggers can reach it."""
+"""Runs the node inside the `casty dev --nodes 1` process, so that a debugger can step through actor code."""
 
 from __future__ import annotations
 

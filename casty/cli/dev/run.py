@@ -77,7 +77,7 @@ def run_dev(arguments: argparse.Namespace) -> int:
 
 
 def _check_layout(directory: Path) -> None:
-    """Refuse a node's own data directory, inside which `casty dev` would start an empty cluster."""
+    """Reject a single node's data directory, because `casty dev` would ignore its data and start empty."""
     if is_data_directory(directory) and not is_data_directory(directory / "n1"):
         raise ValueError(
             f"--persistence-dir {directory} is the data directory of one node, but casty dev expects a "
@@ -143,7 +143,10 @@ class _Run:
         self._finish(self._status_after(number))
 
     def _status_after(self, number: signal.Signals) -> int:
-        """Return the exit status for a signal. With `--run` it is nonzero, so scripts notice the abort."""
+        """Return the exit status to use after a signal.
+
+        With `--run`, the status is nonzero so that scripts can detect the interruption.
+        """
         return 128 + number if self._has_commands else 0
 
     def _finish(self, status: int) -> None:
@@ -236,7 +239,7 @@ class _Run:
 
 
 class _InProcessRun(_Run):
-    """A run with `--nodes 1`. It never reads standard input, which belongs to the debugger."""
+    """A `casty dev --nodes 1` session, which leaves standard input free for the debugger."""
 
     def __init__(self, arguments: argparse.Namespace, folder: Path) -> None:
         super().__init__(arguments, folder)

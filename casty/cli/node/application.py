@@ -44,7 +44,10 @@ class Application(NamedTuple):
     options: Mapping[str, Any]
 
     async def prepare(self, argument: object, what: str) -> None:
-        """Call the setup function. On failure, raise a SetupError that names `what` ("node" or "worker")."""
+        """Call the application's setup function, and raise SetupError if it fails.
+
+        The `what` argument, "node" or "worker", is used in the error message.
+        """
         try:
             if inspect.isawaitable(done := self.setup(argument)):
                 await done
@@ -53,16 +56,16 @@ class Application(NamedTuple):
 
 
 def is_inside_setup() -> bool:
-    """Return whether the calling signal handler interrupted the setup function, which may block the loop."""
+    """Return whether a signal interrupted the application's setup function. Call this from a signal handler."""
     frames = traceback.walk_stack(inspect.currentframe())
     return any(frame.f_code is Application.prepare.__code__ for frame, _ in frames)
 
 
 def load(name: str, argument: str) -> Application:
-    """Import the application `module:function`, searching the working directory first.
+    """Import the setup function named by `module:function`, searching the working directory first.
 
-    Raises ValueError unless it is a function of one parameter, which error messages call `argument`. Raises
-    SetupError if importing the module raises an exception.
+    Raise ValueError if the name does not refer to a function with one parameter; `argument` is the
+    parameter name to show in that error. Raise SetupError if importing the module raises an exception.
     """
     module_name, _, function = name.partition(":")
     sys.path.insert(0, os.getcwd())

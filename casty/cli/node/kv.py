@@ -1,4 +1,4 @@
-"""The replicated key-value store of `casty node`, as a state machine. Pure.
+"""The state machine behind the replicated key-value store that `casty node` serves. Pure.
 
 `spec/launch.md` defines its commands and results.
 """
@@ -54,7 +54,7 @@ def checked(request: object) -> dict[str, Any]:
 
 
 def _packed(data: dict[str, Scalar]) -> bytes:
-    """Encode a snapshot pair by pair, since one large msgpack call would block all other threads."""
+    """Encode a snapshot one key-value pair at a time, since one large msgpack call blocks other threads."""
     pairs = (msgpack.packb(pair) for pair in sorted(data.items()))
     return b"".join([_packed_header(len(data)), *pairs])
 
@@ -64,7 +64,10 @@ def _packed_header(count: int) -> bytes:
 
 
 def _unpacked(data: bytes) -> dict[str, Scalar]:
-    """Decode a snapshot pair by pair. Raises ValueError, TypeError or UnpackException if it is malformed."""
+    """Decode a snapshot one key-value pair at a time.
+
+    Raise ValueError, TypeError or UnpackException if the snapshot is malformed.
+    """
     unpacker = msgpack.Unpacker(BytesIO(data))
     count = unpacker.read_array_header()
     end = unpacker.tell()
@@ -171,7 +174,7 @@ _ABSENT = object()
 
 
 def _same(a: Scalar, b: Scalar) -> bool:
-    """Whether both type and value are equal: True is not 1, and 1 is not 1.0."""
+    """Return whether two values are equal and have the same type, so that True, 1 and 1.0 all differ."""
     return type(a) is type(b) and a == b
 
 

@@ -1,7 +1,8 @@
-"""Imports all that `casty node` needs for its start, for `conformance run --preload casty.cli.node.preload`.
+"""Imports the modules that `casty node` needs at startup, so that forked nodes start quickly.
 
-The suite forks many nodes from one process that has imported this module. So no import may draw a random
-number, read the environment or start a thread: the nodes would share the result.
+With `conformance run --preload casty.cli.node.preload`, the conformance suite imports this module once and
+then forks many nodes. The imported modules must not generate random numbers, read the environment or start
+threads at import time, because every node would inherit the same state.
 """
 
 from __future__ import annotations

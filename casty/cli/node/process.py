@@ -26,7 +26,7 @@ SIGNAL_GRACE_SECONDS = 3.0
 
 
 def start_logging(settings: Settings) -> None:
-    """Log to standard error, unless the program has a handler already."""
+    """Send log output to standard error, unless a logging handler is already configured."""
     if not logging.root.handlers:
         logging.basicConfig(stream=sys.stderr, level="INFO", format="%(asctime)s %(levelname)s %(message)s")
         logging.getLogger("casty").setLevel(settings.log_level.upper())

@@ -1,4 +1,8 @@
-"""`casty node`: runs one node of an application, or else the key-value store that `spec/launch.md` defines."""
+"""`casty node`: runs one cluster node.
+
+The node hosts the user's application if one is given, and otherwise the key-value store defined in
+`spec/launch.md`.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ LEADER_SECONDS = 5.0
 
 
 def description() -> dict[str, Any]:
-    """The output of `--describe`."""
+    """Return the description of this implementation that `casty node --describe` prints."""
     return {"impl": IMPLEMENTATION, "protocol": p.PROTOCOL_VERSION, "caps": list(CAPABILITIES)}
 
 
@@ -132,7 +136,11 @@ async def serve(
     prepare: Prepare | None,
     announce: Callable[[dict[str, Any]], None],
 ) -> None:
-    """Run the node until cancelled. Once it has started, `announce` gets the fields of the READY line."""
+    """Run the node until cancelled.
+
+    After startup, call `announce` with the fields for the READY line, which tells a launcher that the node
+    is listening.
+    """
     http: dict[str, str] = {}
     if settings.http:
         address = await system.serve_http(settings.http, hosts=settings.http_hosts, browse=settings.http_browse)
@@ -159,10 +167,10 @@ async def serve(
 
 
 def is_checking(system: DistributedActorSystem, seconds: float) -> bool:
-    """Return whether systemd should still wait for the compatibility check, `seconds` after startup.
+    """Return whether systemd should keep waiting for the node's compatibility check.
 
-    The check needs a leader. Without one the wait is bounded, or the first node could never finish
-    starting.
+    `seconds` is the time since startup. The check needs a leader, so the wait is limited while no leader is
+    known. Otherwise, the first node of a cluster could never finish starting.
     """
     parts = parts_of(system)
     may_find_leader = parts.raft_host.cluster.configuration is not None and seconds < LEADER_SECONDS

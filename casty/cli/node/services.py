@@ -1,4 +1,7 @@
-"""The actors of `casty node`: `$echo`, `$sleep`, `$kv`, `$counter`, `$raft` and probes (spec/launch.md)."""
+"""The built-in actors that `casty node` runs for the conformance suite (spec/launch.md).
+
+They are `$echo`, `$sleep`, `$kv`, `$counter`, `$raft` and the test actors that `$probes` spawns.
+"""
 
 from __future__ import annotations
 
@@ -277,7 +280,7 @@ class Introspection(Actor[dict[str, Any]]):
                 raise ValueError(error)
 
     async def _catch_up(self) -> None:
-        """Wait until all committed entries are applied, or a callback that they need is missing."""
+        """Wait until all committed log entries are applied. Return early if a required callback is not set."""
         applier = parts_of(self._system).raft_host.applier
         applied = applier.applied(Index(self._system.commit_index))
         while not applied.done() and applier.missing is None:

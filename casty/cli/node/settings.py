@@ -3,8 +3,8 @@
 A setting has one name: `persistence_dir` in Python and in the JSON file, `--persistence-dir` on the command
 line, and `CASTY_PERSISTENCE_DIR` in the environment. It has the same unit everywhere.
 
-The conformance suite starts every node in the same way (spec LAUNCH-1). Its variables begin with `CF_`, and
-some of its settings have another name or unit. The table has these, too.
+The conformance suite configures nodes through environment variables that begin with `CF_` (spec LAUNCH-1).
+Some of these variables use a different name or unit, which the `Settings` fields also record.
 """
 
 from __future__ import annotations
@@ -168,7 +168,11 @@ class Setting:
 def _row(
     default: object, read: Read, metavar: str, help: str, *, suite: str = "", suite_read: Read | None = None
 ) -> Any:
-    """Define a `Settings` field. `suite` and `suite_read` are the conformance suite's name and parser."""
+    """Define a field of `Settings`.
+
+    `suite` is the name that the conformance suite uses for the setting, and `suite_read` parses a value
+    given under that name.
+    """
     row = {"read": read, "metavar": metavar, "help": help, "suite": suite, "suite_read": suite_read or read}
     return field(default=default, metadata=row)
 
@@ -301,7 +305,10 @@ class Settings:
 
     @property
     def tls(self) -> TLS | None:
-        """The TLS option; None if no files are given. `settings_from` accepts all three or none."""
+        """The TLS configuration, or None if no TLS files are configured.
+
+        `settings_from` ensures that the certificate, key and CA files are always given together.
+        """
         if self.tls_cert is None or self.tls_key is None or self.tls_ca is None:
             return None
         return TLS(self.tls_cert, self.tls_key, self.tls_ca, check_node_id=self.tls_check_node_id)
@@ -312,15 +319,19 @@ class Settings:
             raise ValueError("no cluster address given; pass --seeds HOST:PORT")
 
     def certificate(self) -> Caller | None:
-        """Return the identity in this process's certificate, or None without TLS. Raises ssl.SSLError."""
+        """Return the identity in this process's certificate, or None if TLS is disabled.
+
+        Raise ssl.SSLError if the certificate cannot be loaded.
+        """
         if self.tls is None:
             return None
         return Certificates(self.tls, lambda text, is_trouble: None).own
 
     def certified_id(self) -> str | None:
-        """Generate a node id that the certificate permits (spec HELLO-9).
+        """Generate a node id that this process's TLS certificate permits (spec HELLO-9).
 
-        Returns None if there is no certificate with a usable name. Raises ssl.SSLError.
+        Return None if there is no certificate with a usable name. Raise ssl.SSLError if the certificate
+        cannot be loaded.
         """
         own = self.certificate()
         if own is None:
@@ -365,7 +376,7 @@ def _find(
     environment: Mapping[str, str],
     file: Mapping[str, SourcedValue],
 ) -> SourcedValue | None:
-    """Return a setting's parsed value from the first source in which it is not empty."""
+    """Return a setting's parsed value from the highest-priority source that gives a non-empty value."""
     sources = [(SourcedValue(getattr(arguments, setting.name), setting.flag), setting.read)]
     # A CF_ variable overrides CASTY_ even when empty. Otherwise a node under test could join a real cluster.
     if setting.suite_variable in environment:

@@ -55,7 +55,10 @@ def _log_shutdown(client: Client) -> None:
 
 
 def _check_role(settings: Settings) -> None:
-    """Fail early if the certificate may not run jobs. The leader would only notice at the first job."""
+    """Fail at startup if the role in the TLS certificate does not permit running jobs.
+
+    Without this check, the problem would go unnoticed until the first job.
+    """
     own = settings.certificate()
     if own is not None and not own.role.may_work:
         raise ValueError(
