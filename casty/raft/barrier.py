@@ -26,14 +26,18 @@ from casty.raft.types import Term
 
 
 def set_barrier(state: State, key: Hashable, via: Hashable | None) -> None:
-    """Register a barrier, or add to it a connection whose requests were all sent after the call."""
+    """Register the catch-up barrier identified by `key`, unless it already exists.
+
+    `via`, if given, is a connection on which all further requests were sent after the caller began to wait.
+    The barrier can therefore trust the commit index in those requests.
+    """
     barrier = state.barriers.setdefault(key, Barrier())
     if via is not None:
         barrier.vias.add(via)
 
 
 def lift_barrier(state: State, key: Hashable) -> None:
-    """Remove a barrier whose caller has stopped waiting."""
+    """Remove a catch-up barrier because its caller has stopped waiting."""
     state.barriers.pop(key, None)
 
 
@@ -46,7 +50,7 @@ def record_leader_commit(state: State, request: AppendEntriesRequest, via: objec
 
 
 def pass_barriers(state: State) -> None:
-    """Report and remove the barriers that this server has passed."""
+    """Report and remove each catch-up barrier whose required entries are now committed locally."""
     passed = [key for key, barrier in state.barriers.items() if _is_passed(state, barrier)]
     for key in passed:
         del state.barriers[key]
@@ -54,12 +58,18 @@ def pass_barriers(state: State) -> None:
 
 
 def would_pass(state: State) -> bool:
-    """Return whether a barrier would pass immediately: this server is a leader that committed in its term."""
+    """Return whether a new catch-up barrier would pass immediately.
+
+    This is true only on a leader that has committed an entry in its current term.
+    """
     return state.leadership is not None and _has_committed_since(state, state.leadership.term)
 
 
 def awaits_replacement(state: State) -> bool:
-    """Return whether the committed configuration lists this node's old storage id, due to be replaced."""
+    """Return whether this server is waiting to replace a member that lost its storage.
+
+    In that case, the committed configuration still lists this node under its old storage id.
+    """
     if not state.options.replace_lost_disks or state.configurations is None or not state.commit_index:
         return False
     named = state.configurations.at(state.commit_index).servers

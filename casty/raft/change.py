@@ -20,7 +20,9 @@ from casty.raft.state import Change, Leadership, Round, State
 from casty.raft.types import Configuration, EntryKind, Members, Millis, ServerId
 
 ABSENT_TIMEOUTS = 5
-"""A server is considered lost once another has been connected with its node id for this many election timeouts.
+"""The number of election timeouts after which a server is considered lost.
+
+The time counts from when a different server connected with the same node id.
 """
 
 
@@ -59,7 +61,7 @@ def _is_settled(state: State, leadership: Leadership) -> bool:
 
 
 def _target(state: State, request: ChangeRequested) -> tuple[Members, Members] | Outcome:
-    """Return the voters and learners that the request asks for, or the outcome that rejects it."""
+    """Return the voters and learners after the requested change, or an `Outcome` if it is rejected."""
     assert state.configuration is not None, "a leader has a log"
     voters = {server.node_id: server for server in state.configuration.voters}
     learners = {server.node_id: server for server in state.configuration.learners}
@@ -110,7 +112,7 @@ def append_configuration(state: State, leadership: Leadership, configuration: Co
 
 
 def advance_change(state: State, leadership: Leadership) -> None:
-    """Take the next step of a membership change once the last is committed (spec MEMBERS-7 to MEMBERS-9).
+    """Advance a membership change once its previous step is committed (spec MEMBERS-7 to MEMBERS-9).
 
     The change pauses during a leadership transfer, because the target must catch up with the whole log.
     """
@@ -143,7 +145,10 @@ def advance_change(state: State, leadership: Leadership) -> None:
 
 
 def _is_replaced(state: State, newcomers: Members) -> bool:
-    """Return whether a newcomer has reconnected with a different storage id, and so can never catch up."""
+    """Return whether a node that is being added has reconnected with a different storage id.
+
+    The storage that was being brought up to date is then gone, so the change can never complete.
+    """
     node_ids = {server.node_id for server in newcomers}
     return any(server.node_id in node_ids and server not in newcomers for server in state.connected)
 
@@ -193,7 +198,7 @@ def _has_caught_up(state: State, leadership: Leadership, change: Change, server:
 
 
 def replace_lost_servers(state: State, leadership: Leadership) -> None:
-    """Replace members that lost their storage with the servers now using their node ids (spec MEMBERS-12)."""
+    """Replace members that lost their storage and reconnected with a new storage id (spec MEMBERS-12)."""
     if not state.options.replace_lost_disks or leadership.change or not _is_settled(state, leadership):
         return
     now = state.configuration

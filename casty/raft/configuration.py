@@ -35,7 +35,9 @@ VERSION = 2
 
 
 class Configurations:
-    """The configurations in a server's log, oldest first, starting with the snapshot's or entry 1's.
+    """The cluster configurations in a server's log, oldest first.
+
+    The first one comes from the snapshot, or from log entry 1 if there is no snapshot.
 
     The latest configuration is in force whether or not it is committed (paper §6).
     """
@@ -51,7 +53,10 @@ class Configurations:
 
     @property
     def index(self) -> Index:
-        """The index of the latest configuration's entry, or the snapshot's last index if it came from there."""
+        """The log index of the latest configuration.
+
+        If that configuration came from a snapshot, this is the snapshot's last index.
+        """
         return self._history[-1][0]
 
     def at(self, index: Index) -> Configuration:
@@ -69,7 +74,7 @@ class Configurations:
                 self._history.append((Index(index), self.in_force))
 
     def truncate(self, first: Index) -> None:
-        """Drop the configurations from index `first` on, as the log is truncated (spec MEMBERS-2)."""
+        """Drop the configurations at or after index `first` when the log is truncated (spec MEMBERS-2)."""
         while self.index >= first:
             del self._history[-1]
         self.in_force = self._history[-1][1]
@@ -83,7 +88,7 @@ class Configurations:
 def configurations_in(
     snapshot: Snapshot | None, first: Index, entries: Sequence[Entry], older: OlderEntries | None = None
 ) -> Configurations | None:
-    """Collect the configurations from a snapshot and a log. Return None if there is neither.
+    """Collect the configurations from a snapshot and a log. Return None if the server has neither.
 
     `entries` start at index `first` and may overlap the snapshot. `older` describes the on-disk entries
     that precede them.

@@ -45,17 +45,17 @@ class Durable:
 
     @property
     def term(self) -> Term:
-        """The current term on the disk."""
+        """The latest Raft term that has been durably written to disk."""
         return self.hard.term
 
     @property
     def idle(self) -> bool:
-        """Whether everything is durable."""
+        """Whether all changes to the Raft state have been durably written."""
         return not self.pending and not self.is_dirty
 
     @property
     def is_dirty(self) -> bool:
-        """Whether any change has yet to be submitted in a write."""
+        """Whether there are changes that have not been submitted to storage yet."""
         return (
             self.dirty_from is not None
             or self.dirty_hard is not None
@@ -89,7 +89,7 @@ class Durable:
         self.kept = ()
 
     def chunk_arrived(self, chunk: SnapshotChunk) -> None:
-        """Queue a snapshot chunk, which must be written before the leader sends the next."""
+        """Queue a received snapshot chunk for writing. The leader sends no more until it is written."""
         self.dirty_chunks.append(chunk)
 
     def has_stalled(self, now: Millis, millis: int) -> bool:
@@ -126,7 +126,7 @@ class Durable:
         self.gate.extend([(self.token, message) for message in messages])
 
     def released(self) -> list[Outgoing]:
-        """Remove and return the messages whose writes are durable, oldest first."""
+        """Remove and return the held messages that no longer have to wait for a write, oldest first."""
         oldest = self.pending[0].token if self.pending else self.token + 1
         out: list[Outgoing] = []
         while self.gate and self.gate[0][0] < oldest:

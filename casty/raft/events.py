@@ -26,7 +26,7 @@ class Role(StrEnum):
 
 
 class Received(NamedTuple):
-    """A message arrived. The reply gets the same `via`, which identifies the connection."""
+    """A message arrived on the connection identified by `via`. Any reply uses the same connection."""
 
     sender: ServerId
     message: Message
@@ -39,11 +39,11 @@ class Proposed(NamedTuple):
     proposal: object
     data: bytes
     kind: EntryKind = EntryKind.COMMAND
-    """A leader may also propose a no-op."""
+    """The type of entry to append: usually a command, but a leader may also propose a no-op."""
 
 
 class Persisted(NamedTuple):
-    """All writes up to this token are durable."""
+    """Storage has made all writes durable, up to and including the one numbered `token`."""
 
     token: int
 
@@ -69,16 +69,18 @@ class Disconnected(NamedTuple):
 
 
 class LeaderDown(NamedTuple):
-    """The connection to this leader closed, and a new one was refused or closed too (spec ELECT-1).
+    """The leader appears to have crashed (spec ELECT-1).
 
-    This is a hint. A wrong one can cause an unnecessary election, but never affects safety.
+    Its connection closed, and an attempt to reconnect was refused or closed as well.
+
+    This event is only a hint. A false alarm can cause an unnecessary election, but never affects safety.
     """
 
     server: ServerId
 
 
 class Discovered(NamedTuple):
-    """The servers that identified as members in their handshake, including this one.
+    """An event that lists this server and the peers that announced themselves as cluster members.
 
     Only these servers are considered for cluster formation. `clusters` holds the cluster id of each one
     that already belongs to a cluster.
@@ -114,7 +116,10 @@ class TransferRequested(NamedTuple):
 
 
 class ReadRequested(NamedTuple):
-    """A request for the index of a linearizable read. The result appears in `Ready.reads` under `key`."""
+    """A request for the log index that a linearizable read must wait for.
+
+    The result appears in `Ready.reads` under `key`.
+    """
 
     key: object
 
@@ -124,17 +129,20 @@ class SnapshotTaken(NamedTuple):
 
     snapshot: Snapshot
     keeps_entries: bool = True
-    """False if the disk has no space for `Options.kept_entries`."""
+    """Whether to retain some entries that the snapshot covers. False if disk space is too low."""
 
 
 class ErasureRequested(NamedTuple):
-    """A request to erase from disk all state older than `clean_index`, and the entries the snapshot covers."""
+    """A request to erase old data from disk.
+
+    This applies to all state older than `clean_index`, and to the log entries that the snapshot covers.
+    """
 
     clean_index: Index
 
 
 class ChunkLoaded(NamedTuple):
-    """The result of `LoadChunk`."""
+    """Storage has finished reading the snapshot chunk requested by `LoadChunk`."""
 
     load: LoadChunk
     data: bytes | None
@@ -230,7 +238,10 @@ class Restored(NamedTuple):
 
 
 class Passed(NamedTuple):
-    """A barrier has passed: `commit_index` covers everything that was committed when it was set."""
+    """This server has caught up with its leader, as requested by `BarrierSet`.
+
+    `commit_index` covers every entry that was committed when the request was made.
+    """
 
     key: Hashable
     commit_index: Index

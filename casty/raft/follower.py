@@ -19,7 +19,8 @@ def on_leader_request(
 ) -> None:
     """Validate a leader's request and dispatch it.
 
-    The order matters: first the sender (spec FORM-7, FORM-12), then the content, then the term (TERM-1).
+    The order matters: check the sender first (spec FORM-7, FORM-12), then the content, and then the term
+    (TERM-1).
     """
     refusal = sender_refusal(state, sender)
     if refusal is not None:
@@ -55,7 +56,10 @@ def _on_append_request(state: State, sender: ServerId, request: AppendEntriesReq
 
 
 def _check_append_request(request: AppendEntriesRequest) -> tuple[str, str] | None:
-    """Return the violated rule and a description, or None if the request is valid (spec APPEND-9, FORM-8)."""
+    """Validate an AppendEntries request (spec APPEND-9, FORM-8).
+
+    Return the violated rule and a description of the problem, or None if the request is valid.
+    """
     term = request.prev_log_term
     index = request.prev_log_index
     if index == 0 and term != 0:
@@ -131,7 +135,10 @@ def _append_entries(state: State, sender: ServerId, request: AppendEntriesReques
 def _check_new_entries(
     state: State, sender: ServerId, request: AppendEntriesRequest, at: Index, entries: Sequence[Entry]
 ) -> tuple[str, str, str] | None:
-    """Return an error code, rule and reason if the entries starting at `at` must be refused, else None."""
+    """Check whether `entries` may be written to the log, starting at index `at`.
+
+    Return None if so. Otherwise, return an error code, the violated rule and a reason.
+    """
     if at <= state.commit_index:
         text = (
             f"entry {at} of term {request.term}'s leader differs from the one committed here "
@@ -171,7 +178,7 @@ def _acknowledge(
     *,
     at_once: bool,
 ) -> None:
-    """Acknowledge the entries up to `match` once they are durable (spec APPEND-8).
+    """Acknowledge the entries up to index `match` once they are durable (spec APPEND-8).
 
     With `at_once`, a follower whose disk is busy also sends an early response for the prefix that is
     already durable. It does so even if that prefix is the whole log, because an unrelated write such as a

@@ -23,7 +23,11 @@ def refresh_followers(state: State, leadership: Leadership, first: Index) -> Non
 
 
 def _followers(state: State, leadership: Leadership) -> set[ServerId]:
-    """Return the configured servers, replacements for lost ones, and those yet to learn of their removal."""
+    """Return the servers that the leader must replicate its log to.
+
+    These are the servers in the configuration, the servers that will replace members with lost storage, and
+    removed servers that do not yet know about their removal.
+    """
     assert state.configuration is not None, "a leader has a log"
     servers = set(state.configuration.servers)
     node_ids = {server.node_id for server in servers}
@@ -44,8 +48,9 @@ def _followers(state: State, leadership: Leadership) -> set[ServerId]:
 def _is_former_member(state: State, leadership: Leadership, server: ServerId) -> bool:
     """Return whether a server outside the configuration is a former member of this cluster.
 
-    As a side effect, dismiss the server once it knows that it was removed and that everything sent to it is
-    committed. Until then, it could still start elections (spec MEMBERS-5).
+    As a side effect, stop replicating to a former member that knows about its removal and knows that all
+    the entries it was sent are committed. Until then, the former member could still start elections (spec
+    MEMBERS-5).
     """
     assert state.configurations is not None, "a leader has a log"
     progress = leadership.progress.get(server)

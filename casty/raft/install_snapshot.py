@@ -12,7 +12,10 @@ from casty.raft.types import Index, ServerId, Snapshot, SnapshotChunk
 
 
 def check_snapshot_request(request: InstallSnapshotRequest) -> tuple[str, str] | None:
-    """Return the violated rule and a description, or None if the request is valid (spec SNAP-10, SNAP-11)."""
+    """Validate an InstallSnapshot request (spec SNAP-10, SNAP-11).
+
+    Return the violated rule and a description of the problem, or None if the request is valid.
+    """
     if request.last_included_index == 0:
         return "SNAP-11", "a snapshot cannot end at index 0"
     if request.last_included_term > request.term:

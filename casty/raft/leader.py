@@ -104,7 +104,9 @@ def on_heartbeat_due(state: State, leadership: Leadership) -> None:
 
 
 def _is_overtaken(state: State, leadership: Leadership) -> bool:
-    """Return whether a quorum of followers has been ahead of our disk for two election timeouts (LEADER-11).
+    """Return whether the leader's disk is persistently slower than its followers' disks (spec LEADER-11).
+
+    This is the case when a quorum of followers has stayed ahead of the leader for two election timeouts.
 
     Those followers could commit without this leader, whose disk is delaying every command. A disk that is
     only a few writes behind soon reaches the recorded index, which restarts the measurement.
@@ -119,9 +121,10 @@ def _is_overtaken(state: State, leadership: Leadership) -> bool:
 
 
 def flush(state: State, leadership: Leadership) -> None:
-    """Send each follower what it needs, with at most one batch of new entries per call.
+    """Send pending requests to the followers, with at most one batch of new entries for each.
 
-    If no new entries carry the commit index to a follower in time, send it in an empty request (COMMIT-7).
+    The commit index is normally sent along with new entries. If there are none to send in time, the
+    follower gets the commit index in an empty request (spec COMMIT-7).
     """
     if not leadership.is_steady or leadership.change is not None or leadership.transfer is not None:
         advance_change(state, leadership)
@@ -269,7 +272,10 @@ def _report_lost_data(state: State, progress: Progress) -> None:
 def _back_up(
     state: State, progress: Progress, flight: InflightRequest, response: AppendEntriesResponse
 ) -> None:
-    """Lower the next index after a rejection, unless the entry is already known to match (spec LEADER-5)."""
+    """Lower a follower's next index after it rejects an AppendEntries request (spec LEADER-5).
+
+    The index is not lowered if the entry preceding the request's entries is already known to match.
+    """
     progress.inflight.remove(response.seq)
     if flight.prev <= progress.match:
         return
@@ -278,7 +284,10 @@ def _back_up(
 
 
 def _next_probe_index(state: State, prev: Index, response: AppendEntriesResponse) -> Index:
-    """Return the next index to try: back by a whole term if the response has hints, else by one entry."""
+    """Return the log index to try next after a follower has rejected a request.
+
+    Go back by a whole term if the response includes conflict hints, and by one entry otherwise.
+    """
     if response.conflict_index is None:
         return prev
     if response.conflict_term is None:

@@ -100,7 +100,7 @@ class Log:
 
     @property
     def in_memory(self) -> tuple[Entry, ...]:
-        """The entries after `memory_base`."""
+        """The log entries that are held in memory, which are those after index `memory_base`."""
         return tuple(self._entries)
 
     def term_at(self, index: Index) -> Term | None:
@@ -118,7 +118,9 @@ class Log:
         return self._ends[last - self.memory_base] - self._ends[first - self.memory_base - 1]
 
     def batch(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """Return as many entries from `first` on as fit in `bytes_max` wire bytes, but at least one.
+        """Return a batch of entries that starts at index `first` and fits in `bytes_max` bytes.
+
+        Sizes are measured as sent over the network. The batch always contains at least one entry.
 
         The entry at `first` must be in memory.
         """
@@ -174,7 +176,10 @@ class Log:
             self._shrink()
 
     def first_difference(self, first: Index, entries: Sequence[Entry]) -> int:
-        """Return how many leading `entries`, starting at `first`, are already in the log (spec APPEND-3)."""
+        """Count how many entries at the start of `entries` are already in the log (spec APPEND-3).
+
+        `first` is the log index of `entries[0]`.
+        """
         if first > self.last_index:
             return 0
         for position, entry in enumerate(entries):
@@ -221,7 +226,7 @@ class Log:
         self.base_index = self.memory_base = self.last_index = index
 
     def _truncate(self, first: Index) -> None:
-        """Remove the entries from `first` on."""
+        """Remove the entry at index `first` and all later entries."""
         if first <= self.memory_base:
             self._ends = array("q", [self._total(Index(first - 1))])
             self._entries.clear()
@@ -233,7 +238,10 @@ class Log:
         del self._begins[later:], self._terms[later:]
 
     def _shrink(self) -> None:
-        """Evict the oldest entries, down to 75% of the memory limit so that the cost is amortized."""
+        """Evict the oldest entries from memory until usage is down to 75% of the limit.
+
+        Going well below the limit avoids an eviction on every append.
+        """
         enough = bisect_left(self._ends, self._ends[-1] - self.memory_bytes_max * 3 // 4)
         self._release(min(enough, self.releasable_index - self.memory_base))
 
@@ -249,7 +257,10 @@ class Log:
         self.memory_base = Index(self.memory_base + count)
 
     def _total(self, index: Index) -> int:
-        """Return the cumulative size up to `index`, rounded up to the next sample if it is only on disk."""
+        """Return the total size in bytes of the entries up to `index`.
+
+        For entries that are only on disk, totals are recorded at intervals, so the result is rounded up.
+        """
         if index >= self.memory_base:
             return self._ends[index - self.memory_base]
         place = bisect_left(self._totals, index, key=itemgetter(0))

@@ -1,4 +1,7 @@
-"""Membership: whether this server is fresh, locked or a member, and whose messages and elections it accepts.
+"""Track how far a server has come in joining a cluster, and decide whose requests it accepts.
+
+A FRESH server belongs to no cluster. A LOCKED server has voted in a cluster's first election, which commits
+it to that list of founding members. A MEMBER has received the cluster's log.
 
 FRESH ──unanimous pre-vote, then a formation vote──▶ LOCKED ──entry 1 or a snapshot──▶ MEMBER
   └───entries or a snapshot of a cluster that has formed──────────────────────────────────┘
@@ -32,7 +35,7 @@ class MembershipState(StrEnum):
 
 
 class Electorate(NamedTuple):
-    """The election that a server may campaign in."""
+    """The quorum and the member list that a server uses when it runs for election."""
 
     quorum: Quorum
     """The votes needed to win."""
@@ -48,14 +51,20 @@ def membership_state(state: State) -> MembershipState:
 
 
 def origin(state: State) -> Members | None:
-    """Return the cluster's founding members, actual or locked, or None while this server is FRESH."""
+    """Return the founding members of the cluster that this server has joined or voted to form.
+
+    Return None if the server has done neither.
+    """
     if state.configurations is not None:
         return state.configurations.origin
     return state.hard.lock or None
 
 
 def electorate(state: State) -> Electorate | None:
-    """Return the election that this server may campaign in, if any (spec FORM-3, MEMBERS-5)."""
+    """Return the quorum and the member list that this server would use as a candidate.
+
+    Return None if the server is not allowed to start an election (spec FORM-3, MEMBERS-5).
+    """
     if state.configurations is not None:
         configuration = state.configurations.in_force
         if not configuration.has_vote(state.me) and state.log.last_index <= state.commit_index:
@@ -116,7 +125,10 @@ def sender_refusal(state: State, sender: ServerId) -> tuple[str, str] | None:
 def why_incompatible(
     state: State, sender: ServerId, members: Members, configuration: Configuration
 ) -> str | None:
-    """Return why a log with these founding members and configuration must be refused, or None (FORM-8)."""
+    """Check whether a leader's founding members and configuration are acceptable (spec FORM-8).
+
+    Return the reason for refusing the leader's log, or None if the log is compatible.
+    """
     if state.configurations is not None:
         mine = state.configurations
         same = configuration.cluster_id == mine.in_force.cluster_id and members == mine.origin
@@ -131,7 +143,7 @@ def why_incompatible(
 
 
 def report_size_mismatch(state: State) -> None:
-    """Report a locked member list whose length differs from the expected cluster size (spec FORM-11)."""
+    """Report if the cluster that this server voted to form does not have the expected size (spec FORM-11)."""
     members = state.hard.lock
     expected = state.options.expected_size
     if state.configurations is None and members and len(members) != expected:
@@ -139,7 +151,10 @@ def report_size_mismatch(state: State) -> None:
 
 
 def discover(state: State, servers: frozenset[ServerId], clusters: Mapping[ServerId, ClusterId]) -> None:
-    """Record the servers connected as members, and update any formation attempt (spec FORM-4, FORM-11)."""
+    """Record which prospective members are connected (spec FORM-4, FORM-11).
+
+    Any ongoing attempt to form a cluster is updated to match.
+    """
     if servers == state.discovered and clusters == state.clusters:
         return
     state.discovered = servers
@@ -168,7 +183,10 @@ def _report_formation_problems(state: State) -> None:
 
 
 def _report_if_replaced(state: State, member: ServerId) -> None:
-    """Report a member of the locked list that lost its storage, making a unanimous vote impossible."""
+    """Report if a founding member has lost its storage before the cluster could form.
+
+    The first election must be unanimous, so it cannot succeed without that member.
+    """
     found = sorted_members(server for server in state.discovered if server.node_id == member.node_id)
     if found and member not in found:
         state.notice(MemberReplaced(member, found))

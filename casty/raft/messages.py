@@ -25,7 +25,7 @@ class VoteRequest:
     last_log_index: Index
     last_log_term: Term
     formation: bool
-    """True if the candidate has no log yet. The vote then locks the voter to `members`."""
+    """Whether this is a cluster's first election. If so, voting commits the voter to `members`."""
     members: Members
     """The cluster's founding members, or the proposed ones in a formation election."""
 
@@ -40,7 +40,10 @@ class VoteResponse:
 
 @dataclass(frozen=True, slots=True)
 class PreVoteRequest:
-    """Asks whether the receiver would vote in `term` + 1, without changing its term or vote (thesis §9.6)."""
+    """The Pre-Vote RPC: a server asks whether it would get the receiver's vote in `term` + 1.
+
+    The request changes neither the receiver's term nor its vote (thesis §9.6).
+    """
 
     term: Term
     seq: int
@@ -78,7 +81,7 @@ class AppendEntriesResponse(NamedTuple):
     It is at most ``prev_log_index + len(entries)``.
     """
     conflict_index: Index | None = None
-    """Where the leader should try next: the first index of `conflict_term`, or the index after a short log."""
+    """The index to retry from: where `conflict_term` begins, or just past the log's end if it is too short."""
     conflict_term: Term | None = None
     """The term of the entry at `prev_log_index`; None if the log is too short."""
 

@@ -106,7 +106,7 @@ class TransferringLeadership(NamedTuple):
 
 
 class UnexpectedSize(NamedTuple):
-    """The length of the locked member list differs from this server's expected cluster size."""
+    """The cluster that this server voted to form does not have the expected number of members."""
 
     expected: int
     members: Members
@@ -127,7 +127,7 @@ class CannotForm(NamedTuple):
 
 
 class MemberReplaced(NamedTuple):
-    """A server in the locked member list has reconnected with a different storage id."""
+    """A founding member reconnected with a different storage id before the cluster could form."""
 
     member: ServerId
     found: Members

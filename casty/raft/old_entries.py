@@ -16,7 +16,9 @@ from casty.raft.types import Entry, Index
 
 
 def next_old_entries(state: State, progress: Progress, room: int) -> tuple[Entry, ...]:
-    """Return the follower's next loaded entries that fit in `room` bytes, requesting a load if needed.
+    """Return up to `room` bytes of the entries that were loaded from storage for a follower.
+
+    If the entries that the follower needs have not been loaded yet, request them.
 
     Probes carry no entries, because the follower may turn out to need different ones.
     """

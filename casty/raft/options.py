@@ -1,4 +1,4 @@
-"""The settings of the core, with the library's defaults."""
+"""Settings for the Raft core, and their default values."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Options:
     """Whether no other server can connect. With no leader to wait for, the first election starts at once."""
     heartbeat_ms: int = 300
     announce_ms: int = 0
-    """How long an idle leader waits for new entries to carry its commit index (spec COMMIT-7)."""
+    """How long an idle leader waits for new entries before sending its commit index alone (spec COMMIT-7)."""
     batch_bytes_max: int = 1 << 20
     """Maximum size of the entries in one request. A larger entry is sent on its own."""
     chunk_bytes_max: int = 1 << 20

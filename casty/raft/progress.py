@@ -40,7 +40,10 @@ class InflightRequest(NamedTuple):
 
 
 class InflightWindow(dict[int, InflightRequest]):
-    """One follower's in-flight requests by sequence number, oldest first. `size` is their total entry bytes."""
+    """The unanswered requests sent to one follower, keyed by sequence number, oldest first.
+
+    `size` is the total size of their entries in bytes.
+    """
 
     __slots__ = ("size",)
 
@@ -118,7 +121,7 @@ class Progress:
     sent: Index = Index(0)
     """The highest index ever sent to the follower. During probing, `next` may be lower."""
     is_leaving: bool = False
-    """Whether the follower has the entry that removes it. If so, it is sent nothing beyond `sent`."""
+    """Whether the follower has received its own removal. If so, no entries after index `sent` are sent."""
     has_lost_data: bool = False
     """Whether the follower's current process is missing entries that it acknowledged (spec LEADER-10)."""
     mode: Mode = Mode.PROBE
@@ -136,8 +139,9 @@ class Progress:
     def connect(self, boot_id: bytes, base_index: Index, now: Millis) -> None:
         """Start replicating over a new connection.
 
-        If the follower has restarted, its match index is reset. To detect data loss, it is first probed at
-        the last entry it acknowledged, unless that precedes the leader's `base_index` (spec LEADER-10).
+        If the follower has restarted, reset its match index. To detect data loss, the first probe then
+        checks the last acknowledged entry, unless that entry precedes the leader's `base_index` (spec
+        LEADER-10).
         """
         begin = Index(max(self.next, self.match + 1))
         if boot_id != self.boot_id:
@@ -182,7 +186,8 @@ class Progress:
     def lose(self) -> None:
         """Mark the follower as having lost data.
 
-        Until it restarts, send it nothing and ignore its responses.
+        The leader neither sends requests to this follower nor accepts its responses until the follower
+        restarts.
         """
         self.has_lost_data = True
         self.match = Index(0)

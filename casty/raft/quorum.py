@@ -10,7 +10,7 @@ from casty.raft.types import Configuration, Index, Members, ServerId
 
 
 def majority(size: int) -> int:
-    """Return the number of servers that make a majority of `size`."""
+    """Return how many servers form a majority in a group of `size` servers."""
     return size // 2 + 1
 
 
@@ -31,7 +31,7 @@ class Quorum(NamedTuple):
 
     @property
     def voters(self) -> frozenset[ServerId]:
-        """The servers of all groups."""
+        """All servers whose votes count toward this quorum."""
         return frozenset(voter for group in self.groups for voter in group.voters)
 
     def reached(self, granted: AbstractSet[ServerId]) -> bool:

@@ -20,7 +20,10 @@ from casty.raft.state import Leadership, ReadRound, State
 
 
 def on_read_requested(state: State, request: ReadRequested) -> None:
-    """Queue a read for the next round, or reject it if this server is not the leader."""
+    """Queue a read until the next heartbeat round confirms that this server is still the leader.
+
+    If this server is not the leader, reject the read.
+    """
     if state.leadership is None:
         state.out.reads.append(ReadIndex(request.key, None))
     else:
@@ -37,7 +40,10 @@ def advance_reads(state: State, leadership: Leadership) -> None:
 
 
 def _end_round(state: State, leadership: Leadership) -> None:
-    """Resolve the round's reads if a quorum has responded, and schedule any heartbeats still needed."""
+    """Complete the waiting reads if a quorum has confirmed this server's leadership.
+
+    Schedule any heartbeats that are still needed for that confirmation.
+    """
     if leadership.read_round is None:
         return
     keys, commit_index, asked_at_seq = leadership.read_round

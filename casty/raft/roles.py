@@ -34,7 +34,10 @@ def step_down(state: State) -> None:
 
 
 def drop_leadership(state: State) -> None:
-    """Discard the leader state and resolve pending requests. The next leader may still commit the proposals."""
+    """Discard the leader's state and resolve its pending requests.
+
+    Entries that were already proposed may still be committed by the next leader.
+    """
     leadership = state.leadership
     state.leadership = None
     assert leadership is not None, "a leader has a leadership"
@@ -70,7 +73,10 @@ def has_leader_contact(state: State) -> bool:
 def accept_leader(
     state: State, sender: ServerId, request: AppendEntriesRequest | InstallSnapshotRequest, via: object
 ) -> bool:
-    """Follow the sender, or return False if the current term already has another leader (spec APPEND-10)."""
+    """Accept `sender` as the leader of the current term (spec APPEND-10).
+
+    Return False if the term already has a different leader.
+    """
     if state.configurations is None and not has_leader_contact(state):
         state.leader = None  # the previous leader may belong to another cluster (spec MEMBERS-14)
     if state.leader not in (None, sender):

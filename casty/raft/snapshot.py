@@ -27,7 +27,7 @@ def on_snapshot_taken(state: State, snapshot: Snapshot, *, keeps_entries: bool) 
 
 
 def on_erasure_requested(state: State, index: Index) -> None:
-    """Rewrite the latest snapshot without retaining the entries it covers, so that storage deletes old files.
+    """Make storage delete old files, by recording the latest snapshot again with no log entries before it.
 
     Transfers of snapshots older than `index` are restarted. Otherwise an unreachable follower would keep
     the old snapshot on the leader's disk indefinitely.

@@ -68,7 +68,7 @@ class Change:
     deadline: Millis
     """When to roll the change back if the new servers have not caught up."""
     rounds: dict[ServerId, Round] = field(default_factory=dict["ServerId", Round])
-    """The latest round of each newcomer that has not caught up."""
+    """The current catch-up round of each server that is being added and is still behind."""
     asked_at_seq: int | None = None
     """The leader's sequence number when the newcomers caught up, or None if they have not.
 
@@ -111,7 +111,7 @@ class Leadership:
     announce_at: Millis | None = field(default=None, kw_only=True)
     """When to send the commit index in empty requests. None if all followers have it, or it is due now."""
     busy_until: Millis = field(default=Millis(-1), kw_only=True)
-    """A commit up to this time marks the leader as busy (see `BUSY_FACTOR`)."""
+    """If another commit happens by this time, the leader counts as busy (see `BUSY_FACTOR`)."""
     first_index: Index
     """The index of the first entry of this term."""
     is_steady: bool = True
@@ -156,7 +156,7 @@ class Barrier:
     """The state of one pending catch-up barrier (see `casty.raft.barrier`)."""
 
     vias: set[Hashable] = field(default_factory=set["Hashable"])
-    """The connections on which all requests were sent after the call."""
+    """The connections on which all further requests were sent after the caller began to wait."""
     target: tuple[Index, Term] | None = None
     """The leader's commit index and term, from the first request received on one of `vias`."""
 
@@ -221,16 +221,22 @@ class State:
 
     @property
     def configuration(self) -> Configuration | None:
-        """The configuration in force, committed or not; None without a log."""
+        """The latest cluster configuration, even if uncommitted, or None if this server has no log yet."""
         return self.configurations.in_force if self.configurations is not None else None
 
     @property
     def snapshot_index(self) -> Index:
-        """The snapshot's last included index, or 0. The log's base index is never greater."""
+        """The last index that the snapshot covers, or 0 if there is no snapshot.
+
+        This is always at least the log's base index.
+        """
         return self.snapshot.last_included_index if self.snapshot is not None else Index(0)
 
     def set_hard(self, term: Term, voted_for: ServerId | None, lock: Members | None = None) -> None:
-        """Set the term, vote and formation lock in one write. A non-empty lock is never replaced."""
+        """Set the term, the vote and the list of founding members (`lock`) in one write.
+
+        Once a list of founding members has been set, it is never replaced.
+        """
         before = self.hard.lock
         self.hard = HardState(term, voted_for, before if before or lock is None else lock)
         self.disk.hard_state_changed(self.hard)
@@ -262,7 +268,7 @@ class State:
         self.gated.append(Outgoing(to, message, via))
 
     def retract(self, first: Index) -> None:
-        """Cap unsent acknowledgments below `first`, because the log is being truncated there.
+        """Remove index `first` and later ones from unsent acknowledgments when the log is truncated.
 
         The removed entries may never reach the disk, and only durable ones may be acknowledged (spec
         APPEND-7).
@@ -279,7 +285,10 @@ class State:
         self.out.messages.append(Outgoing(to, message, via))
 
     def refuse(self, to: ServerId, via: object, code: str, rule: str, text: str) -> None:
-        """Send an error naming the rule that a request violated, and log it (spec ERROR-1)."""
+        """Reply to an invalid request with an error that names the violated rule (spec ERROR-1).
+
+        The error is also logged.
+        """
         refusal = Refusal(code, rule, text)
         self.out.messages.append(Outgoing(to, refusal, via))
         self.notice(RequestRefused(to, refusal))

@@ -49,7 +49,10 @@ def _begin(state: State, leadership: Leadership, key: object, to: ServerId) -> N
 
 
 def advance_transfer(state: State, leadership: Leadership) -> None:
-    """Send TimeoutNow once the target has the whole log and it is committed, or abort at the deadline."""
+    """Advance a leadership transfer, or abort it if its deadline has passed.
+
+    TimeoutNow is sent once every log entry is both committed and replicated to the target.
+    """
     transfer = leadership.transfer
     if transfer is None:
         _leave(state, leadership)

@@ -40,7 +40,7 @@ class ServerId(NamedTuple):
 
 
 class Boot(NamedTuple):
-    """One start of a process on a data directory."""
+    """Identifies one run of a server process that uses a given data directory."""
 
     boot_id: bytes
     revision: int
@@ -48,7 +48,10 @@ class Boot(NamedTuple):
 
 
 class PeerRevision(NamedTuple):
-    """The storage revision that a peer last announced, used to detect a stale copy of its data directory."""
+    """The storage revision (a write counter) that a peer last announced.
+
+    It is used to detect that the peer has restarted from an outdated copy of its data directory.
+    """
 
     server: ServerId
     revision: int
@@ -81,7 +84,7 @@ class Configuration(NamedTuple):
 
     @property
     def servers(self) -> frozenset[ServerId]:
-        """All servers that the configuration names."""
+        """All servers in this configuration, whether or not they vote."""
         return frozenset((*self.voters, *self.outgoing, *self.learners, *self.newcomers))
 
     def has_vote(self, server: ServerId) -> bool:
@@ -90,7 +93,7 @@ class Configuration(NamedTuple):
 
 
 class EntryKind(StrEnum):
-    """The kind of an entry. The application sees only commands."""
+    """The type of a Raft log entry. Only command entries are passed to the application."""
 
     MEMBERS = "members"
     NOOP = "noop"
@@ -98,7 +101,7 @@ class EntryKind(StrEnum):
 
 
 class Entry(NamedTuple):
-    """One entry of the log. Its index follows from its position in the log."""
+    """A Raft log entry. Its index is not stored, because its position in the log implies it."""
 
     term: Term
     kind: EntryKind
@@ -216,7 +219,7 @@ class Recovered:
 
     @property
     def base(self) -> LogBase:
-        """The last entry before the log."""
+        """The index and term of the entry that immediately precedes the first entry in the log."""
         if self.kept_from is not None:
             return self.kept_from
         return base_after(self.snapshot)
@@ -229,7 +232,7 @@ class Recovered:
 
 
 def base_after(snapshot: Snapshot | None) -> LogBase:
-    """Return the base of a log that starts immediately after `snapshot`."""
+    """Return the index and term of the last entry that `snapshot` covers, as a `LogBase`."""
     if snapshot is None:
         return LogBase()
     return LogBase(snapshot.last_included_index, snapshot.last_included_term)

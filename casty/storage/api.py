@@ -22,8 +22,8 @@ class Storage(Protocol):
     def revision(self) -> int:
         """The storage revision: a durable counter that increases with every `write` and `load`.
 
-        A data directory is stale if it starts at a revision no higher than one it has already advertised.
-        Safe to read from any thread.
+        If a node restarts with a revision no higher than one it has already announced, its data directory
+        is an outdated copy. This property is safe to read from any thread.
         """
         ...
 
@@ -69,8 +69,8 @@ class Storage(Protocol):
     ) -> Snapshot:
         """Durably save a snapshot's data, and return the snapshot with its size and checksum filled in.
 
-        `first` is called after the last chunk, and may return a same-length replacement for the first chunk.
-        The snapshot takes effect only when a later `write` refers to it.
+        The `first` callback runs after the last chunk is written, and may return a replacement of the same
+        length for the first chunk. The snapshot takes effect only when a later `write` refers to it.
 
         May run concurrently with `write`, so that a large snapshot does not delay commits.
 

@@ -29,7 +29,10 @@ _IF_LOCKED = "a data directory can only be opened once at a time"
 
 
 def is_data_directory(path: Path) -> bool:
-    """Return whether a node has ever opened `path` on the real file system as its data directory."""
+    """Return whether `path` has ever been used as a node's data directory.
+
+    This always checks the real file system, even in a simulation.
+    """
     return os.path.isfile(path / _LOCK)
 
 
@@ -49,7 +52,7 @@ class UnfinishedFile:
             self._fd = disk.create(path)
 
     def write(self, data: bytes, offset: int) -> None:
-        """Write `data` at `offset`, syncing after every SYNC_BYTES."""
+        """Write `data` at `offset`, syncing the file each time another SYNC_BYTES bytes have been written."""
         view = memoryview(data)
         with self._reporting() as fd:
             for start in range(0, len(data), PIECE_BYTES):
@@ -68,7 +71,7 @@ class UnfinishedFile:
             self._is_finished = True
 
     def discard(self) -> None:
-        """Delete the file unless it was finished. Idempotent."""
+        """Delete the temporary file unless `finish` has completed. Safe to call more than once."""
         if not self._is_finished:
             self._is_finished = True
             with contextlib.suppress(OSError):

@@ -117,7 +117,7 @@ class MemoryStorage:
         self._stop("the storage is closed")
 
     def crash(self, kept: int = 0) -> None:
-        """Simulate a power failure that preserves only the first `kept` unsynced writes."""
+        """Simulate a power failure. `kept` is the number of unsynced writes that survive, oldest first."""
         self._apply(kept)
         self._staged.clear()
         self._stop("the power was cut")
@@ -136,7 +136,7 @@ class MemoryStorage:
         self._entries: list[Entry] = []
         """The durable log."""
         self._metadata = Metadata()
-        """The state with the staged writes."""
+        """The current metadata, including the effects of writes that have not been synced yet."""
         self._staged: list[Write] = []
         self._data: dict[Snapshot, bytes] = {}
         self._saved: set[Snapshot] = set()
@@ -165,7 +165,10 @@ class MemoryStorage:
         self._saved = {each for each in self._saved if each.last_included_index >= end} - {snapshot}
 
     def _keep_data(self, needed: Sequence[Snapshot | None]) -> None:
-        """Delete snapshot data, except for `needed` and for snapshots still awaiting their write."""
+        """Delete the data of unused snapshots.
+
+        The snapshots in `needed` are kept, as are those that were saved but not yet recorded by a `write`.
+        """
         for snapshot in self._data.keys() - self._saved - {*needed}:
             del self._data[snapshot]
 

@@ -1,6 +1,6 @@
 """Encodes and decodes the payloads of records as msgpack: changes, segment headers and snapshot headers. Pure.
 
-storage.md lists the fields. A tuple becomes an array with the fields in the order of its class.
+storage.md lists the fields. A named tuple is encoded as an array of its fields, in declaration order.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ FORMAT = 5
 
 
 class SegmentHeader(NamedTuple):
-    """The first record of a segment, holding its owner and the metadata as of the previous segment."""
+    """The first record of a log segment.
+
+    It identifies the node that owns the log, and holds the metadata as of the end of the previous segment.
+    """
 
     format: int
     node_id: NodeId
@@ -49,7 +52,7 @@ class SegmentHeader(NamedTuple):
     """The storage revision: the number of change records in all earlier segments."""
     peers: Sequence[PeerRevision]
     boots: Sequence[Boot]
-    """The latest boots, newest first."""
+    """The most recent server runs that used this data directory, newest first."""
 
 
 class SnapshotHeader(NamedTuple):
@@ -94,7 +97,10 @@ def unpack_changes(payload: memoryview) -> list[Change]:
 
 
 def unpack_segment_header(payload: memoryview) -> SegmentHeader:
-    """Decode a segment header. Raise UnsupportedFormatError, or ValueError if it is malformed."""
+    """Decode a segment header.
+
+    Raise UnsupportedFormatError for an unknown format version, and ValueError for a malformed header.
+    """
     try:
         version, *fields = _unpack(payload)
         _check_format(version)
@@ -124,7 +130,10 @@ def unpack_segment_header(payload: memoryview) -> SegmentHeader:
 
 
 def unpack_snapshot_header(payload: memoryview) -> SnapshotHeader:
-    """Decode a snapshot header. Raise UnsupportedFormatError, or ValueError if it is malformed."""
+    """Decode a snapshot header.
+
+    Raise UnsupportedFormatError for an unknown format version, and ValueError for a malformed header.
+    """
     try:
         version, *fields = _unpack(payload)
         _check_format(version)

@@ -35,7 +35,7 @@ class RecordType(IntEnum):
     SEGMENT = ord("L")
     """The first record of a segment of the log."""
     CHANGES = ord("W")
-    """The changes of one call of `write`."""
+    """A record holding the changes made by one call to `Storage.write`."""
     SNAPSHOT = ord("S")
     """The first record of a snapshot file."""
 
@@ -46,18 +46,18 @@ class Record(NamedTuple):
     offset: int
     type: RecordType
     payload: memoryview
-    """Without the padding. A view into the scanned data."""
+    """The record's payload without padding, as a view into the scanned data."""
     before: int = 0
     """The checksum of the previous record."""
 
     @property
     def end(self) -> int:
-        """The offset after the padding."""
+        """The file offset at which this record ends, including its padding."""
         return self.offset + len(self.payload) + 2 * ALIGNMENT_BYTES - len(self.payload) % ALIGNMENT_BYTES
 
 
 class Damage(NamedTuple):
-    """Why a scan stopped before the end of the data."""
+    """A description of the corrupt or partially written record that stopped a file scan."""
 
     offset: int
     """Where the first invalid record begins."""
@@ -68,7 +68,7 @@ class Damage(NamedTuple):
 
 
 class Scan(NamedTuple):
-    """The result of `scan`: the valid records, the position after them, and the damage there, if any."""
+    """The result of scanning a file: its valid records, where they end, and any damage that follows."""
 
     records: list[Record]
     chain: Chain
@@ -79,7 +79,7 @@ class Scan(NamedTuple):
 
 @dataclass(slots=True)
 class Chain:
-    """The position of a file's next record, with the state of its checksums."""
+    """A cursor that tracks the offset of a file's next record and the running checksum up to that point."""
 
     offset: int = 0
     checksum: int = 0
@@ -88,7 +88,10 @@ class Chain:
     """The checksum of the file's first record, which is different in every file; 0 before it is written."""
 
     def append(self, record_type: RecordType, payload: bytes) -> bytes:
-        """Encode a record for the current offset and advance past it. Raise ValueError if it is too large."""
+        """Encode a record to be written at the current offset, and advance the offset past that record.
+
+        Raise ValueError if the payload is too large.
+        """
         padded = payload + _PADDING[len(payload) % ALIGNMENT_BYTES]
         if len(padded) > PAYLOAD_BYTES_MAX:
             raise ValueError(f"record of {len(padded)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
@@ -107,7 +110,7 @@ class Chain:
         self.checksum = checksum
 
     def seal(self, front: bytes | memoryview, offset: int) -> int:
-        """Return the checksum of a header at `offset`, given its other fields encoded in `front`."""
+        """Return the checksum for the record header at `offset`. `front` holds the header's other fields."""
         return crc32(_OFFSET.pack(offset), crc32(front, self.salt))
 
 
@@ -126,7 +129,7 @@ def scan(data: bytes) -> Scan:
 
 
 def scan_part(data: bytes, chain: Chain) -> Iterator[Record]:
-    """Yield the records in a slice of a file that starts at the offset of `chain`.
+    """Yield the records in `data`, which was read from a file starting at `chain.offset`.
 
     Trailing zeros are ignored. Raise ValueError if a record is corrupt.
     """
@@ -194,7 +197,10 @@ def _read(view: memoryview, chain: Chain, used: int, begin: int = 0) -> Record |
 
 
 def _blank_header(view: memoryview, chain: Chain) -> Damage:
-    """Classify an all-zero header followed by data. It is torn only if no later record exists."""
+    """Decide whether an all-zero record header followed by data is a torn write or corruption.
+
+    It counts as a torn write only if no later record exists.
+    """
     offset = chain.offset
     sector_end = offset - offset % SECTOR_BYTES + SECTOR_BYTES
     if any(view[offset:sector_end]):

@@ -43,7 +43,7 @@ class NewestSegment(NamedTuple):
 
 
 class FoundLog(NamedTuple):
-    """A valid log. Only its last record may be torn."""
+    """A log that was read from disk and verified. Its last record may be only partially written."""
 
     owner: Owner
     replayed: ReplayedState
@@ -74,7 +74,7 @@ def check_format(path: Path, disk: Disk) -> None:
 
 
 def read_owner(directory: Directory) -> Owner | None:
-    """Return the owner named in the oldest segment's header, or None if there are no segments."""
+    """Return the node id and storage id from the oldest log segment, or None if there are no segments."""
     names = [name for name in directory.names() if _SEGMENT.fullmatch(name)]
     if not names:
         return None
@@ -139,8 +139,9 @@ def repair(directory: Directory, found: FoundLog, sizes: Sizes) -> SegmentedLog:
 def _repair_newest(directory: Directory, newest: NewestSegment) -> int:
     """Truncate any torn record from the newest segment, sync it, and return its size.
 
-    The last record is rewritten because its fsync may have failed in the previous process. The kernel would
-    then still serve it from the page cache but consider it clean, so another fsync alone would not persist it.
+    The last record is rewritten because its fsync may have failed in the previous process. In that case,
+    the kernel still serves the record from the page cache but considers those pages clean, so another fsync
+    alone would not write them to disk.
     """
     records, chain, damage, used = newest.scan
     path = directory.path / open_name(newest.number)
@@ -161,7 +162,7 @@ def _repair_newest(directory: Directory, newest: NewestSegment) -> int:
 
 
 _SEGMENT = re.compile(r"(\d{10})\.(?:open|log)")
-"""With ten digits, names sort by number up to 160 petabytes."""
+"""Matches segment file names. Ten digits keep them in numeric order for up to 160 petabytes of log."""
 
 
 def _segment_names(directory: Directory) -> dict[int, str]:
@@ -199,7 +200,7 @@ class _Reader:
 
     @property
     def owner(self) -> Owner:
-        """The owner of the segments that were read."""
+        """The node id and storage id recorded in the segments read so far."""
         assert self._owner is not None
         return self._owner
 

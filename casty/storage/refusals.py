@@ -1,4 +1,7 @@
-"""Errors for unusable data directories. Each states its remedy, because the wrong one can lose data."""
+"""Errors for unusable data directories.
+
+Each message explains how to fix the problem, because attempting the wrong fix can lose data.
+"""
 
 from __future__ import annotations
 

@@ -60,11 +60,11 @@ class Metadata:
     revision: int = 0
     """The storage revision: the number of change records ever written, including one per start."""
     boots: tuple[Boot, ...] = ()
-    """The latest boots, newest first."""
+    """The most recent server runs that used this data directory, newest first."""
 
     @property
     def is_fresh(self) -> bool:
-        """Whether the server has no vote, formation lock or log entry that binds it (spec FORM-2)."""
+        """Whether the server has never voted, committed to a member list or stored an entry (spec FORM-2)."""
         return (self.hard_state.voted_for, self.hard_state.lock, self.last_index) == (None, None, 0)
 
     @property
@@ -74,7 +74,7 @@ class Metadata:
 
     @property
     def kept_from(self) -> LogBase | None:
-        """The log's base if the log retains entries that the snapshot covers, otherwise None."""
+        """The position of the last discarded entry if the log overlaps the snapshot, otherwise None."""
         return self.base if self.base.index < self.covered_index else None
 
     @property
@@ -83,7 +83,7 @@ class Metadata:
         return self.snapshot.last_included_index if self.snapshot is not None else Index(0)
 
     def has(self, index: Index) -> bool:
-        """Whether the log has this entry."""
+        """Return whether the log contains an entry at `index`."""
         return self.base.index < index <= self.last_index
 
     def apply(self, change: Change) -> None:
@@ -146,7 +146,7 @@ class ReplayedState:
         """Start from `metadata`, keeping about the last `log_bytes_max` bytes of entries in memory."""
         self.metadata = metadata
         self.log = Log(base_index=metadata.last_index, memory_bytes_max=log_bytes_max)
-        """Invariant: it ends at `metadata.last_index`."""
+        """The log replayed so far. It always ends at `metadata.last_index`."""
         self._members: dict[Index, Entry] = {}
         """The membership change entries, by index."""
 

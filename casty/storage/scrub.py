@@ -41,7 +41,11 @@ class Scrubber:
         *,
         pause_seconds: float = PAUSE_SECONDS,
     ) -> None:
-        """`report` is called on the scrubber's thread with a corrupt snapshot and a description."""
+        """Set up background verification of the files in `directory`.
+
+        If a snapshot is corrupt, the scrubber's thread calls `report` with that snapshot and a description
+        of the damage.
+        """
         self._directory = directory
         self._snapshot = snapshot
         self._report = report

@@ -42,7 +42,9 @@ class Extent(NamedTuple):
 
 
 class EntryIndex:
-    """A sparse index from log entries to file offsets, with one extent per `step_bytes` of a segment.
+    """A sparse index that maps log entries to byte ranges (extents) in the segment files.
+
+    There is one extent for every `step_bytes` bytes of a segment.
 
     Each extent covers the entries up to the start of the next. One thread may write while others read.
     """
@@ -57,7 +59,9 @@ class EntryIndex:
         """Guards `_extents` and `_end`. Advancing only `_end` does not need the lock."""
 
     def record(self, first_index: Index, number: int, before: tuple[int, int, int], end: int) -> None:
-        """Index a durable record in segment `number` whose entries start at `first_index`.
+        """Add a durably written record to the index.
+
+        `number` identifies the record's segment, and `first_index` is the log index of its first entry.
 
         `before` is the `Chain` state at the start of the record, and `end` is its end offset.
         """
@@ -81,7 +85,10 @@ class EntryIndex:
         return self._extents[self._extent_of(index)].segment
 
     def find(self, index: Index) -> tuple[Extent, Index | None] | None:
-        """Return an entry's extent and the first index of the next one, or None if the entry is discarded."""
+        """Return the extent that contains entry `index`, and the log index at which the next extent starts.
+
+        Return None if the entry has been discarded.
+        """
         with self._lock:
             found = self._extent_of(index)
             if found < 0:
@@ -103,7 +110,7 @@ class Segment:
     """The open segment, to which records are appended."""
 
     def __init__(self, directory: Directory, number: int, chain: Chain, size: int, room_bytes: int) -> None:
-        """Open a segment file of `size` bytes, to append at the position of `chain`."""
+        """Open a segment file that is `size` bytes long. New records are written at `chain.offset`."""
         self.number = number
         self.chain = chain
         self._path = directory.path / open_name(number)
@@ -140,7 +147,7 @@ class Segment:
 
 
 class SegmentedLog:
-    """Appends changes to the log. The cost does not depend on the length of the log."""
+    """A write-ahead log split into segment files. Appending does not get slower as the log grows."""
 
     def __init__(
         self,
@@ -161,7 +168,10 @@ class SegmentedLog:
         """If nonzero, rotate the segment as soon as a snapshot covers this index."""
 
     def end_segment(self, index: Index) -> None:
-        """Start a new segment at the first append after a snapshot covers `index`. Thread-safe."""
+        """Schedule a switch to a new segment file. Thread-safe.
+
+        The switch happens on the next append once a snapshot covers log entry `index`.
+        """
         self._ends_after = index
 
     def append(self, changes: Sequence[Change], before: Metadata) -> None:
@@ -190,7 +200,9 @@ class SegmentedLog:
                 self._entry_index.record(change.first_index, segment.number, start, chain.offset)
 
     def read(self, first: Index) -> list[Entry]:
-        """Read the entries from `first` to the end of its extent, or nothing if it is not in the log.
+        """Read the entry at index `first` and the entries that follow it in the same `Extent`.
+
+        The result is empty if that index is not in the log.
 
         Safe to call while another thread writes. Raise ValueError if the entries are corrupt, and OSError if
         their segment is unreadable or has been deleted.
@@ -224,7 +236,10 @@ class SegmentedLog:
             return self._directory.read(closed_name(number), start, end)
 
     def discard(self, metadata: Metadata) -> list[str]:
-        """Forget the segments without live entries. Return their names, oldest first, for deletion."""
+        """Stop tracking the segments whose entries have all been discarded.
+
+        Return their file names, oldest first, so that the caller can delete them.
+        """
         empty = metadata.first_index > metadata.last_index
         if empty:
             needed = self._segment.number

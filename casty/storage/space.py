@@ -13,10 +13,10 @@ MARGIN_BYTES_MAX: Final = 128 << 20
 """Space reserved for log entries that are never rejected. Capped at an eighth of the disk."""
 
 WARNING_BYTES_MAX: Final = 2 << 30
-"""How far ahead of the reserve the low disk space warning starts. Capped at an eighth of the disk."""
+"""Warn when free space is within this many bytes of the reserve. Capped at an eighth of the disk."""
 
 SPARE_BYTES: Final = 16 << 10
-"""Space that every claim leaves free for headers and file system metadata."""
+"""Bytes that must remain free after any reservation, for headers and file system metadata."""
 
 RETRY_SECONDS: Final = 0.1
 
@@ -35,17 +35,20 @@ class Space(NamedTuple):
 
     @property
     def reserve(self) -> int:
-        """The bytes to keep free so that the next snapshot fits, even if the whole log has become state."""
+        """The number of bytes to keep free for the next snapshot.
+
+        This allows for the snapshot growing by the size of the entire log.
+        """
         return self.snapshot + self.log + self.margin
 
     @property
     def room(self) -> int:
-        """The free bytes beyond the reserve; negative if the disk is full."""
+        """The number of free bytes minus `reserve`. A negative value means that the disk counts as full."""
         return self.free - self.reserve
 
     @property
     def warning(self) -> int:
-        """The threshold for `room`, in bytes, below which disk space is reported as low."""
+        """The low-space threshold in bytes. A warning is due when `room` falls below this value."""
         return max(min(self.total // 8, WARNING_BYTES_MAX), self.snapshot // 2)
 
 
@@ -63,16 +66,19 @@ class SpaceClaims:
         self._pause = platform.current().event()
 
     def begin_waiting(self) -> None:
-        """Allow claims to wait for free space."""
+        """Allow `claim` to wait for free space when the disk is full."""
         self._may_wait = True
 
     def end_waiting(self) -> None:
-        """Make current and future claims fail instead of waiting for free space."""
+        """Make pending and future calls to `claim` fail instead of waiting for free disk space."""
         self._may_wait = False
 
     @contextlib.contextmanager
     def claim(self, size: int, *, waits: bool = True) -> Generator[None]:
-        """Reserve `size` bytes for a `with` block. If the disk is full, wait if allowed or raise OSError."""
+        """Reserve `size` bytes of disk space for the duration of a `with` block.
+
+        If the disk is full, wait for space to become free, or raise OSError if waiting is not allowed.
+        """
         while True:
             self._sizes.append(size)  # before the measurement, so that one of two threads sees the other
             try:

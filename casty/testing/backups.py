@@ -85,7 +85,11 @@ def _problems(findings: ScanResult) -> Iterator[str]:
 
 
 def _read(path: Path) -> tuple[bool, SortedMap]:
-    """Return whether the backup contains apply callback state, and the contents of its replicated store."""
+    """Read a backup file.
+
+    Return a flag that says whether it holds state for an apply callback, and the replicated store's
+    contents.
+    """
     read = snapshots.data_reader(path)
     store = Store()
     contents = read_contents(read, snapshots.read_file(path)[0].size)

@@ -139,7 +139,7 @@ class Cluster:
 
     @property
     def systems(self) -> Mapping[str, DistributedActorSystem]:
-        """The systems of the running nodes, by name.
+        """The actor system of each running node, keyed by node name.
 
         You can read their properties directly, but must call their methods through `run_on`.
         """
@@ -254,7 +254,7 @@ class Cluster:
         await asyncio.sleep(2 * QUIET_SECONDS)  # let timers that have just become due fire
 
     async def _idle_seconds(self) -> float:
-        """Observe the leader briefly, and return how many seconds can be skipped."""
+        """Observe the leader briefly, and return how many idle seconds `advance` can safely skip."""
         system = self.systems[await self.leader()]
         index = system.commit_index
         await asyncio.sleep(QUIET_SECONDS)

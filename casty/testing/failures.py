@@ -37,9 +37,9 @@ def expect_failure(
 ) -> Generator[list[BaseException]]:
     """Expect actors to fail in the background during a `with` block.
 
-    In virtual time, an exception in a timer, a sent message or a job's result normally fails the test. Inside
-    the block, matching exceptions are collected instead. The block does not wait for them. Use it in a test,
-    in a fixture, or around `run` or `run_with_faults`.
+    In virtual time, a test normally fails if an actor raises while handling a timer, a one-way message or a
+    job's result. Inside the block, matching exceptions are collected instead. The block does not wait for
+    them. Use this context manager in a test, in a fixture, or around `run` or `run_with_faults`.
 
     Args:
         error_type: The class of the expected exception, or a tuple of classes.
@@ -86,7 +86,10 @@ def expect_failure(
 
 
 def is_caused_by_fault(error: CastyError) -> bool:
-    """Return whether an outage explains the error: the outcome is unknown, or a retry may succeed."""
+    """Return whether `error` could have been caused by a node or network failure.
+
+    Such errors indicate either that the outcome is unknown or that a retry may succeed.
+    """
     if error.effect == "maybe":
         return not isinstance(error, ActorFailedError)
     return isinstance(error, NotExecutedError | ActorUnavailableError)
@@ -102,7 +105,10 @@ class FailureMonitor:
         self._exceptions: dict[tuple[str | None, str], BaseException] = {}
 
     def check(self) -> None:
-        """Raise the first unexpected failure, only once, so that the test's teardown can still run."""
+        """Raise an error for the first unexpected actor failure, if there was one.
+
+        The error is raised only once, so that the test's teardown can still run.
+        """
         __tracebackhide__ = True
         error = self.pending
         self.pending = None
@@ -132,7 +138,7 @@ class FailureMonitor:
         self._report(address, error)
 
     def _link_cause(self, error: BaseException) -> None:
-        """Chain the error of a failed ask to the exception of the replicated actor that was asked."""
+        """Attach the exception raised inside a replicated actor as the cause of the error from `ask`."""
         if isinstance(error, ActorFailedError) and error.__cause__ is None:
             summary = error.error_type
             if error.message:

@@ -131,7 +131,10 @@ class _Trial:
         return self.setup(system)
 
     async def _repeat(self, name: str, step: Operation, system: DistributedActorSystem) -> None:
-        """Run `step` in a loop. Stop at the first violation, so that the trace ends with its cause."""
+        """Call `step` repeatedly, stopping as soon as a guarantee is violated.
+
+        Stopping early keeps the cause of the violation at the end of the trace.
+        """
         random = Random(f"{self.seed} {name}")
         loop = asyncio.get_running_loop()
         until = loop.time() + self.seconds
@@ -148,7 +151,7 @@ class _Trial:
             self.cluster.computers.note(f"a caller got {error!r}")
 
     async def _read(self, system: DistributedActorSystem, random: Random) -> None:
-        """Exercise a read barrier on a random member, which `operation` has no access to."""
+        """Run a read barrier on a random member, since the user's workload cannot access members directly."""
         names = sorted(self.cluster.systems)
         if names:
             with contextlib.suppress(CastyError):
@@ -184,7 +187,7 @@ class _Trial:
 
 
 class _States(NamedTuple):
-    """The snapshots of one member."""
+    """Snapshots of one member's replicated state, for comparison with the other members."""
 
     last_applied: int
     store: bytes

@@ -14,7 +14,7 @@ class Call:
 
     number: int
     caller: Hashable
-    """The calls of one caller take effect in the order of their numbers."""
+    """Identifies the caller. Calls from the same caller must take effect in the order they were made."""
     text: str
     index: int | None = None
     """The log index or store revision at which the call took effect."""
@@ -29,7 +29,7 @@ class Call:
 
 
 class History:
-    """A record of either messages or commands, and of where each took effect.
+    """A history of actor messages or of log commands, with the index at which each took effect.
 
     A command's index is its log index. A message's index is the store revision of its batch.
     """
@@ -44,7 +44,7 @@ class History:
         self._latest: dict[Hashable, Call] = {}
         """The last call of each caller that took effect."""
         self._settled: dict[Hashable, int] = {}
-        """For each caller: its calls with lower numbers can no longer take effect."""
+        """Maps each caller to a call number. That caller's earlier calls may no longer take effect."""
 
     @property
     def last_index(self) -> int:
@@ -74,7 +74,10 @@ class History:
         self._check_refusal(call)
 
     def apply(self, call: Call, index: int, member: str, place: int = 0) -> None:
-        """Record and check that a member applied a call. Members report it again when replaying the log."""
+        """Record that a member applied a call, and check that no guarantee was violated.
+
+        A member may report the same call again when it replays the log.
+        """
         other = self.applied.setdefault((index, place), call)
         if other is not call:
             self.violate("all members have one log", f"{index} has {other}, but {call} on {member}")
@@ -88,12 +91,19 @@ class History:
             self.violate("a call takes effect once", f"{call} is applied at {call.index} and at {index}")
 
     def read(self, needed: int, seen: int, reader: str) -> None:
-        """Check that a read at index `seen` is not stale. `needed` was `last_index` when the read started."""
+        """Check that a read did not return stale data.
+
+        `seen` is the index that the read observed. `needed` is the value of `last_index` when the read
+        started.
+        """
         if seen < needed:
             self.violate("a read is not stale", f"{reader} has read at {seen}; expected {needed} or later")
 
     def settle(self, caller: Hashable, count: int) -> None:
-        """Record that a caller's query was answered. `count` calls had been made when the query started."""
+        """Record that a caller's query was answered.
+
+        `count` is the number of calls that had been made when the query started.
+        """
         self._settled[caller] = max(count, self._settled.get(caller, 0))
 
     def go_back(self, index: int) -> None:

@@ -1,7 +1,7 @@
 """Record the messages and commands of an unmodified application, for `History` to check.
 
-The recorder wraps methods on each node. Every batch stores the replies to the messages it executed, so the
-store reveals which messages took effect. For commands, the Raft log does.
+The recorder wraps methods on each node. It learns which messages took effect from the replies that
+replicated actors save in the store, and which commands took effect from the Raft log.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ class _Query:
     address: str
     message: bytes
     seen: dict[bytes, int] = field(default_factory=dict[bytes, int])
-    """Maps each reply to an identical query since this one started to the latest revision that produced it."""
+    """The replies given to identical queries since this query started.
+
+    Each reply maps to the latest store revision that produced it.
+    """
 
 
 class Recorder:
@@ -62,7 +65,7 @@ class Recorder:
 
     @property
     def violation(self) -> str | None:
-        """The first guarantee violated by a message or, failing that, by a command."""
+        """The first guarantee violation found, if any. Messages take precedence over log commands."""
         return self.messages.violation or self.commands.violation
 
     def attach(self, system: DistributedActorSystem) -> None:

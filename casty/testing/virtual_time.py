@@ -1,4 +1,7 @@
-"""Run coroutines in virtual time: `run` for a single one, `Runner` for a test and its fixtures."""
+"""Run coroutines in virtual time.
+
+Use `run` for a single coroutine, and `Runner` to share an event loop between a test and its fixtures.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,10 @@ def run[T](main: Callable[[], Coroutine[Any, Any, T]], *, seed: int = 0, timeout
 
 
 class Runner:
-    """An event loop in virtual time that runs only during `wait`. Its tasks share their context variables."""
+    """Runs coroutines on a virtual-time event loop that advances only during calls to `wait`.
+
+    The coroutines share one set of context variables.
+    """
 
     def __init__(self, seed: int = 0) -> None:
         if asyncio._get_running_loop() is not None:
@@ -122,7 +128,10 @@ class Runner:
 
     @contextmanager
     def entered[T](self, manager: AbstractAsyncContextManager[T], name: str) -> Generator[T]:
-        """Enter and exit `manager` in the same task, as task groups, timeouts and nodes require."""
+        """Enter and exit an async context manager within a single task.
+
+        Task groups, timeouts and nodes must all be exited by the task that entered them.
+        """
         value: asyncio.Future[T] = self.loop.create_future()
         may_leave: asyncio.Future[None] = self.loop.create_future()
 

@@ -19,7 +19,7 @@ class Clock:
         self._until = 0.0
 
     def at(self, when: float, act: Callable[[], object]) -> None:
-        """Schedule `act` for time `when`. Events with the same time run in the order they were scheduled."""
+        """Schedule the callback `act` for the given time. Simultaneous events run in scheduling order."""
         heapq.heappush(self._events, (max(when, self.now), next(self._order), act))
 
     def after(self, seconds: float, act: Callable[[], object]) -> None:
@@ -31,14 +31,20 @@ class Clock:
         return not self._events
 
     def jump(self, when: float) -> bool:
-        """Advance to `when` unless an event or the end of the run comes first. Return whether time advanced."""
+        """Try to move the clock straight to the given time, and return whether it moved.
+
+        The clock does not move if an event is due first, or if the run would end first.
+        """
         if when >= self._until or (self._events and self._events[0][0] <= when):
             return False
         self.now = when
         return True
 
     def run(self, until: float, stop: Callable[[], bool] = lambda: False) -> bool:
-        """Run events until time `until` or until `stop()` is true. Return whether `stop()` ended the run."""
+        """Run events until the time limit is reached or the `stop` callback returns true.
+
+        Return whether the callback ended the run.
+        """
         self._until = until
         while not stop():
             if not self._events or self._events[0][0] > until:

@@ -52,7 +52,7 @@ class Computers[P: Program](ABC):
 
     @abstractmethod
     def inspect_end(self, program: P, error: BaseException | None) -> None:
-        """Handle a program that exited without being killed. `error` is its main task's exception, if any."""
+        """Handle a program that exited on its own. `error` is the exception that it raised, if any."""
 
     def name_of(self, host: Host) -> str:
         """Return the host's label in the trace."""
@@ -70,7 +70,7 @@ class Computers[P: Program](ABC):
         return leading[0] if leading else None
 
     def start(self, host: Host) -> None:
-        """Start the host's program unless it is already running, first repairing a failed disk."""
+        """Start the host's program unless it is already running. If the disk has failed, repair it first."""
         if host.process is not None:
             return
         host.disk.is_failing = host.disk.has_failed = False
@@ -142,4 +142,4 @@ class TraceHandler(logging.Handler):
             self.inspect(record, process.host)
 
     def inspect(self, record: logging.LogRecord, host: Host) -> None:
-        """Do nothing. Subclasses override this to check log records."""
+        """Inspect a log record. The default does nothing; subclasses override it to add checks."""

@@ -14,7 +14,7 @@ SYNCS = frozenset({"sync", "sync_data", "sync_directory"})
 
 
 class HostDisk:
-    """The disk of one computer: its files outlive the processes that open it."""
+    """A simulated host's disk, whose files persist across process restarts."""
 
     def __init__(self, random: Random, sync_seconds: tuple[float, float]) -> None:
         self.random = random
@@ -36,7 +36,7 @@ class HostDisk:
         self.files.failing_syncs = 0
 
     def replace(self) -> None:
-        """Swap in an empty disk. No process may be running."""
+        """Replace the disk with an empty one. The host must not have a running process."""
         self.repair()
         self.files = SimulatedDisk()
 
@@ -54,7 +54,7 @@ class HostDisk:
         return disk
 
     def cut_power(self) -> None:
-        """Simulate a power cut: keep synced data, plus random unsynced sectors and directory changes."""
+        """Simulate a power failure. Synced data survives, along with a random subset of unsynced changes."""
         names: Names = dict(self.files.durable_names)
         chance = self.random.choice((0.0, 0.5, 1.0))
         for change in self.files.pending_names:

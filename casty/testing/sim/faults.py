@@ -33,7 +33,10 @@ RESTART_SECONDS = 0.1
 
 
 class Faults:
-    """Injects faults of the given kinds, on average `every` seconds apart and lasting `length` seconds."""
+    """Injects random faults of the given kinds into a simulation.
+
+    The `every` argument sets the average interval between faults, and `length` their duration, in seconds.
+    """
 
     def __init__(
         self,

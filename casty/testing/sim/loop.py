@@ -67,7 +67,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._iteration_at: float | None = None
         self._is_iterating = False
         self._worked = 0.0
-        """The seconds of `work` in this iteration."""
+        """The virtual seconds added by calls to `work` during the current loop iteration."""
         self._closed = False
         self._thread = get_ident()
         base: Any = self
@@ -168,7 +168,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def call_soon_threadsafe[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
-        """Schedule a callback from the loop's thread or a simulated one. Raise RuntimeError in any other."""
+        """Schedule a callback from the event loop's thread or from a simulated thread.
+
+        Raise RuntimeError if called from any other thread.
+        """
         if get_ident() != self._thread and not isinstance(current_thread(), SimulatedThread):
             name = current_thread().name
             raise RuntimeError(f"virtual time does not wait for the thread {name!r}: use asyncio.to_thread()")
@@ -196,7 +199,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return timer
 
     def _context_for(self, context: Context | None) -> Context | None:
-        """Choose a callback's context. It inherits the caller's only if the caller runs in this loop."""
+        """Choose the `contextvars` context in which a callback will run.
+
+        The callback inherits the caller's context only if the caller is running in this loop.
+        """
         if context is None and asyncio._get_running_loop() is not self:
             return self._context
         return context

@@ -71,7 +71,11 @@ class Network:
         self._walls[source, target] = refuses
 
     def refuses(self, source: str, target: str) -> bool | None:
-        """Return True if the firewall refuses a connection, False if it drops it, or None if it allows it."""
+        """Return how the firewall treats new connections from `source` to `target`.
+
+        The result is True if they are refused, False if they are silently dropped, and None if they are
+        allowed.
+        """
         return self._walls.get((source, target))
 
     def heal(self, source: str, target: str) -> None:
@@ -209,13 +213,13 @@ class End:
         self._in_flight.clear()
 
     def reset(self) -> None:
-        """Reset this end, as a router that has forgotten the connection would."""
+        """Reset this end of the connection, as if a router had lost track of it."""
         self._in_flight.clear()
         self.take("reset", b"")
 
 
 class SimulatedSocket:
-    """A listening socket, or an accepted one, with the methods that a listener uses."""
+    """A simulated listening or accepted socket. It implements only the methods that Casty's listener uses."""
 
     def __init__(self, interface: Interface, end: End | None = None) -> None:
         self.end = end
@@ -282,7 +286,10 @@ class SimulatedSocket:
 
 @cache
 def _descriptor() -> int:
-    """Return the descriptor shared by all simulated sockets. It is real, because Casty counts descriptors."""
+    """Return the file descriptor that all simulated sockets share.
+
+    It has to be a real descriptor, because Casty monitors how many are in use.
+    """
     return os.open(os.devnull, os.O_RDONLY)
 
 
@@ -303,7 +310,7 @@ class Interface:
         return self._ports
 
     def drop(self, *, power: bool) -> None:
-        """Close all connections. With `power`, the peers are not notified."""
+        """Close all connections. If `power` is true, simulate a power failure by not notifying the peers."""
         self.is_on = not power
         for end in list(self.ends):
             end.changed = lambda: None

@@ -66,7 +66,7 @@ class Host:
         return process
 
     def kill(self, *, power: bool) -> None:
-        """Kill the process immediately. With `power`, also cut the host's power."""
+        """Kill the process immediately. If `power` is true, also simulate a power failure on the host."""
         process = self.process
         self.process = None
         assert process is not None, "a process runs"
@@ -100,7 +100,7 @@ class Process(Platform):
         self.ended: Callable[[], object] = lambda: None
         """Called when the main task has ended."""
         self.at_end = contextlib.ExitStack()
-        """Closed when the process ends."""
+        """Cleanup callbacks that run when the simulated process ends."""
         self.is_over = False
         self._pauses: list[tuple[float, float]] = []
 
@@ -122,7 +122,7 @@ class Process(Platform):
         self._pauses.append((self.host.clock.now, seconds))
 
     def paused_since(self, when: float) -> float:
-        """Return an upper bound on the seconds that the process has spent paused since `when`."""
+        """Return an upper bound on how many seconds the process has been paused since the given time."""
         return sum(seconds for began, seconds in self._pauses if began + seconds >= when)
 
     def end(self) -> None:

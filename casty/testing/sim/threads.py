@@ -48,7 +48,10 @@ class Threads:
             thread.resume(thread.waits)
 
     def sleep(self, seconds: float) -> None:
-        """Sleep in virtual time. On the event loop, return immediately, because nothing else could run."""
+        """Suspend the calling thread for the given number of virtual seconds.
+
+        If called from the event loop, return immediately, because nothing else could run in the meantime.
+        """
         thread = self.require_alive()
         if thread is not None:
             thread.resume_after(seconds)
@@ -89,7 +92,10 @@ class Threads:
                 thread.resume_after(WAKE_SECONDS, has_waited=True)
 
     def require_alive(self) -> SimulatedThread | None:
-        """Return the calling thread, or None on the event loop. Raise `Killed` if the process is dead."""
+        """Return the calling simulated thread, or None if called from the event loop.
+
+        Raise `Killed` if the simulated process has ended.
+        """
         if self.is_over:
             raise Killed
         thread = current_thread()
@@ -118,13 +124,20 @@ class SimulatedThread(Thread):
         self.resume_after(WAKE_SECONDS, has_waited=True)
 
     def resume_after(self, seconds: float, *, has_waited: bool = False) -> None:
-        """Schedule a wakeup in `seconds` for the thread's next wait, or with `has_waited` its current one."""
+        """Schedule the thread to wake up after the given number of seconds.
+
+        The wakeup ends the thread's current wait if `has_waited` is true, and its next wait otherwise.
+        """
         number = self.waits if has_waited else self.waits + 1
         self.resumes_at = self._threads.clock.now + seconds
         self._threads.clock.after(seconds, lambda: self.resume(number))
 
     def resume(self, number: int) -> None:
-        """Run the thread until it blocks or exits. Do nothing if wait `number` is already over."""
+        """Run the thread until it blocks or exits.
+
+        `number` identifies the wait that this wakeup was scheduled for. Do nothing if that wait has already
+        ended.
+        """
         if self._has_ended or number != self.waits:
             return
         if self._threads.clock.now < self._threads.free_at and not self._threads.is_over:
