@@ -19,7 +19,7 @@ def actor_type_of(address: str) -> str:
 
 
 def has_key(address: str) -> bool:
-    """Return whether an address continues after the actor type, even if only with the slash."""
+    """Return whether an actor address contains a slash, as `cart/7` and `cart/` do but `cart` does not."""
     return "/" in address
 
 

@@ -59,7 +59,10 @@ def checked_count(name: str, value: int, *, least: int | None, most: int | None 
 
 
 def checked_flag(name: str, value: bool) -> bool:
-    """Return `value`, or raise TypeError if it is not a bool. A string such as "no" would be truthy."""
+    """Return `value` if it is a bool, and raise TypeError otherwise.
+
+    Other types are not converted, because a string such as "no" would count as true.
+    """
     given = cast("object", value)
     if not isinstance(given, bool):
         msg = f"{name} must be True or False, not {shown_value(given)}"

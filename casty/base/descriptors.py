@@ -25,13 +25,16 @@ _claimed: dict[int, tuple[int, int]] = {}
 
 
 def claim(descriptor: int) -> int:
-    """Keep `descriptor` out of forked children from now on, and return it."""
+    """Prevent child processes forked from now on from using a file descriptor. Return the descriptor."""
     _claimed[descriptor] = _file(descriptor)
     return descriptor
 
 
 def release(descriptor: int) -> None:
-    """Undo `claim` before closing a descriptor. Optional for sockets, since each has a fresh inode."""
+    """Unregister a file descriptor that was passed to `claim`. Call this before closing the descriptor.
+
+    Sockets may skip this call: each has a new inode, so a reused descriptor number is detected.
+    """
     _claimed.pop(descriptor, None)
 
 

@@ -21,7 +21,7 @@ EXIT_EXCEPTIONS = (KeyboardInterrupt, SystemExit)
 
 
 def safe_exception(exc: BaseException) -> BaseException:
-    """Return `exc`, or a substitute RuntimeError if reading its traceback or cause raises."""
+    """Return `exc`, or a RuntimeError in its place if the traceback or cause of `exc` cannot be read."""
     try:
         _ = exc.__class__, exc.__traceback__, exc.__cause__, exc.__context__
     except BaseException as error:

@@ -20,7 +20,7 @@ def fail(future: asyncio.Future[Any], error: BaseException) -> None:
 
 
 def settle(key: object, outcome: object) -> None:
-    """Complete the future `key` with a result or an exception. Do nothing if it is None or done."""
+    """Set a result or an exception on the future passed as `key`, unless `key` is None or already done."""
     future = cast("asyncio.Future[object] | None", key)
     if future is None or future.done():
         return

@@ -16,7 +16,7 @@ class Options(Fields, total=False):
 
 
 class LimitedLogger:
-    """A logger that emits each `key` once every few minutes and demotes repeats to DEBUG.
+    """A logger that emits one message per key every few minutes, and logs repeats at DEBUG level.
 
     `burst` raises the number of messages allowed per key. `on_change` also lets a message through when its
     text differs from the previous one; do not use it if a peer controls the text. Must be called from the

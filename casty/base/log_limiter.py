@@ -76,7 +76,7 @@ class LogLimiter:
         return ""
 
     def _eviction_candidate(self, key: Key, now: float) -> Key | None:
-        """Choose a key to evict: an expired one, or one from the dominant category.
+        """Choose a key to evict: an expired key, or else the oldest key in the largest category.
 
         This keeps a flood in one category from silencing the others.
         """

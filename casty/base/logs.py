@@ -25,7 +25,10 @@ current_node: Final = ContextVar[Callable[[], str | None]]("casty.node", default
 """Getter for the current node's id, which is not known until the data directory has been opened."""
 
 _GIVEN: Final = "casty_fields"
-"""Record attribute that carries `extra` to our filter. `logging` would reject keys the record already has."""
+"""Name of the log record attribute that carries the `extra` fields to Casty's filter.
+
+The fields are not passed directly, because `logging` rejects keys that the record already has.
+"""
 
 
 class Fields(TypedDict, total=False):

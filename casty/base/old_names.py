@@ -1,4 +1,4 @@
-"""Class decorators that make the old name of a renamed argument or attribute fail with the new name."""
+"""Class decorators for renamed arguments and attributes: using an old name raises a helpful error."""
 
 from __future__ import annotations
 

@@ -35,18 +35,19 @@ CHECKS = "casty_checks"
 class FailureObserver(Protocol):
     """Lets a test see the failures that no caller receives.
 
-    Only the `summary` of a replicated actor's error ("type: text") is stored or sent, and the leader cannot
-    tell whether a client waits for it. So the exception and its outcome are reported separately.
+    When a replicated actor raises an exception, only a summary ("type: text") is stored or sent, and the
+    leader cannot tell whether a client is waiting for the result. The exception is therefore reported to
+    `transaction_raised`, and any resulting dead letter is reported separately to `message_failed`.
     """
 
     def actor_failed(self, address: str, error: BaseException) -> None:
-        """An ordinary actor raised while no caller was waiting for its reply."""
+        """Called when a non-replicated actor raises an exception and no caller is waiting for a reply."""
 
     def transaction_raised(self, address: str, summary: str, error: BaseException) -> None:
-        """A replicated actor raised. A caller may still receive the error."""
+        """Called when a replicated actor raises an exception, which a caller may still receive."""
 
     def message_failed(self, address: str, summary: str) -> None:
-        """A replicated actor's message or job failed and became a dead letter."""
+        """Called when a replicated actor's message or job fails and becomes a dead letter."""
 
 
 class Platform:

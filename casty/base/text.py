@@ -21,7 +21,7 @@ def clipped(text: str) -> str:
 
 
 def text_of(thing: object, form: Callable[[object], str] = str) -> str:
-    """Convert an object to a string with `form`, returning a placeholder if that raises."""
+    """Return the string `form(thing)`, or a placeholder if the conversion raises an exception."""
     try:
         # Converts subclasses of str, whose methods may do anything, to a plain str.
         return str.__str__(form(thing))

@@ -19,7 +19,7 @@ class Timer:
         self._ring = ring
         self._handle: asyncio.TimerHandle | None = None
         self._fires_at = inf
-        """When `_handle` fires. Tracked here because uvloop's handles lack `when()` if already due."""
+        """The time at which `_handle` fires. Stored here because some uvloop handles have no `when()`."""
 
     def set(self, loop: asyncio.AbstractEventLoop, when: float | None) -> None:
         """Set the deadline in event loop time, or clear it if `when` is None."""

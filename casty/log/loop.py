@@ -1,4 +1,4 @@
-"""`RaftLoop` decides when the Raft core steps, and hands each `Ready` to `RaftHost`."""
+"""Schedules the steps of the Raft core, and passes each step's output (a `Ready`) to `RaftHost`."""
 
 from __future__ import annotations
 

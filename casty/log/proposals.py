@@ -48,7 +48,7 @@ class Proposals:
         disks: DiskQuota,
         commands: ValueCodec,
     ) -> None:
-        """`commands` is the codec for user commands."""
+        """Set up proposal tracking. `commands` is the codec that encodes user commands."""
         self._node = node
         self._loop = loop
         self._applier = applier
@@ -109,8 +109,8 @@ class Proposals:
     def _allow_compaction(self) -> None:
         """Append a no-op entry when the leader starts rejecting commands for lack of disk space.
 
-        Only a new snapshot frees the entries retained behind the last one, and taking it requires a new
-        entry.
+        The log retains some entries that the last snapshot already covers. Only a new snapshot frees them,
+        and a new snapshot requires at least one new entry.
         """
         is_full = self.leads and bool(self._disks.refusing)
         if is_full and not self._was_full:
@@ -169,7 +169,7 @@ class Proposals:
             raise
 
     def _break_deadlocks(self) -> None:
-        """Fail calls that wait for the apply callback while it is waiting for their caller (ACTOR-36)."""
+        """Fail calls that wait for the apply callback while the callback waits for the caller (ACTOR-36)."""
         for call in self._applier.calls.stuck_calls():
             text = (
                 "deadlock: the apply callback asks the actor that makes this call, which waits for the callback"

@@ -1,4 +1,4 @@
-"""Implements `wait_ready`, including the diagnosis that explains why it timed out."""
+"""Implements `wait_ready`, and explains why the node is not ready when that call times out."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from casty.raft.types import Configuration, Index, Members, ServerId
 
 
 class ReadyWaiter:
-    """One `wait_ready` call, which learns a current commit index and waits for it to be applied.
+    """The state of a `wait_ready` call, which waits until the leader's commit index is applied locally.
 
     A follower can trust only a commit index that the leader sent after the call began. It pings the leader
     to establish this: whatever follows the pong on the same connection was sent after the ping.
@@ -34,14 +34,14 @@ class ReadyWaiter:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self.passed: asyncio.Future[Index] = loop.create_future()
-        """The index up to which everything must be applied, once the core knows it."""
+        """A future for the log index that must be applied before this node is ready."""
         self.pings: dict[Connection, int] = {}
-        """The number of the ping sent on each connection."""
+        """The id of the ping sent on each connection."""
         self.answered: OrderedSet[Connection] = OrderedSet()
         """The connections on which the pong has arrived."""
 
     def reset(self) -> None:
-        """Start over with a new barrier after losing the leader."""
+        """Discard the log index to wait for, because the leader was lost and a new index is needed."""
         self.passed = self._loop.create_future()
 
     @property
@@ -119,7 +119,7 @@ class Readiness(MeshObserver):
             )
 
     def on_raft_message(self, connection: Connection, message: object) -> None:
-        """If the message came from a leader, ping it for each waiter that has not done so yet."""
+        """On a message from the leader, send a ping for each `wait_ready` call that has not sent one."""
         if self.waiters and isinstance(message, (AppendEntriesRequest, InstallSnapshotRequest)):
             for waiter in self.waiters:
                 self._ping_for(waiter, connection)
@@ -131,12 +131,12 @@ class Readiness(MeshObserver):
             self._loop.post(BarrierSet(waiter, connection))
 
     def pass_barriers(self, passed: Iterable[Passed]) -> None:
-        """Give each waiter whose barrier has passed the log index to wait for."""
+        """Tell pending `wait_ready` calls which log index to wait for, once the Raft core knows the index."""
         for waiter, index in passed:
             resolve(cast("ReadyWaiter", waiter).passed, index)
 
     def fail(self, error: CastyError) -> None:
-        """Fail the calls that are still waiting for their barrier."""
+        """Fail the `wait_ready` calls that have not yet learned which log index to wait for."""
         for waiter in self.waiters:
             fail(waiter.passed, error)
 

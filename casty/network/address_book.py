@@ -43,17 +43,17 @@ FORGET_CLIENT_AFTER = 30.0
 
 
 class Dial(NamedTuple):
-    """A connection attempt: the address to dial and the lane to request."""
+    """A connection attempt: the address to dial and the lane (traffic class) to request."""
 
     address: Address
     lane: str
     via: Address | None = None
-    """The IP address to use, if `address` is a name. With None, the first that answers is used."""
+    """The IP address to dial if `address` has a host name, or None to use whichever address answers first."""
 
 
 @dataclass(slots=True)
 class _Attempts:
-    """The history of dialing one address for one lane."""
+    """The history of connection attempts to one address on one lane (traffic class)."""
 
     failures: int = 0
     due: float = 0.0
@@ -99,7 +99,7 @@ class AddressBook:
         self._random = random
         self._seeds: dict[Address, NodeId | None] = {seed: None for seed in seeds if seed != my_address}
         self._alternatives: dict[Address, dict[Dial, NodeId | None]] = {}
-        """Further IP addresses of each seed name, with the node that each one led to."""
+        """The additional IP addresses of each seed host name, and the node that answered at each address."""
         self._peers: dict[NodeId, Peer] = {}
         self._keep: frozenset[NodeId] = frozenset()
         self._listed: tuple[ServerId, ...] = ()
@@ -113,7 +113,10 @@ class AddressBook:
     # ------------------------------------------------------------------------------------------ learning
 
     def learn(self, node_id: NodeId, address: Address, now: float) -> None:
-        """Record an address from a peer list. It never overrides an address from the node's own hello."""
+        """Record a node's address as reported by another peer.
+
+        An address that the node gave in its own handshake takes precedence.
+        """
         if node_id == self.me or address in self._own or address.is_wildcard:
             return
         peer = self._peers.get(node_id)
@@ -139,7 +142,7 @@ class AddressBook:
         self._hasten(peer.address, now)
 
     def is_up(self, node_id: NodeId, now: float) -> None:
-        """Bring the next dial forward, because a peer reports that `node_id` is running."""
+        """Try to connect to a node sooner than scheduled, because a peer reports that the node is running."""
         if node_id not in self._peers:
             return
         for lane in LANES:
@@ -164,7 +167,7 @@ class AddressBook:
 
     @property
     def seeds(self) -> Collection[Address]:
-        """The seeds, without this node's own addresses."""
+        """The seed addresses, excluding any that belong to this node."""
         return self._seeds.keys()
 
     def forget_peers(self) -> None:
@@ -174,7 +177,8 @@ class AddressBook:
     def found_self(self, address: Address) -> None:
         """Record that a dialed address belongs to the local node (spec PEER-3).
 
-        An IP address is not dialed again. A name is, because it may have other addresses, now or later.
+        An IP address is never dialed again. A host name is still retried, because it may also resolve to
+        other nodes, now or later.
         """
         if address.is_name:
             return
@@ -182,11 +186,11 @@ class AddressBook:
         self._seeds.pop(address, None)
 
     def reached_names(self) -> list[Address]:
-        """Return the seed host names that led to a node that is still connected."""
+        """Return the seed host names through which a currently connected node was reached."""
         return [seed for seed, who in self._seeds.items() if seed.is_name and (who, "actor") in self._open]
 
     def set_alternatives(self, seed: Address, targets: Iterable[Address]) -> None:
-        """Dial these IP addresses of a seed name too, instead of those from its previous lookup."""
+        """Set the additional IP addresses to dial for a seed's host name, replacing any set earlier."""
         before = self._alternatives.get(seed, {})
         # Remembering the connected nodes keeps two addresses of one node from replacing each other for ever.
         dials = {dial: who for dial, who in before.items() if (who, "actor") in self._open}
@@ -199,7 +203,7 @@ class AddressBook:
         self._alternatives.clear()
 
     def led_to(self, node_id: NodeId, dial: Dial) -> None:
-        """Record which node a seed led to. The seed is not retried while that node is connected."""
+        """Record which node answered at a seed, so the seed is not redialed while that node is connected."""
         if dial.address in self._seeds:
             self._seeds[dial.address] = node_id
         if dial in self._alternatives.get(dial.address, ()):
@@ -269,7 +273,10 @@ class AddressBook:
         attempts.in_flight = False
 
     def skip_backoff(self, dial: Dial, now: float) -> None:
-        """Make an attempt due now, at most once in STABLE_AFTER seconds so that a flapping link backs off."""
+        """Schedule a connection attempt immediately, skipping the backoff delay.
+
+        This is allowed at most once every STABLE_AFTER seconds, so that an unstable link still backs off.
+        """
         attempts = self._attempts_at(dial)
         if now - attempts.backoff_skipped_at >= STABLE_AFTER:
             attempts.backoff_skipped_at = now
@@ -281,7 +288,10 @@ class AddressBook:
         return attempts.due == attempts.backoff_skipped_at
 
     def due(self, now: float) -> list[Dial]:
-        """Return the dials to start now. Each is in flight until `opened` or `failed` is called."""
+        """Return the connection attempts that should start now.
+
+        Each attempt counts as in flight until the caller reports its outcome with `opened` or `failed`.
+        """
         self._forget(now)
         dials: list[Dial] = []
         room = DIALS_MAX - self._in_flight()
@@ -307,11 +317,14 @@ class AddressBook:
         )
 
     def is_untrusted(self, dial: Dial) -> bool:
-        """Return whether a client could have supplied this address to misdirect the dial (spec PEER-4)."""
+        """Return whether the dialed address is untrusted because a client may have supplied it.
+
+        A client could use such an address to direct this node to the wrong peer (spec PEER-4).
+        """
         return dial.lane == "actor" and not self.is_permanent(dial.address)
 
     def may_answer(self, node_id: NodeId, dial: Dial) -> bool:
-        """Return whether it is acceptable for `dial` to have reached the node `node_id`."""
+        """Return whether the node `node_id` is allowed to answer at the dialed address."""
         is_meant = node_id in self._attempts_at(dial).meant or self.address_of(node_id) == dial.address
         return is_meant or not self.is_untrusted(dial)
 

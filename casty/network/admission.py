@@ -95,7 +95,7 @@ class AdmissionControl:
         self._cost = 0
         """Total decoding cost of client frames since the last throttling delay or tick."""
         self._seconds = 0.0
-        """The time that the frames of clients have taken since the last turn or tick."""
+        """Seconds spent handling client frames since the time budget was last reset."""
         self._sent: tuple[Quota, int] | None = None
         """The quota and size of the client ACTOR_MSG that is currently being handled."""
         self._throttle = Timer(self._end_throttle)
@@ -114,7 +114,7 @@ class AdmissionControl:
     # ------------------------------------------------------------------------------------------ connections
 
     def arrive(self, connection: Connection, host: str) -> Connection | None:
-        """Assign a handshake slot to a new connection. Return the connection evicted for it, if any."""
+        """Reserve a handshake slot for a new connection. Return any connection evicted to make room."""
         self.handshakes.add(connection, identity_of_host(host))
         if len(self.handshakes) <= p.PENDING_HELLOS_MAX:
             return None
@@ -127,7 +127,11 @@ class AdmissionControl:
         return oldest
 
     def open(self, connection: Connection, *, is_member: bool) -> None:
-        """Assign a quota to a connection. `is_member` comes from its hello, and is ignored under TLS."""
+        """Assign a resource quota to a connection whose handshake has succeeded.
+
+        `is_member` says whether the peer claims to be a member. With TLS, the certificate's role is used
+        instead.
+        """
         self.handshakes.discard(connection)
         caller = connection.caller
         if caller is None:
@@ -214,7 +218,10 @@ class AdmissionControl:
             self._check_buffers()
 
     def _check_buffers(self) -> None:
-        """Close the largest connections of the clients that buffer the most, until the total fits."""
+        """Close client connections until the total number of buffered bytes is within the limit.
+
+        The client that buffers the most is chosen first, and loses the connection with the largest buffers.
+        """
         self._unchecked_bytes = 0
         sizes = {connection: self._buffered(connection) for connection in self.clients}
         excess = sum(sizes.values()) - BUFFER_BYTES * self._scale
@@ -284,7 +291,10 @@ class AdmissionControl:
         return message
 
     def _has_role(self, connection: Connection, frame: Frame) -> bool:
-        """Return whether the peer's role permits a frame, without decoding it. Reject the frame if not."""
+        """Return whether the peer's role allows it to send a frame, and reject the frame if not.
+
+        The frame is not decoded.
+        """
         needed = FRAMES.get(frame.type, MEMBER)
         if frame.type in _FOR_ACTORS and frame.name[:1] == "$":
             needed = role_for_name(frame.name, len(frame.payload))
@@ -296,7 +306,7 @@ class AdmissionControl:
         return connection.role >= needed
 
     def _admit_call(self, connection: Connection, frame: Frame, call: ActorMessage | AskRequest) -> object:
-        """Return a call to a built-in actor if the peer's role permits it, and otherwise reject it."""
+        """Authorize a call to a built-in actor. Return the call if it is allowed, and reject it otherwise."""
         if isinstance(call.message, Undecodable):
             return call
         needed = role_for(call.actor, call.message, connection.server and connection.node_id)
@@ -338,7 +348,7 @@ class AdmissionControl:
         return AskResponse(number, Undecodable(error))
 
     def charge_send(self) -> Callable[[], None] | None:
-        """Charge the current ACTOR_MSG to its sender's quota, and return a function that releases it.
+        """Charge the current actor message to the sender's quota. Return a function that undoes the charge.
 
         Return None if the sender is not a client. Raise OverloadedError if the quota is exhausted.
         """

@@ -25,7 +25,9 @@ class ClusterBinding:
         self._left: set[ClusterId] = set()
 
     def meet(self, hello: Hello, seed: Address | None, *, is_dialed: bool, has_leader: bool) -> bool:
-        """Update the binding from a member's hello, and return whether this node belongs to its cluster.
+        """Process a member's hello message, and return whether that member is in this node's cluster.
+
+        This may bind the node to the member's cluster.
 
         `seed` is the seed that led to the member, if any. `has_leader` is true if this node can reach the
         leader of its current cluster.

@@ -38,7 +38,7 @@ READ_BYTES = 64 << 10
 """Size of the read buffer, which holds about a hundred small frames."""
 
 REPORTED_BYTES_MIN = 1024
-"""Reads up to this size are not reported to admission control. Its periodic check is enough for them."""
+"""Reads up to this many bytes are not reported to admission control, whose periodic check covers them."""
 
 BATCH_MAX = 4
 """Maximum number of frames per batch. Larger batches would delay backpressure (spec MSG-10)."""
@@ -86,7 +86,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
     def __init__(self, owner: Owner, dial: Dial | None = None) -> None:
         self.dial = dial
         self.peer_host = ""
-        """The peer's IP address, or empty if unknown. A TLS transport forgets it when it closes."""
+        """The peer's IP address, or empty if unknown. Saved here because closed TLS transports lose it."""
         self.out = SendQueue(self._on_progress, self._overflow)
         self.hello: Hello | None = None
         """The peer's hello, once it is accepted."""
@@ -98,7 +98,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
         self.caller: Caller | None = None
         """The identity in the peer's certificate, set by `identify`. None without TLS."""
         self.role = MEMBER
-        """Without TLS, every peer may do everything."""
+        """The peer's role, which determines what it may send. Without TLS, every peer is unrestricted."""
         self.is_limited = False
         """Whether client limits apply, because the peer is neither a member nor an administrator."""
         self._on_buffered: Callable[[int], None] | None = None
@@ -107,9 +107,9 @@ class Connection(asyncio.BufferedProtocol, Subject):
         self.pinged_at: float | None = None
         """When the unanswered ping was sent. Reset to None whenever data arrives."""
         self.is_open = False
-        """Both hellos are accepted, and neither side has closed the connection."""
+        """Whether the handshake has completed and neither side has closed the connection."""
         self.has_listed = False
-        """The peer has sent a PEER_LIST after its hello."""
+        """Whether the peer has sent a PEER_LIST frame since the handshake."""
         self.lost = False
         self.has_failed = False
         """Whether either side has sent an ERROR, in which case the disconnect is not logged again."""
@@ -117,7 +117,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
         """The operating system error that broke the connection, if any."""
         self._has_begun = False
         self.has_begun_tls = False
-        """The peer of an accepted connection has sent the first bytes of its TLS handshake."""
+        """Whether the peer of an incoming connection has started the TLS handshake."""
         self.ends_batch = True
         """Whether the current frame is the last of its batch."""
         self.is_single = False
@@ -146,7 +146,10 @@ class Connection(asyncio.BufferedProtocol, Subject):
         return self.out.is_closed
 
     def is_new(self, complaint: str) -> bool:
-        """Remember an error, and return whether it is new. Return False once COMPLAINTS_MAX is reached."""
+        """Record an error, and return whether this is its first occurrence on the connection.
+
+        Always returns False once COMPLAINTS_MAX different errors have been recorded.
+        """
         is_new = complaint not in self.complaints and len(self.complaints) < COMPLAINTS_MAX
         if is_new:
             self.complaints.add(complaint)
@@ -155,7 +158,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
     # -------------------------------------------------------------------------------------------- sending
 
     def send(self, data: bytes, *, flush: bool = False) -> None:
-        """Queue an encoded frame without blocking. With `flush`, write it immediately."""
+        """Queue an encoded frame without blocking. If `flush` is true, write the frame immediately."""
         self.out.send(data, flush=flush)
 
     def _on_progress(self) -> None:
@@ -192,7 +195,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
         return self._decoder.buffered_bytes + self.out.backlog
 
     def accept_frames_up_to(self, frame_bytes_max: int) -> None:
-        """Raise the frame size limit, which starts out just large enough for a hello."""
+        """Increase the frame size limit. The initial limit is just large enough for the handshake."""
         self._decoder.frame_bytes_max = frame_bytes_max
         self._read_buffer = memoryview(bytearray(READ_BYTES))
 
@@ -252,7 +255,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
         return None not in ends and ends == (there("peername"), there("sockname"))
 
     def leads_to_same(self, other: Connection) -> bool:
-        """Whether both peers have the same IP address, port and certificate."""
+        """Return whether this connection and `other` have the same remote IP address, port and certificate."""
         if self._transport is None or other._transport is None:
             return False
         mine, theirs = (each.get_extra_info("peername") for each in (self._transport, other._transport))
@@ -260,7 +263,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
 
     @property
     def boot_id(self) -> bytes:
-        """The id of the peer's process; empty before its hello."""
+        """The id of the peer's process, or an empty value until the peer's hello message arrives."""
         return self.hello.boot_id if self.hello is not None else b""
 
     @property
@@ -364,7 +367,11 @@ class Connection(asyncio.BufferedProtocol, Subject):
             self._read_or_wait()
 
     def hold(self, *, keeps_reading: bool = True) -> None:
-        """Suspend frame handling until `release`. With `keeps_reading`, EOF discards the held frames."""
+        """Stop handling incoming frames until `release` is called.
+
+        If `keeps_reading` is true, the socket is still read, and unhandled frames are discarded if the peer
+        disconnects.
+        """
         self._held = True
         if not keeps_reading:
             self._held_bytes = HELLO_BYTES_MAX + 1
@@ -377,7 +384,10 @@ class Connection(asyncio.BufferedProtocol, Subject):
         self._read_or_wait()
 
     def _should_pause_reading(self) -> bool:
-        """Return whether the connection is throttled, held with a full buffer, or under backpressure.
+        """Return whether to stop reading from the socket.
+
+        Reading stops when the connection is throttled, when the buffer fills up after `hold`, and under
+        backpressure.
 
         Backpressure (spec MSG-10) only pauses incoming connections. If both ends stopped reading, two busy
         nodes could deadlock.

@@ -69,11 +69,11 @@ class Dialer:
         self._failures(address)[host] = next(self._order)
 
     def has_alternatives(self, address: Address) -> bool:
-        """Whether the name had several IP addresses when it was last dialed."""
+        """Return whether the host name resolved to several IP addresses when it was last dialed."""
         return len(self._failed.get(address, ())) > 1
 
     def has_untried(self, address: Address, besides: str) -> bool:
-        """Whether the name has an IP address, other than `besides`, that has not failed yet."""
+        """Return whether the host has an IP address that has not failed yet, ignoring the one in `besides`."""
         failures = self._failed.get(address, {})
         return address.is_name and any(host != besides and not failed for host, failed in failures.items())
 
@@ -166,7 +166,7 @@ def _abort(transport: asyncio.Transport) -> None:
 
 
 def unconnected(targets: Sequence[Address], connected: Container[Address]) -> list[Address]:
-    """Select the IP addresses of a name that may lead to nodes which are not connected yet.
+    """Select those IP addresses of a host name at which there may be a node that is not yet connected.
 
     If one address family is in use, the other is skipped: it lists the same dual-stack nodes again.
     """

@@ -12,7 +12,10 @@ FORGET_SECONDS: Final = BACKOFF_MAX + 3.0
 """A rejected process that has not redialed within this time is assumed to have stopped."""
 
 SURE_SECONDS: Final = 1.0
-"""How long a process must keep dialing to be reported. One hello could predate an ordinary restart."""
+"""How long a rejected process must keep reconnecting before it is reported as a duplicate.
+
+A single handshake proves nothing, since it could have been sent just before an ordinary restart.
+"""
 
 DUPLICATES_MAX: Final = 64
 

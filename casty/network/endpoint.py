@@ -73,7 +73,10 @@ class Endpoint(ABC):
 
     @abstractmethod
     def crash(self, what: str, error: Exception) -> None:
-        """Log an unexpected exception in `what`, and fail all pending and future calls to the cluster."""
+        """Log an unexpected exception, and fail all pending and future calls to the cluster.
+
+        `what` names the operation that failed.
+        """
 
     async def require_running(self, call: str) -> None:
         """Raise an error if the endpoint has not started, has stopped, or belongs to another event loop."""
@@ -109,7 +112,7 @@ class Endpoint(ABC):
         self.deadlines.cancel()
 
     def create_task(self, work: Coroutine[Any, Any, object], *, eager: bool = False) -> asyncio.Task[Any]:
-        """Start a background task that is cancelled at shutdown. With `eager`, it starts synchronously."""
+        """Start a background task that is canceled at shutdown. If `eager` is true, start it synchronously."""
         context = copy_context()
         context.run(current_node.set, self.log_name)
         task = asyncio.Task(work, loop=self.loop, context=context, eager_start=eager)

@@ -56,7 +56,7 @@ FAULT_CHARS_MAX = 500
 def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> ProtocolError | None:
     """Return the reason to reject a hello, or None if it is acceptable (spec HELLO-4 to HELLO-6).
 
-    Both nodes log the text, so it never says "this node".
+    The reason is logged by both nodes, so its wording avoids the ambiguous phrase "this node".
     """
     if hello.version != PROTOCOL_VERSION:
         text = (
@@ -113,7 +113,10 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
 
 
 def check_certificate(tls: TLS | None, connection: Connection, hello: Hello) -> None:
-    """Raise ProtocolError if a hello claims more than its certificate allows (spec HELLO-9, HELLO-14)."""
+    """Raise ProtocolError if a peer claims an identity or role that its certificate does not grant.
+
+    See spec HELLO-9 and HELLO-14.
+    """
     if tls is None:
         return
     caller = connection.identify()
@@ -158,7 +161,7 @@ class ClusterView(Protocol):
         """Raise ProtocolError if this non-member node is bound to a different cluster (spec CLIENT-1)."""
 
     def is_preferred(self, hello: Hello, incumbent: Connection) -> bool:
-        """Return whether the sender should replace a connected process with its node id (spec HELLO-12)."""
+        """Return whether a new peer should replace a connected peer with the same node id (spec HELLO-12)."""
         ...
 
     @property
@@ -303,7 +306,10 @@ class Handshakes:
             self._log.warning(said, key=("replaced", hello.node_id), peer=hello.node_id)
 
     def _begin_id_conflict(self, connection: Connection, hello: Hello, incumbents: list[Connection]) -> None:
-        """Ping the current holder of a node id, which keeps the id if it answers (spec HELLO-7)."""
+        """Ping the connected process whose node id a new peer has claimed (spec HELLO-7).
+
+        If that process answers, it keeps the id.
+        """
         connection.hold()
         self._routes.in_id_conflict.add(connection)
         # The clock of uvloop counts milliseconds, so the answer may have the same time as the ping.
@@ -341,8 +347,9 @@ class Handshakes:
 class Refusals:
     """Records why connections to other nodes fail, for diagnostics and startup errors.
 
-    It tracks the latest handshake rejection for each seed (by either side), the latest connection problem for
-    each host, and reports that this node's data directory is stale. A single stale report is an error.
+    Three things are tracked: the latest handshake rejection for each seed (by either side), the latest
+    connection problem for each host, and any reports from peers that this node's data directory is stale.
+    One such report is enough to count as an error.
 
     With `join_only`, a seed that has not formed a cluster yet is not treated as a permanent rejection.
     """
@@ -395,7 +402,7 @@ class Refusals:
         return next(iter(self._stale.values()), None)
 
     def forget_stale(self, *whos: str) -> None:
-        """Clear the stale data reports of a peer that now accepts this node."""
+        """Forget a peer's reports that this node's data is stale, because the peer now accepts this node."""
         for who in whos:
             self._stale.pop(who, None)
 

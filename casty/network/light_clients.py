@@ -22,7 +22,10 @@ DEAD_SECONDS = 20.0
 
 
 class LightClients:
-    """Pings connected clients, and keeps them informed of the members and leader that `view` returns."""
+    """Pings connected clients, and keeps them informed of the cluster's members and leader.
+
+    The `view` function supplies that information.
+    """
 
     def __init__(self, node: Node, view: Callable[[], Peers]) -> None:
         self.connections: OrderedSet[Connection] = OrderedSet()

@@ -66,7 +66,7 @@ class Listener:
         """Connections whose transport is still being set up, usually during the TLS handshake."""
 
     async def listen(self, address: Address) -> Address:
-        """Bind to `address` and return it with the actual port. Raise OSError on failure."""
+        """Bind to `address`, and return the bound address with its actual port. Raise OSError on failure."""
         host, port = address
         try:
             found = await run_in_thread(

@@ -137,7 +137,7 @@ class Mesh:
     # ------------------------------------------------------------------------------- the start and the end
 
     async def listen(self, address: Address) -> Address:
-        """Bind to `address` and return it with the actual port. Raise OSError on failure."""
+        """Bind to `address`, and return the bound address with its actual port. Raise OSError on failure."""
         if self._tls is not None:
             self.certificates = Certificates(self._tls, self._on_certificates_changed)
         elif not is_loopback(address.host):
@@ -265,14 +265,15 @@ class Mesh:
 
     @property
     def has_untried_seeds(self) -> bool:
-        """Whether no leader is known, and a seed name has an IP address that may still lead to one."""
+        """Whether the leader is still unknown and a seed's host name has IP addresses left to try."""
         shared = filter(self._dialer.has_alternatives, self.address_book.seeds)
         return self._cluster.leader_id is None and any(self._dialer.has_untried(seed, "") for seed in shared)
 
     def _search_seeds(self) -> None:
-        """Dial every address of the seed names while no leader is known (spec PEER-2).
+        """While no leader is known, dial every IP address that the seeds resolve to (spec PEER-2).
 
-        With one connection per name, nodes that quota a name could pair off and never find the rest.
+        If each node dialed only one address per host name, nodes that share a name could connect in pairs
+        and never find the others.
         """
         if self._cluster.leader_id is not None:
             self.address_book.forget_alternatives()
@@ -312,9 +313,9 @@ class Mesh:
             connection.send(self._handshakes.hello(connection.dial.lane))
 
     def _drop_alias(self, connection: Connection, dial: Dial) -> bool:
-        """Abort a dial that reached the same socket as an open connection, and return whether it did.
+        """Abort a new connection if it duplicates an open one to the same peer. Return True if aborted.
 
-        A hello would make the peer close the open connection (spec PEER-7).
+        Starting a handshake on the new connection would make the peer close the existing one (spec PEER-7).
         """
         for (node_id, lane), other in self.routes.dialed.items():
             if lane != dial.lane or not other.is_open or other.dial == dial:
@@ -622,7 +623,10 @@ class Mesh:
         self._announce_refusal()
 
     def _record_refusal(self, dial: Dial | None, code: str, text: str, host: str = "") -> None:
-        """Record a refusal at the IP address `host`. It counts for a name once all its addresses failed."""
+        """Record that the handshake with the IP address `host` was rejected.
+
+        For a host name, the rejection is recorded only after all of the name's IP addresses have failed.
+        """
         if dial is not None and dial.via is None and not self._dialer.has_untried(dial.address, host):
             self.refusals.record(dial.address, code, text)
             self._announce_refusal()

@@ -56,14 +56,17 @@ async def finish_shutdown(shutdown: Callable[[], Awaitable[None]]) -> None:
 
 
 class CancelScope:
-    """Cancels the body of an `async with` block from outside. Create it in the task that enters the block."""
+    """Lets other code cancel the body of an `async with` block.
+
+    The scope must be created in the task that enters the block.
+    """
 
     def __init__(self) -> None:
         self._task: asyncio.Task[Any] | None = asyncio.current_task()
         self._interrupted: asyncio.Task[Any] | None = None
 
     def interrupt(self) -> None:
-        """Cancel the body of the block, unless the task is already leaving it."""
+        """Cancel the body of the `async with` block, unless the block is already exiting."""
         if self._task is not None:
             self._interrupted = self._task
             self._task.cancel()
@@ -71,7 +74,10 @@ class CancelScope:
     async def leave(
         self, exc: BaseException | None, failure: Failure, shutdown: Callable[[], Awaitable[None]]
     ) -> None:
-        """Shut the node down, then raise its fatal error, if any, unless the body raised its own.
+        """Shut the node down at the end of the `async with` block.
+
+        If the node had a fatal error, raise that error, unless the body of the block raised an exception
+        itself.
 
         `exc` is the exception raised by the body. Cancellations not caused by `interrupt` propagate.
         """
@@ -105,10 +111,10 @@ class Node(Endpoint):
         self.registry = registry
         self.refused = registry.refused
         self.known_as = None if options.node_id is None else NodeId(options.node_id)
-        """The node id; None before the start, unless the user gave one."""
+        """The node id. Before startup, this is None unless the user specified an id."""
         self.failure = Failure()
         self.start_finished = asyncio.Event()
-        """Set when the start has succeeded or failed."""
+        """Set when startup has finished, whether or not it succeeded."""
 
     def begin(self) -> None:
         """Mark the node as started and bind it to the running event loop."""
@@ -142,7 +148,11 @@ class Node(Endpoint):
             logger.error("%s has failed", what, exc_info=for_log(error), extra={"node": self.known_as})
 
     def require_not_stopped(self, call: str) -> None:
-        """Raise the node's fatal error, SystemStoppedError after shutdown, or RuntimeError off its loop."""
+        """Raise an error if the node cannot accept a call.
+
+        A failed node raises its fatal error, and a node that has shut down raises SystemStoppedError. A
+        call from outside the node's event loop raises RuntimeError.
+        """
         if self.failure.error is not None:
             raise self.failure.error
         if self.is_ending or (self.registry.is_closed and not self.is_started):

@@ -33,4 +33,4 @@ class MeshObserver:
         """Called when either side rejects a handshake. `Mesh.refusals` has the reason."""
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        """Called when a peer sends a PEER_LIST, which may also carry its storage revision."""
+        """Called when a peer sends a PEER_LIST frame, which may include the peer's storage revision."""

@@ -25,7 +25,7 @@ FRAME_BYTES_MAX = 1 << 30
 """The largest allowed frame size limit. A frame is decoded in one step on the event loop."""
 
 INTERVAL_SECONDS_MIN = 0.001
-"""The Raft core measures time in whole milliseconds."""
+"""The shortest allowed interval, because the Raft core measures time in whole milliseconds."""
 
 ANNOUNCE_MS = 2
 """How long the leader waits to piggyback a new commit index on new entries. A busy leader waits longer.
@@ -34,7 +34,7 @@ Announcing the index in a separate request costs each node as much as replicatin
 """
 
 INTERVAL_SECONDS_MAX = 3600.0
-"""An hour. A longer election timeout is probably in the wrong unit."""
+"""The longest allowed election timeout: one hour. A larger value was probably given in the wrong unit."""
 
 STORE_BYTES_MAX = 1 << 62
 """Upper bound for `max_store_size`, so that it fits the integers in status reports."""
@@ -62,7 +62,7 @@ No cluster can be this large, so nodes that are still forming a cluster reject i
 
 @dataclass(frozen=True, kw_only=True)
 class NodeOptions:
-    """The options of one node; `DistributedActorSystem` describes them. Times are in seconds.
+    """A node's configuration options, as documented in `DistributedActorSystem`. Times are in seconds.
 
     Raises TypeError and ValueError for invalid options, and for options that contradict each other.
     """
@@ -118,7 +118,7 @@ class NodeOptions:
             self._check_standalone()
 
     def _check_standalone(self) -> None:
-        """Raise ValueError if an option involves other nodes, which cannot reach a node without a port."""
+        """Raise ValueError if a node that has no listening port is given an option that requires peers."""
         needs_port = {
             f"expected_cluster_size={self.expected_cluster_size}": self.expected_cluster_size > 1,
             "seeds": bool(self.seeds),
@@ -137,14 +137,17 @@ class NodeOptions:
 
     @property
     def transaction_seconds(self) -> float:
-        """The transaction time limit, or 0 if disabled. At least 0.2 s, since busy machines stall briefly."""
+        """The time limit for a transaction in seconds, or 0 if there is no limit.
+
+        An enabled limit is never below 0.2 seconds, because a busy machine can stall briefly.
+        """
         if self.transaction_timeout == 0:
             return 0.0
         return max(0.2, self.transaction_timeout or self.election_timeout / 2)
 
     @cached_property
     def raft(self) -> Options:
-        """The options of the Raft core."""
+        """The options to pass to the Raft core."""
         return Options(
             expected_size=JOIN_ONLY if self.join_only else self.expected_cluster_size,
             election_ms=round(self.election_timeout * 1000),

@@ -1,4 +1,4 @@
-"""A ping as a flush barrier: its pong proves that all earlier frames have arrived."""
+"""Uses pings to confirm delivery: a reply proves that all frames sent before the ping have arrived."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ class Pings:
         return len(self._open)
 
     def send(self, connection: Connection, then: Callable[[], None]) -> int:
-        """Send a ping and return its id. Call `then` when the pong arrives or the connection closes."""
+        """Send a ping and return its id.
+
+        The callback `then` runs when the pong arrives or the connection closes.
+        """
         number = self._open.open(connection, then)
         connection.send(self._node.wire.encode(Ping(number, pong=False)))
         return number

@@ -32,7 +32,7 @@ def identity_of_host(host: str) -> str:
 
 
 class Slots[T]:
-    """The holders of connection slots, grouped by client identity, in arrival order."""
+    """Tracks which connections occupy a limited set of slots, grouped by client and in arrival order."""
 
     def __init__(self) -> None:
         self._identity_of: dict[T, str] = {}
@@ -56,14 +56,19 @@ class Slots[T]:
                 del self._identities[identity]
 
     def of_largest(self) -> list[T]:
-        """Return the holders of every identity that is tied for the most slots, oldest first."""
+        """Return the connections of the client that holds the most slots, oldest first.
+
+        If several clients are tied, the connections of all of them are returned.
+        """
         most = max(map(len, self._identities.values()))
         return [
             holder for holder, identity in self._identity_of.items() if len(self._identities[identity]) == most
         ]
 
     def largest(self, size: Callable[[T], int] | None = None) -> list[T]:
-        """Return the holders of the identity with the most slots, or the largest total `size` if given.
+        """Return the connections of the client that holds the most slots.
+
+        If a `size` function is given, clients are compared by the total size of their connections instead.
 
         Ties go to the oldest identity.
         """

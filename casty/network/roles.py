@@ -97,7 +97,7 @@ def fields_of(message: object) -> dict[str, object]:
 
 
 def role_for_name(actor: str, size: int) -> Role:
-    """Return the minimum role for sending `size` bytes to an actor, for use before decoding."""
+    """Return the minimum role needed to send `size` bytes to an actor, without decoding the message."""
     if is_open(actor):
         return CLIENT
     lowest = min(OPERATIONS.get(actor, {}).values(), default=MEMBER)

@@ -1,4 +1,4 @@
-"""The tables of a node's connections, by node and lane (`actor` or `raft`)."""
+"""Indexes a node's connections by peer and by lane (the traffic class, `actor` or `raft`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from casty.wire.messages import Hello
 
 @dataclass(slots=True)
 class Routes:
-    """The connections of one node: `dialed` by it, and `accepted` from others."""
+    """A node's outgoing (`dialed`) and incoming (`accepted`) connections."""
 
     dialed: dict[tuple[NodeId, str], Connection] = field(default_factory=dict["tuple[NodeId, str]", Connection])
     accepted: dict[tuple[NodeId, str], Connection] = field(
@@ -53,7 +53,10 @@ class Routes:
         return [connection for (who, _), connection in both if who == node_id]
 
     async def close(self, others: Iterable[Connection] = ()) -> None:
-        """Close all connections, including `others`, allowing LINGER_SECONDS to send queued frames."""
+        """Close all registered connections and those in `others`.
+
+        Each connection gets up to LINGER_SECONDS to send its queued frames.
+        """
         connections = [*self.all(), *others]
         for connection in connections:
             connection.close()

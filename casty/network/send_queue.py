@@ -30,7 +30,7 @@ CONGESTED_AT = 16 << 20
 
 DISCONNECT_AT = 64 << 20
 DISCONNECT_SECONDS = 2.0
-"""A peer with this backlog in bytes is disconnected if it reads nothing for this long (spec MSG-10)."""
+"""A peer is disconnected if its backlog reaches DISCONNECT_AT and it stalls this long (spec MSG-10)."""
 
 BACKLOG_MAX = 256 << 20
 """Backlog in bytes at which the peer is disconnected even if it is still reading."""
@@ -42,7 +42,10 @@ BLOCKED_SECONDS = 3.0
 """A gap this long between calls to `check_progress` means that the local event loop was blocked."""
 
 FLUSH_FRAMES = 16
-"""Number of queued frames that triggers an early write, which costs about a tenth of handling them."""
+"""Number of queued frames that triggers an early write.
+
+One write takes about a tenth of the time needed to handle this many frames.
+"""
 
 ITERATION_BYTES_MAX = 64 << 10
 """Number of bytes that a sender may queue before yielding to the event loop."""
@@ -79,9 +82,9 @@ class SendQueue:
         self._taken = self._left = 0
         """Bytes accepted by the kernel, and bytes still in the transport, at the last `check_progress`."""
         self._moved_at = 0.0
-        """When the peer last read some of the unsent bytes, or when they began to wait."""
+        """The time at which the peer last read from the backlog, or at which the backlog formed."""
         self._is_stalled = False
-        """The peer has read nothing for STALL_SECONDS."""
+        """Whether the peer has read nothing for STALL_SECONDS."""
         self._senders: OrderedDict[asyncio.Future[None], Callable[[], object]] = OrderedDict()
         """The waiting senders in order, each with the function that sends its message."""
         self._is_serving = False
@@ -130,7 +133,7 @@ class SendQueue:
 
     @property
     def backlog(self) -> int:
-        """Unsent bytes: queued here, or not yet taken by the kernel."""
+        """The number of unsent bytes in this queue and in the transport's write buffer."""
         return self.queued_bytes - self._handed + self._unwritten()
 
     def _unwritten(self) -> int:
@@ -199,7 +202,7 @@ class SendQueue:
             self.resume()
 
     def check_progress(self) -> None:
-        """Detect a peer that has stopped reading, and fail the waiting senders or disconnect it."""
+        """Check whether the peer has stopped reading. If so, fail waiting senders or close the connection."""
         now = self._loop.time()
         left = self._unwritten()
         taken = self._handed - left

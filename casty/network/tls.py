@@ -172,7 +172,7 @@ class Certificates:
         return Caller.of(self._in_use.own)
 
     def _first_to_expire(self) -> dict[str, Certificate]:
-        """Return this process's certificate ("node") and its first CA certificate to expire ("authority")."""
+        """Return this process's certificate ("node") and the CA certificate expiring first ("authority")."""
         _, _, own, trusted = self._in_use
         signers = [each for each in trusted.values() if each.subject == own[-1].issuer]
         root = max(signers or trusted.values(), key=_expiry)

@@ -44,12 +44,12 @@ class Certificate(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The common name; empty if it has none."""
+        """The certificate's common name, or an empty string if there is none."""
         return next(iter(self.values(_COMMON_NAME)), "")
 
 
 class Caller(NamedTuple):
-    """A peer, as its certificate describes it (spec HELLO-14)."""
+    """A peer's identity and role, as stated in its TLS certificate (spec HELLO-14)."""
 
     name: str
     role: Role
@@ -62,7 +62,10 @@ class Caller(NamedTuple):
 
     @classmethod
     def of(cls, chain: list[Certificate]) -> Caller:
-        """Identify a peer from its certificate chain, leaf first. If it has several roles, use the highest."""
+        """Identify a peer from its certificate chain, which starts with the peer's own certificate.
+
+        If the certificate grants several roles, the most privileged role is used.
+        """
         roles = [role for role in Role if role.unit in chain[0].values(_UNIT)]
         expires = min(each.expires for each in chain)
         return cls(chain[0].name, max(roles, default=CLIENT), bool(roles), expires, chain[-1].signed)

@@ -1,4 +1,4 @@
-"""Applies committed entries: batches go to the store, and user commands to the apply callback.
+"""Applies committed log entries, passing write batches to the store and user commands to the callback.
 
 The store processes each entry or snapshot first and then passes it on to `CallbackApplier`. It never waits
 for the callback, so each has its own applied index.
@@ -30,7 +30,7 @@ logger = logger_of(__name__)
 
 
 class BatchStore(Protocol):
-    """The state machine that batches are applied to. It never runs user code."""
+    """The interface of the replicated key-value store, which applies write batches and runs no user code."""
 
     def apply(self, data: bytes, decoded: Any = None) -> bool:
         """Apply a batch and return whether it took effect. Raises ValueError if it is malformed."""
@@ -66,7 +66,7 @@ class Applier:
         self.callbacks = Callbacks()
         self.calls = ReentrancyGuard()
         self.is_active = False
-        """Whether the application uses a state machine here. Until it does, user commands are only retained."""
+        """Whether the application keeps replicated state on this node. If not, commands are only stored."""
         self.snapshotter = Snapshotter(self.calls, schedule, save, self._snapshot_refusal, self._wake)
         self._store = store
         self._sources = sources
@@ -87,7 +87,7 @@ class Applier:
 
     @property
     def missing(self) -> str | None:
-        """A message naming the unregistered callback that blocks the next entry or snapshot, or None."""
+        """A message saying which callback must be registered before applying can continue, or None."""
         return self._callback.missing
 
     @property
@@ -96,7 +96,10 @@ class Applier:
         return [*self._callback.backlog.snapshots, *self._backlog.snapshots]
 
     def activate(self) -> None:
-        """Record that the application keeps state here, which makes a missing callback an error."""
+        """Record that the application keeps replicated state on this node.
+
+        From then on, a missing apply or snapshot callback counts as an error.
+        """
         self.is_active = True
 
     def set_apply_callback(self, callback: ApplyCallback) -> None:
@@ -113,7 +116,10 @@ class Applier:
         self._wake()
 
     def submit(self, item: Item) -> None:
-        """Queue committed entries or a snapshot. Small groups are applied at once if the queue is empty."""
+        """Queue committed entries or a snapshot to be applied.
+
+        If the queue is empty, a small group of entries is applied immediately.
+        """
         if self._has_ended:
             return
         if isinstance(item, Committed) and not self._backlog.items and is_small(item):
@@ -122,7 +128,10 @@ class Applier:
             self._backlog.add(item)
 
     def check_overload(self, ahead: int, seconds: float | None) -> None:
-        """Raise OverloadedError if a command queued behind `ahead` others would wait too long."""
+        """Raise OverloadedError if a new command would wait too long to be applied.
+
+        `ahead` is the number of commands already waiting, and `seconds` is the caller's timeout.
+        """
         if self.is_active:
             self._callback.check_overload(ahead, seconds)
 

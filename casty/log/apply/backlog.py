@@ -30,7 +30,10 @@ type ReadEntries = Callable[[Index, int], Awaitable[tuple[Entry, ...]]]
 
 
 class Proposal:
-    """A command proposed by this node. `done` receives None once it is applied, or an error."""
+    """A command proposed by this node.
+
+    The `done` callback is called with None when the command is applied, or with an error if it fails.
+    """
 
     __slots__ = ("_done", "decoded")
 
@@ -96,7 +99,10 @@ class Backlog:
         self.wake()
 
     async def first(self) -> Committed | Restored | None:
-        """Return the first item, or None. Loads its entries if necessary, which may raise StorageError."""
+        """Return the first item in the backlog, or None if the backlog is empty.
+
+        Entries that are not in memory are read from disk, which may raise StorageError.
+        """
         while self.items:
             item = self.items[0]
             if isinstance(item, Restored):
@@ -159,7 +165,7 @@ def _size_of(item: Committed) -> int:
 
 
 def _joined(before: Item, after: Item) -> Item | None:
-    """Merge two adjacent items that hold no entries in memory, or return None.
+    """Merge two adjacent backlog items whose entries are only on disk. Return None for any other pair.
 
     This keeps the memory use of an on-disk backlog constant.
     """

@@ -3,7 +3,8 @@
 The callbacks run in a dedicated task, so a slow one delays neither Raft nor the store.
 
 A snapshot must capture the store and the callback's state at the same log index. The store is never behind
-the callback, so it is copied first, and the callback's state is captured when it reaches that index.
+the callback, so the store is copied first. The callback's state is captured later, when the callback
+reaches the index of that copy.
 """
 
 from __future__ import annotations
@@ -100,7 +101,9 @@ class Sources(NamedTuple):
 
 
 class CallbackApplier:
-    """Runs the apply callback on committed commands, retaining them until it is set (spec COMMIT-3).
+    """Passes committed commands to the user's apply callback (spec COMMIT-3).
+
+    Commands stay queued until a callback is registered.
 
     `copy_store` returns a copy of the current store. `fail` stops Raft on this node, given a message and a
     cause.
@@ -136,7 +139,7 @@ class CallbackApplier:
 
     @property
     def missing(self) -> str | None:
-        """A message naming the unregistered callback that blocks the next entry or snapshot, or None."""
+        """A message saying which callback must be registered before applying can continue, or None."""
         if self._needs_apply and self._callbacks.apply is None:
             return "the next entry needs set_apply_callback()"
         if self._needs_restore and not self._callbacks.has_snapshots:
@@ -144,7 +147,7 @@ class CallbackApplier:
         return None
 
     def pass_to(self, index: Index) -> None:
-        """Advance to `index` over entries that contain no user commands."""
+        """Advance the applied index to `index`, skipping entries that contain no user commands."""
         if self.backlog.items or self.backlog.awaits_snapshot:
             self.backlog.add(Committed(Index(index + 1), (), {}))
         else:
@@ -152,7 +155,10 @@ class CallbackApplier:
             self._snapshotter.follow(index)
 
     def check_overload(self, ahead: int, seconds: float | None) -> None:
-        """Raise OverloadedError if a command queued behind `ahead` others would wait too long."""
+        """Raise OverloadedError if a new command would wait too long to be applied.
+
+        `ahead` is the number of commands already waiting, and `seconds` is the caller's timeout.
+        """
         if self._apply_time.is_slow and not self.backlog.items:
             self._apply_time.age(asyncio.get_running_loop().time() - self._yield_at)
         wait = ahead * self._apply_time.seconds

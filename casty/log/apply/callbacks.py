@@ -28,7 +28,7 @@ type RestoreSnapshot = Callable[[Any], object]
 class LogPosition:
     """The position of a command in the replicated log, which is the same on every member.
 
-    An apply callback receives it if it declares a second required parameter.
+    To receive the position, declare a second required parameter in the apply callback.
     """
 
     index: int
@@ -53,7 +53,11 @@ class Callbacks:
         self._snapshots: _SnapshotCallbacks | None = None
 
     def set_apply(self, callback: ApplyCallback) -> None:
-        """Set the apply callback. Raises TypeError if it is unusable, or RuntimeError if another is set."""
+        """Register the callback that applies committed commands.
+
+        Raises TypeError if the callback cannot be called with the expected arguments, and RuntimeError if a
+        different callback is already registered.
+        """
         _check_callables("set_apply_callback", callback)
         if self._given is None:
             self.apply = _with_position(callback)
@@ -62,7 +66,11 @@ class Callbacks:
             raise _second_call("set_apply_callback", (self._given,), (callback,))
 
     def set_snapshots(self, create: CreateSnapshot, restore: RestoreSnapshot, *, takes_chunks: bool) -> None:
-        """Set the snapshot callbacks. Raises TypeError if unusable, or RuntimeError if others are set."""
+        """Register the callbacks that create and restore snapshots.
+
+        Raises TypeError if either cannot be called with the expected arguments, and RuntimeError if
+        different callbacks are already registered.
+        """
         _check_callables("set_snapshot_callbacks", create, restore)
         old = self._snapshots
         new = _SnapshotCallbacks(create, restore, takes_chunks)
@@ -138,7 +146,8 @@ def is_environment_error(error: BaseException, depth: int = 8) -> bool:
 def _capture(state: object) -> State:
     """Capture the result of the `create` callback before the next command is applied.
 
-    An iterator is advanced by one chunk, so that a generator opens its view of the state now.
+    If the callback returned an iterator, the first chunk is read immediately. Otherwise a generator would
+    not start running until after the state had changed.
     """
     if isinstance(state, Iterator):
         chunks = cast("Iterator[bytes]", state)
@@ -160,7 +169,7 @@ def _restore_chunks(restore: Callable[[Iterator[bytes]], object], chunks: Iterat
 
 
 def _with_position(callback: Callable[..., object]) -> Callable[[Any, LogPosition], object]:
-    """Adapt an apply callback to take (command, position), dropping the position if it is not required."""
+    """Adapt an apply callback so that it can always be called with a command and a log position."""
     try:
         parameters = list(inspect.signature(callback).parameters.values())
     except (TypeError, ValueError):  # some functions written in C have no signature

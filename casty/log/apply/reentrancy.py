@@ -1,4 +1,4 @@
-"""Detects deadlocks between an apply or snapshot callback and the calls that wait for it."""
+"""Detects deadlocks in which an apply or snapshot callback and another call wait for each other."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from casty.errors import ReentrancyError
 from casty.runtime.deadlocks import awaited_by, wait_chain_to_caller
 
 CALLBACK_SECONDS = 1.0
-"""How long an append from a task spawned by a callback waits for that callback to return."""
+"""If a callback spawns a task that appends a command, the task waits this long for the callback to return."""
 
 
 class _Callback:
-    """One invocation of a callback. Tasks that it spawns inherit it through a context variable."""
+    """Identifies a running callback. Tasks spawned by the callback inherit this object in their context."""
 
     def __init__(self, calls: ReentrancyGuard) -> None:
         self.calls = calls
@@ -28,7 +28,7 @@ _callback: ContextVar[_Callback | None] = ContextVar("casty_callback", default=N
 
 
 class ReentrancyGuard:
-    """Tracks the task that runs the callbacks and the calls that wait for it, to detect deadlocks."""
+    """Detects deadlocks between the task that runs the user's callbacks and calls that wait for that task."""
 
     def __init__(self) -> None:
         self._task: asyncio.Task[Any] | None = None
@@ -68,7 +68,8 @@ class ReentrancyGuard:
     async def check_reentrancy(self, call: str) -> None:
         """Raise ReentrancyError if `call` would deadlock by waiting for the running callback.
 
-        This applies inside the callback, and in any actor that it is waiting for, directly or indirectly.
+        A call would deadlock if it came from the callback itself, or from an actor that the callback is
+        waiting for, directly or indirectly.
         """
         if self._task is None or self._is_idle:
             return
@@ -98,7 +99,7 @@ class ReentrancyGuard:
             return await result
 
     def stuck_calls(self) -> list[asyncio.Future[Any]]:
-        """Return the calls that wait for the callback while it is waiting for their caller.
+        """Return the deadlocked calls: each waits for the callback, while the callback waits for the caller.
 
         This happens when a callback starts after the call and then asks the calling actor. The cycle may
         resolve itself, for example through a timeout, so a call is returned only if it was also stuck at

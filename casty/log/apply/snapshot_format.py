@@ -32,7 +32,10 @@ _HEADER_BYTES: Final = 10
 
 
 class SnapshotData:
-    """A single-use stream of a snapshot's bytes, consumed in a worker thread. Either state may be None."""
+    """A stream of snapshot bytes that a worker thread can read once.
+
+    The snapshot combines the store's state with the apply callback's state. Either may be None.
+    """
 
     def __init__(self, store: Iterator[bytes] | None, callback: State | None) -> None:
         self.size = 0
@@ -56,7 +59,7 @@ class SnapshotData:
         raise failure
 
     def first(self) -> bytes | None:
-        """Return the final header to write over the first chunk, or None if that is already correct.
+        """Return the header that must overwrite the first chunk, or None if the chunk needs no correction.
 
         The header contains the size of the store, which is known only after iteration.
         """
@@ -83,7 +86,7 @@ class SnapshotData:
 
 
 def _chunks_of(state: State | None) -> Iterator[bytes]:
-    """Convert a state to one or more chunks. The first is empty only if the whole state is."""
+    """Split snapshot state into one or more chunks. The first chunk is empty only if there is no data."""
     if state is None:
         return iter([b""])
     made = state() if callable(state) else state

@@ -23,7 +23,7 @@ SNAPSHOT_ENTRIES: Final = 100_000
 """Default number of log entries between snapshots."""
 
 SNAPSHOT_BYTES: Final = 64 << 20
-"""Volume of commands that also triggers a snapshot. The last snapshot's size is used if it is larger."""
+"""Bytes of applied commands that trigger a snapshot. A larger last snapshot raises this threshold."""
 
 
 class SnapshotSchedule:
@@ -42,7 +42,7 @@ class SnapshotSchedule:
         self._every = every
         self._random = random
         self._tried_index = Index(0)
-        """The index of the last attempt at a snapshot, successful or not."""
+        """The log index of the last snapshot attempt, successful or not."""
         self.bytes = 0
         """Bytes of commands applied since the last snapshot attempt."""
         self._most = self._draw()
@@ -81,7 +81,9 @@ class SnapshotSchedule:
 
 
 class Snapshotter:
-    """Coalesces snapshot requests, which the callback task serves by calling `take` between commands.
+    """Merges concurrent snapshot requests, so that one snapshot satisfies them all.
+
+    The task that runs the apply callback takes the snapshot by calling `take` between commands.
 
     `save` persists a snapshot and compacts the log. `refusal` returns the reason a snapshot is currently
     impossible, if any. `wake` wakes the callback task.
@@ -119,7 +121,7 @@ class Snapshotter:
 
     @property
     def unsaved_bytes(self) -> int:
-        """The size of the commands that were applied since the last attempt at a snapshot."""
+        """The total size, in bytes, of the commands applied since the last snapshot attempt."""
         return self._schedule.bytes
 
     @property

@@ -15,7 +15,7 @@ from casty.network.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
 
 PAUSE_SECONDS = 0.05
-"""Delay between retries, short compared with an election. Discovering a new leader ends it early."""
+"""Delay between retries, in seconds. The wait ends early when a new leader is discovered."""
 
 _TEMPORARY: Final = (NotExecutedError, CommitUncertainError, ActorUnavailableError)
 _NO_ANSWER: Final = "the request is still pending"
@@ -28,7 +28,7 @@ class LeaderRoute(ABC):
         self._observers: list[Callable[[NodeId], object]] = []
         self._endpoint = endpoint
         self._asked: dict[asyncio.Timeout, NodeId] = {}
-        """Maps the timeout of each in-flight ask to the node it was sent to."""
+        """Maps each in-flight request's timeout object to the node that the request was sent to."""
         self._paused: list[asyncio.Future[None]] = []
         self._timer = Timer(self._resume)
         self._ended: CastyError | None = None
@@ -77,8 +77,8 @@ class LeaderRoute(ABC):
     async def retry[T](self, attempt: Callable[[], Awaitable[T]], seconds: float | None) -> T:
         """Retry an idempotent operation for as long as the leader is unavailable.
 
-        Raises NotExecutedError after `seconds`, unless that is None. Errors that are not transient
-        propagate.
+        Raises NotExecutedError if the timeout, `seconds`, expires. A timeout of None means no limit. Errors
+        that are not transient are raised without a retry.
         """
         reason = _NO_ANSWER
         try:
@@ -93,7 +93,7 @@ class LeaderRoute(ABC):
             raise _overdue(seconds or 0, reason) from None
 
     async def pause(self) -> None:
-        """Wait for the retry delay or a leader change, whichever comes first. Raises after `end`."""
+        """Wait until the retry delay passes or the leader changes. Raise an error if `end` was called."""
         if self._ended is None:
             if not self._paused:
                 self._timer.set(self._endpoint.loop, self._endpoint.loop.time() + PAUSE_SECONDS)
@@ -116,7 +116,7 @@ class LeaderRoute(ABC):
             resolve(future, None)
 
     def follow(self, leader: NodeId | None) -> None:
-        """Switch to a new leader, abandoning asks to the previous one, which may never reply."""
+        """Switch to a new leader, and stop waiting for replies from the previous leader."""
         if leader is None:
             return
         for observer in self._observers:

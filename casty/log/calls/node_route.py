@@ -1,4 +1,4 @@
-"""`NodeRoute` reaches the leader from a node of the cluster, through the mesh."""
+"""Routes a node's calls to the cluster leader over the node's peer connections."""
 
 from __future__ import annotations
 

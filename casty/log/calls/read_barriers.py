@@ -37,7 +37,7 @@ class ReadBarriers:
         """Reads queued for the next round, waiting for the store alone or for the apply callback too."""
         self._is_reading = False
         self.rounds = 0
-        """Number of rounds started. Reads that arrive at the same count can share a barrier."""
+        """Number of read index rounds started. Reads that arrive between two rounds can share a request."""
 
     async def wait(self, seconds: float) -> None:
         """Wait until the store and the apply callback are up to date. Implements `read_barrier`."""
@@ -47,7 +47,7 @@ class ReadBarriers:
             await self._wait(self._for_both, passed, seconds)
 
     async def wait_for_store(self, seconds: float) -> None:
-        """Wait until the store is up to date, or raise NotExecutedError after `seconds`."""
+        """Wait until the store is up to date. Raise NotExecutedError if the timeout, `seconds`, expires."""
         await self._node.require_running("a read")
         if self._host.raft is None:
             raise NotExecutedError(f"node {self._node.known_as} is not a cluster member")

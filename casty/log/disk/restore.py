@@ -45,9 +45,11 @@ def begin_new_cluster(
 ) -> ClusterId:
     """Write the data directory of a new single-voter cluster, and return its cluster id.
 
-    `place` must be empty or absent. `chunks` is the snapshot's data. `log` yields the entries after the
-    snapshot, or the whole log if there is none, in groups that fit in memory. They commit as soon as the
-    node starts. Raises UnusableStorageError or StorageError if the directory cannot be written.
+    The target directory, `place`, must be empty or absent. `chunks` is the snapshot's data. `log` yields
+    the entries after the snapshot (all entries if there is no snapshot), in groups that fit in memory.
+    These entries are committed as soon as the node starts.
+
+    Raises UnusableStorageError or StorageError if the directory cannot be written.
     """
     if snapshot is None:
         log = iter(log)

@@ -102,7 +102,10 @@ class SnapshotLoader:
         """The running size and checksum of the data read for each follower."""
 
     async def load(self, load: LoadChunk) -> None:
-        """Read a chunk for the core. If the snapshot is corrupt, replace it so the transfer can restart."""
+        """Read a snapshot chunk to send to a follower.
+
+        A corrupt snapshot is replaced with a new one, so that the transfer can restart.
+        """
         data = None
         try:
             data = await run_in_thread(self._read_verified, load)
@@ -113,7 +116,7 @@ class SnapshotLoader:
         self._loop.post(ChunkLoaded(load, data))
 
     def _read_verified(self, load: LoadChunk) -> bytes:
-        """Read a chunk. On the last one, raise ValueError if the snapshot's checksum does not match."""
+        """Read a snapshot chunk. After the final chunk, raise ValueError if the checksum does not match."""
         data = self._files.read(load.snapshot, load.offset, load.size)
         size, checksum = self._sums.pop(load.to, (0, 0)) if load.offset else (0, 0)
         if size == load.offset:  # a resumed transfer cannot be verified here

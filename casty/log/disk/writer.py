@@ -59,9 +59,12 @@ async def open_storage(
 ) -> tuple[Storage, NodeId, Recovered]:
     """Open the storage, and return it with its node id and recovered contents.
 
-    `node_id` must match the directory. If it is None, the stored id is used, or `default` for a new
-    directory. `log_bytes_max` limits how much of the log is loaded into memory. Raises UnusableStorageError
-    or StorageError. The storage is closed again on error or cancellation.
+    `node_id` must match the id stored in the directory. If `node_id` is None, the stored id is used, and a
+    new directory gets the id given as `default`. `log_bytes_max` limits how much of the log is loaded into
+    memory.
+
+    Raises UnusableStorageError or StorageError if the directory cannot be loaded. On an error or
+    cancellation, the storage is closed again.
     """
     if directory is None:
         memory = MemoryStorage(platform.current().random)
@@ -78,7 +81,8 @@ async def open_storage(
 async def close_storage(storage: Storage, writer: LogWriter | None) -> bool:
     """Finish the queued writes and close the storage. Return False if the disk hangs.
 
-    In that case the storage closes in the background, and the directory stays locked until it has.
+    If the disk hangs, closing continues in the background, and the directory stays locked until that
+    finishes.
     """
     if writer is None:
         storage.close()
@@ -166,7 +170,7 @@ class LogWriter:
         self._thread.start()
 
     def submit(self, write: Write) -> None:
-        """Queue a write. On a fast disk, `durable` is called before this method returns."""
+        """Queue a write. If the write finishes quickly, the `durable` callback runs before this returns."""
         if not self._open:
             self._busy_since = self._loop.time()
         waits = not self._open and self._busy_since >= self._waits_from
@@ -203,7 +207,7 @@ class LogWriter:
         self._durable(batch.token)
 
     def take_slowest(self) -> float:
-        """Return and reset the duration of the slowest write."""
+        """Return the duration of the slowest write since the previous call."""
         seconds = self.slowest
         self.slowest = 0.0
         return seconds
@@ -276,7 +280,10 @@ class LogStorage:
         self._durable = durable
 
     async def open(self, default: NodeId) -> tuple[NodeId, Recovered]:
-        """Open the storage, and return the node id (`default` if it has none) and the recovered state."""
+        """Open the storage, and return the node id and the recovered Raft state.
+
+        `default` is the node id to use if none is configured or stored.
+        """
         node = self._node
         options = node.options
         memory = options.raft.log_memory_bytes
@@ -284,7 +291,10 @@ class LogStorage:
         return node_id, recovered
 
     def start(self, damaged: Callable[[Snapshot, str], None]) -> None:
-        """Start the writer and scrubber threads. The scrubber calls `damaged` for a corrupt snapshot."""
+        """Start the writer thread and the scrubber thread, which checks stored files for corruption.
+
+        The `damaged` callback is called if the scrubber finds a corrupt snapshot.
+        """
         node = self._node
         if isinstance(self.storage, FileStorage):
             self.storage.claims.begin_waiting()
@@ -306,7 +316,7 @@ class LogStorage:
             logger.error(text, self._node.known_as, CLOSE_SECONDS)
 
     def write(self, write: Write) -> None:
-        """Start a write, whose completion is reported through `durable`."""
+        """Start a log write. The `durable` callback is called when the write completes."""
         if self.writer is not None:
             self.writer.submit(write)
         elif self.storage is not None:
@@ -315,7 +325,7 @@ class LogStorage:
 
     @property
     def damage(self) -> str | None:
-        """A description of the log corruption found by the scrubber, or None."""
+        """A description of any log corruption that the background integrity check has found, or None."""
         if isinstance(self.storage, FileStorage):
             return self.storage.damage
         return None
@@ -334,7 +344,7 @@ class LogStorage:
         return await run_in_thread(storage.read_entries, first, bytes_max)
 
     async def load(self, load: LoadEntries) -> None:
-        """Read the entries that the core requested, and post them back to it.
+        """Read the log entries that the Raft core requested, and deliver them to the core as an event.
 
         A read error stops Raft on this node, like a write error, so that another member can take over.
         """

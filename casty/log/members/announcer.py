@@ -41,7 +41,7 @@ class Announcer:
         node.on_tick(self.announce)
 
     def start(self) -> None:
-        """Treat the current schema as advertised, because every new connection starts by sending it."""
+        """Mark the current schema as already advertised, since each new connection sends the schema anyway."""
         self._announced = Announced(commands=self._cluster.readable_commands)
 
     def announce(self) -> None:
@@ -80,7 +80,7 @@ class Announcer:
         return before.leader
 
     def announce_leader(self, before: NodeId | None) -> None:
-        """Notify peers and local observers if the leader is no longer `before`."""
+        """Notify peers and local observers if the leader has changed. `before` is the previous leader."""
         if self._cluster.followed != before:
             self.announce()
             self._cluster.notify_leader_observers()

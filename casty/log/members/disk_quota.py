@@ -87,7 +87,10 @@ class DiskQuota(MeshObserver):
         self._spent = 0
         """Total headroom consumed by log entries since startup, in bytes."""
         self._marks = deque([0, 0], maxlen=2)
-        """`_spent` at the last two ticks. A measurement may not yet reflect entries after the older one."""
+        """The values of `_spent` at the last two ticks.
+
+        Entries written since the earlier tick may be missing from the latest disk space measurement.
+        """
         self._limits: dict[ServerId, float] = {}
         """The value of `_spent` at which each disk is full."""
         self._margins: dict[ServerId, int] = {}
@@ -123,7 +126,10 @@ class DiskQuota(MeshObserver):
             self._health.report(int(self._headroom(self._node.server)), self.space.margin)
 
     async def _measure(self, storage: FileStorage, mark: int) -> None:
-        """Measure free space, in a thread in case the disk hangs. Errors are left for the next write."""
+        """Measure the free disk space, using a thread in case the disk hangs.
+
+        Disk errors are ignored here, because the next log write will report them.
+        """
         self._is_measuring = True
         space = None
         with contextlib.suppress(OSError, RuntimeError):  # RuntimeError: cannot start a thread
@@ -188,11 +194,13 @@ class DiskQuota(MeshObserver):
 
     @property
     def is_low(self) -> bool:
-        """Whether disk space is low, in which case compaction retains no entries behind the snapshot."""
+        """Whether disk space is low. If so, compaction discards every log entry that the snapshot covers."""
         return self.space is not None and self._headroom(self._node.server) < self.space.warning
 
     def _compact(self) -> None:
-        """Request a snapshot if space is low and it is likely to fit and to free enough space.
+        """Request a snapshot to compact the log when disk space is low.
+
+        The request is made only if the snapshot is likely to fit on the disk and to free enough space.
 
         A snapshot that seems too large is still attempted periodically, because the state may have shrunk.
         """
@@ -242,7 +250,10 @@ class DiskQuota(MeshObserver):
         self._spent += COST * (size + ENTRY_BYTES)
 
     def _full_voters(self, cost: int, margin_fraction: float = 0.0) -> list[str]:
-        """Return the voters with less than `cost` headroom, unless a connected majority has enough."""
+        """Return the ids of the connected voters that lack the disk space for `cost` more bytes.
+
+        The list is empty if a majority of all voters are connected and have enough space.
+        """
         voters = self._health.voters
         me = self._node.server
         here = [voter for voter in voters if voter == me or self._mesh.routes.of(voter.node_id)]
@@ -259,13 +270,13 @@ class DiskQuota(MeshObserver):
         return self._spent + COST * (size + ENTRY_BYTES) <= self._least
 
     def fits(self, size: int) -> bool:
-        """Return whether `size` more bytes physically fit on this disk, leaving half the margin free."""
+        """Return whether this node's disk can hold `size` more bytes and keep half its safety margin free."""
         space = self.space
         cost = COST * (size + ENTRY_BYTES)
         return space is None or self._headroom(self._node.server) + space.reserve - cost > space.margin // 2
 
     def refusal(self, size: int, margin_fraction: float = 0.0) -> NotExecutedError | None:
-        """Return the error for appending `size` bytes, or None if there is enough disk space.
+        """Return the error to raise if the disks cannot hold `size` more bytes, or None if they can.
 
         `margin_fraction` is the fraction of each disk's margin that the command may use. If only the leader's
         disk is full, it transfers leadership or waits for compaction, and the error is a retryable

@@ -94,7 +94,11 @@ class Health(MeshObserver):
         return self._applier.missing if self._applier.is_active else None
 
     def record_check(self, code: int | None, *, is_ready: bool) -> None:
-        """Record the compatibility check's result. A change is sent at once, as it affects who leads."""
+        """Record the result of this member's compatibility check.
+
+        If `is_ready` has changed, peers are told immediately, because readiness affects the choice of
+        leader.
+        """
         is_changed = is_ready != self.is_ready
         self.is_ready = is_ready
         self._code = code
@@ -110,7 +114,7 @@ class Health(MeshObserver):
         self._warn()
 
     def _watch_applier(self, commit_index: Index) -> None:
-        """Update `stuck_seconds`, ignoring snapshot restores, which can legitimately be slow."""
+        """Track how long applying the log has been stalled. Time spent restoring a snapshot does not count."""
         applied = self._applier.last_applied
         waits = applied < commit_index and not self._applier.unrestored
         is_stuck = waits and applied == self._applied_at_tick
@@ -196,7 +200,7 @@ class Health(MeshObserver):
 
     @property
     def skew(self) -> float:
-        """The seconds by which this node's clock is ahead of the voters' clocks."""
+        """How far this node's clock is ahead of the voters' clocks, in seconds."""
         agreed = self.agreed_time()
         return 0.0 if agreed is None else self._platform.time() - agreed
 
@@ -219,7 +223,7 @@ class Health(MeshObserver):
 
     @property
     def condition(self) -> Condition:
-        """This member's own fitness to lead."""
+        """The health problems, if any, that would make this member a poor leader."""
         return Condition(self._is_full, bool(self.blocked_reason), not self.is_ready)
 
     @property

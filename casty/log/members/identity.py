@@ -27,7 +27,7 @@ logger = logger_of(__name__)
 
 
 class ClusterIdentity(MeshObserver):
-    """This node's view of its cluster. The mesh consults it during handshakes, as its `ClusterView`."""
+    """What this node knows about its cluster. Implements `ClusterView` for use in handshakes."""
 
     def __init__(
         self,
@@ -58,12 +58,12 @@ class ClusterIdentity(MeshObserver):
 
     @property
     def cluster_id(self) -> ClusterId | None:
-        """The cluster id in this node's log, or None until it has entries or a snapshot."""
+        """The cluster id recorded in this node's log, or None if the node has no entries or snapshot yet."""
         return self.configuration.cluster_id if self.configuration is not None else None
 
     @property
     def bound_cluster_id(self) -> ClusterId | None:
-        """The cluster that this node sends commands to: its own, or the one it uses as a non-member."""
+        """The id of the cluster that this node sends commands to, whether or not the node is a member."""
         return self.cluster_id or self.binding.cluster_id
 
     @property
@@ -80,7 +80,7 @@ class ClusterIdentity(MeshObserver):
 
     @property
     def followed(self) -> NodeId | None:
-        """The leader that this node follows, or this node if it leads."""
+        """The current Raft leader as seen by this node, which may be the node itself."""
         leader = self._loop.raft.leader if self._loop.raft is not None else None
         return leader.node_id if leader is not None else None
 
@@ -140,7 +140,10 @@ class ClusterIdentity(MeshObserver):
 
     @property
     def revision(self) -> int | None:
-        """The durable revision of this node's data directory; None without a directory (spec HELLO-10)."""
+        """The data directory's last durable storage revision, or None if there is no data directory.
+
+        Peers use this counter to detect a directory that was rolled back (spec HELLO-10).
+        """
         return self._stale_data.revision
 
     @property
@@ -149,7 +152,7 @@ class ClusterIdentity(MeshObserver):
         return self._schemas.readable_commands
 
     def stale_data_reason(self, hello: Hello) -> str | None:
-        """Return the evidence that a peer's data directory is stale, or None (spec HELLO-11)."""
+        """Return why a peer's data directory is out of date, or None if it seems current (spec HELLO-11)."""
         return self._stale_data.stale_data_reason(hello)
 
     def is_preferred(self, hello: Hello, incumbent: Connection) -> bool:
@@ -238,7 +241,10 @@ class ClusterIdentity(MeshObserver):
             self._record_leader(connection.node_id, message.leader)
 
     def _record_leader(self, sender: NodeId, leader: NodeId | None) -> None:
-        """Record the leader reported by a peer. None only proves that the sender is not the leader."""
+        """Record which node a peer reports as the leader.
+
+        A report of no leader is ignored, unless it comes from the node that was believed to be the leader.
+        """
         if leader != self._reported_leader and (leader is not None or sender == self._reported_leader):
             self._reported_leader = leader
             if not self.gets_log:

@@ -40,7 +40,11 @@ That commit starts a new member's compatibility check, which finishes almost at 
 
 
 class LeaderPolicy:
-    """Ranks voters by health, then by the recent messages they can handle, then by replication progress."""
+    """Chooses the voter to transfer leadership to.
+
+    Voters are ranked by health, then by how many recent messages their application version can handle, and
+    then by replication progress.
+    """
 
     def __init__(self, node: Node, loop: RaftLoop, health: Health, compatibility: MemberSchemas) -> None:
         self._node = node
@@ -75,9 +79,10 @@ class LeaderPolicy:
             self.transfer(successor, health.blocked_reason or "it is not ready")
 
     def count(self, code: int, messages: int) -> None:
-        """Count messages that only the version with fingerprint `code` can handle.
+        """Record messages that another application version can handle but this node's version cannot.
 
-        A negative number counts messages that this version can handle but that one cannot.
+        `code` is the other version's schema checksum, and `messages` is the number of messages. A negative
+        number records the opposite case: messages that the local version can handle but the other cannot.
         """
         self._gains[-1][code] += messages
 
@@ -86,7 +91,9 @@ class LeaderPolicy:
         return sum(gains[code] for gains in self._gains)
 
     def successor_for_message(self, codes: Collection[int]) -> NodeId | None:
-        """Choose a new leader for a message that only the versions in `codes` can handle, or return None.
+        """Choose a new leader that can handle a message, or return None if no voter is suitable.
+
+        `codes` holds the schema checksums of the application versions that can handle the message.
 
         Call this before counting the message. The successor must be at least as healthy as this member and,
         including this message, able to handle more of the recent traffic.
@@ -105,7 +112,10 @@ class LeaderPolicy:
         return next((server.node_id for server in self._ranking() if is_wanted(server)), None)
 
     def best(self) -> NodeId | None:
-        """Return the best up-to-date voter for a shutdown or a manual leadership transfer, or None."""
+        """Return the best up-to-date voter to take over as leader, or None if there is none.
+
+        Used for a graceful shutdown and for a manual leadership transfer.
+        """
         return next((server.node_id for server in self._ranking()), None)
 
     def _ranking(self) -> list[ServerId]:
@@ -126,7 +136,8 @@ class LeaderPolicy:
     def _is_limited(self) -> bool:
         """Return whether it is too soon for another transfer.
 
-        Each transfer briefly stalls all writes, so they back off exponentially.
+        Each leadership transfer briefly stalls all writes, so the delay between transfers grows
+        exponentially.
         """
         now = self._node.loop.time()
         recent = self._transfer_times
@@ -140,7 +151,7 @@ class LeaderPolicy:
         return self._transfer is not None and not self._transfer.done()
 
     def transfer(self, successor: NodeId, why: str) -> None:
-        """Start transferring leadership to a voter chosen by `successor`."""
+        """Start transferring leadership to the node `successor`."""
         logger.info("%s is transferring leadership to %s: %s", self._node.known_as, successor, why)
         self._transfer_times.append(self._node.loop.time())
         self._transfer = self._node.loop.create_future()

@@ -16,7 +16,7 @@ from casty.raft.events import LeaderDown
 
 
 class LeaderProbe(MeshObserver):
-    """Redials the leader when the connection to it closes, and notifies the Raft core if that is refused."""
+    """Reconnects to the leader after a disconnect, and tells the Raft core if the connection is refused."""
 
     def __init__(self, mesh: Mesh, loop: RaftLoop) -> None:
         self._mesh = mesh

@@ -32,7 +32,10 @@ CRASH_SECONDS: Final = 600
 """How long a crash is remembered. After that, a deployment may have fixed the bug."""
 
 SUSPECT_SECONDS: Final = 60
-"""How long a message stays a suspect. A poison message is retried promptly, so a later crash is unrelated."""
+"""How long a message remains suspected of having caused a crash.
+
+A poison message is retried promptly, so a crash after this period is treated as unrelated.
+"""
 
 CRASHES_MAX: Final = 32
 """Maximum number of its own crashes that a member remembers."""
@@ -49,7 +52,7 @@ _NAME_BITS: Final = 0xFFFF_FFFE
 
 
 def id_of(name: str, address: str, identity: bytes) -> int:
-    """Return the 64-bit id that identifies a message across crashes. Its low half hashes the actor type.
+    """Return a 64-bit message id that is stable across crashes. The low 32 bits hash the actor type.
 
     `identity` is the causation id of a stored message, or the payload of a request, since a client may
     resend it.
@@ -67,7 +70,7 @@ class PoisonDetector(MeshObserver):
         self._own: list[tuple[int, int]] = []
         self._suspects: dict[int, int] = {}
         self._quarantined: dict[int, int] = {}
-        """Like `_suspects`, maps each message id to the time of its crash."""
+        """Maps the id of each quarantined message to the time of the crash that it caused."""
         self._all: set[tuple[int, int]] = set()
         mesh.subscribe(self)
         node.on_tick(self._forget_old)
@@ -126,7 +129,10 @@ class PoisonDetector(MeshObserver):
         return bool(self._all)
 
     def delay(self, message_id: int, *, is_committed: bool) -> str | None:
-        """Return why a stored message must wait after crashes in its actor type, or None if it may run."""
+        """Return the reason to postpone a stored message, or None if the message may run now.
+
+        A message may be postponed after actors of the same type have crashed a process.
+        """
         name = message_id & _NAME_BITS
         if message_id in self._quarantined:
             return None
@@ -137,7 +143,10 @@ class PoisonDetector(MeshObserver):
         return None
 
     def enter(self, message_id: int) -> bool:
-        """Set the crash marker until `leave` is called, or return False if the message is quarantined."""
+        """Record which message is about to run, so that a crash before `leave` can be attributed to it.
+
+        Returns False if the message is quarantined and must not run.
+        """
         if message_id in self._quarantined:
             return False
         if self._suspects.pop(message_id, None) is None:

@@ -37,7 +37,7 @@ class SchemaGossip(MeshObserver):
         return self._compatibility.readable if is_member else None
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        """Record the schema that a member advertises. Its first PEER_LIST may have none (spec PEER-16)."""
+        """Record the schema in a member's PEER_LIST frame. The first frame may omit it (spec PEER-16)."""
         if connection.server is None or connection.hello is None or not connection.hello.member:
             return
         commands = message.commands

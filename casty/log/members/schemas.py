@@ -15,7 +15,9 @@ from casty.wire.member_schema import CALLBACK, STORE, Schema, Shape, first_unrea
 
 
 class MemberSchemas:
-    """The schemas of all members. Commands are inspected only while these differ, as in a rolling upgrade.
+    """Tracks each member's schema, which describes the commands that the member can decode.
+
+    Commands are checked only while the schemas differ, for example during a rolling upgrade.
 
     `describe` returns the schema of this node.
     """
@@ -62,7 +64,7 @@ class MemberSchemas:
         self.may_differ = True
 
     def learn(self, server: ServerId, schema: Schema | None, checksum: int) -> None:
-        """Record a peer's schema, which is None if it advertises none."""
+        """Record a peer's schema. `schema` is None if the peer did not advertise one."""
         self._schemas[server] = schema
         self._checksums[server] = checksum
         self._find_members()

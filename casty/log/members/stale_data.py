@@ -47,8 +47,9 @@ class StaleDataDetector:
     ) -> str | None:
         """Return an error message if the server's data directory is stale, or None.
 
-        The rejected boot is remembered, so later boots of the same copy are rejected whatever revision they
-        reach. Ancestors of the last accepted boot are exempt from being remembered.
+        The rejected boot (process start) is remembered, so later boots from the same copy are also
+        rejected, whatever revision they reach. A boot is not remembered if it is in the history of the last
+        accepted boot.
         """
         known = self._known.get(server)
         if known is None:
@@ -73,9 +74,9 @@ class StaleDataDetector:
             self._earlier[server] = frozenset(boot.boot_id for boot in boots) - {boot_id}
 
     def record_loss(self, lost: LostData) -> str:
-        """Reject the boot of a member that lost acknowledged entries, and return the error message for it.
+        """Reject a member process that has lost log entries it had acknowledged. Return the error message.
 
-        Revisions advertised by that boot are discarded, because they came from the stale directory.
+        The storage revisions that the process advertised are discarded, because they came from stale data.
         """
         known = self._known.get(lost.server)
         if known is not None or self._evict_if_full():
@@ -89,7 +90,7 @@ class StaleDataDetector:
         )
 
     def keep(self, servers: Iterable[ServerId]) -> None:
-        """Set the cluster's members, which are never evicted."""
+        """Set the cluster members, whose recorded storage revisions are never evicted."""
         self._keep = frozenset(servers)
 
     @property
@@ -133,7 +134,7 @@ class StaleDataDetector:
 def _staleness_reason(
     known: PeerRevision, boot_id: bytes, revision: int | None, boots: Sequence[Boot]
 ) -> str | None:
-    """Return the evidence that a boot started from older data than the last known boot, or None."""
+    """Return why a peer appears to have restarted from outdated data, or None if the data seems current."""
     line = [boot_id, *(boot.boot_id for boot in boots)]
     if not set(line).isdisjoint(known.refused):
         return "it was already rejected as stale"

@@ -61,14 +61,17 @@ class StaleDataGuard(MeshObserver):
 
     @property
     def revision(self) -> int | None:
-        """The durable revision of this node's data directory; None without a directory (spec HELLO-10)."""
+        """The data directory's last durable storage revision, or None if there is no data directory.
+
+        Peers use this counter to detect a directory that was rolled back (spec HELLO-10).
+        """
         storage = self._log_storage.storage
         if storage is None or self._log_storage.writer is None:
             return None
         return storage.revision
 
     def stale_data_reason(self, hello: Hello) -> str | None:
-        """Return the evidence that a peer's data directory is stale, or None (spec HELLO-11)."""
+        """Return why a peer's data directory is out of date, or None if it seems current (spec HELLO-11)."""
         if not (hello.member and self._node.identity.member):
             return None
         server = ServerId(hello.node_id, StoreId(hello.store_id))

@@ -22,7 +22,7 @@ logger = logger_of(__name__)
 
 
 class RaftTransport(MeshObserver):
-    """Maps the servers that the core addresses to connections of the mesh."""
+    """Delivers the Raft core's messages to other servers over this node's peer connections."""
 
     def __init__(self, node: Node, mesh: Mesh, loop: RaftLoop) -> None:
         self._node = node
