@@ -18,7 +18,7 @@ FALLBACK_TEXT_MAX: Final = 2_000
 
 _FORM: Final = [(str, str, list, dict)]
 ORIGINAL: Final = "$original"
-"""Attribute that preserves the wire value of an error of an unknown class, so it can be saved unchanged."""
+"""The attribute that holds an error's encoded form when its class is unknown, for saving it unchanged."""
 
 
 def error_codec(

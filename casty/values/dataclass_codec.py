@@ -28,7 +28,10 @@ from casty.values.packing import is_array
 from casty.values.records import UNSET, is_record, record_fields
 
 OPTIONAL: Final = "?"
-"""Suffix that marks a field stored at its default, which a reader without that field may skip (COMMIT-8)."""
+"""The name suffix that marks a field as having its default value (COMMIT-8).
+
+A reader whose version of the class lacks the field may skip it.
+"""
 ABSENT: Final = object()
 """Sentinel for a field that is not set."""
 
@@ -74,7 +77,10 @@ class DataclassCodec:
         """Whether decoding always returns an equal instance. If not, values are test-decoded before sending."""
 
     def _inspect(self, cls: Any) -> bool:
-        """Return whether instances always round-trip. Raise `SerializationError` if none can be built."""
+        """Return whether instances of `cls` always survive encoding and decoding unchanged.
+
+        Raises `SerializationError` if instances cannot be rebuilt from their fields at all.
+        """
         _reject_unbuildable(cls, self.at_init)
         return self.at_init == self.names and _round_trips(cls, self.names)
 
@@ -219,7 +225,7 @@ class DataclassCodec:
 
 
 class EnumCodec:
-    """Converts members of one enum to and from their values, or names for replicated actors (VALUE-10)."""
+    """Converts enum members to and from their values. Replicated actors use member names (VALUE-10)."""
 
     __slots__ = ("_by_name", "_is_flag", "_members", "cls", "name")
 

@@ -31,7 +31,10 @@ class BodyError(ValueError):
 
 
 def array_of(body: object, *kinds: type) -> list[Any]:
-    """Return `body` if it is an array of exactly these types (`object` matches any), or raise `BodyError`."""
+    """Check that `body` is an array whose elements have exactly the types in `kinds`, and return it.
+
+    The type `object` matches any element. Raises `BodyError` on a mismatch.
+    """
     items = _array(body)
     if len(items) == len(kinds):
         for at, kind in enumerate(kinds):

@@ -33,7 +33,7 @@ class Check:
         """Cache of classes whose instances always match the hint."""
 
     def fits_and_caches(self, value: object) -> bool:
-        """Return whether `value` matches the hint, and cache its class if the class alone decides that."""
+        """Return whether `value` matches the hint, caching matches that depend only on the value's class."""
         is_fitting = self.fits(value)
         if is_fitting and not self.is_deep:
             self.fitting.add(type(value))

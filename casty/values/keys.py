@@ -100,7 +100,7 @@ _NAN: Final = object()
 
 
 def _content(key: object) -> Any:
-    """Cast `key` to `Any`, for callers whose test of `type(key)` type checkers cannot follow."""
+    """Cast `key` to `Any`, because type checkers cannot narrow it from the caller's `type(key)` test."""
     return key
 
 

@@ -213,7 +213,9 @@ def _convert_fields(
 
 
 def _renamed(codec: DataclassCodec, fields: dict[str, Any], undecoded: Collection[str]) -> list[str]:
-    """Return the missing fields that would lose data if they are renames of unknown stored fields.
+    """Return the missing fields that may be new names for stored fields that the class no longer has.
+
+    Filling such a field with its default would lose the stored value.
 
     A field is safe if its default equals the value of every unknown field.
     """

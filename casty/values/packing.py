@@ -359,12 +359,15 @@ CHEAP_BYTES_MAX: Final = 256
 
 _FLAT_BYTES_MAX: Final = 4096
 _FLAT_SETS_MAX: Final = 8
-"""Data within both of these limits (bytes and frozensets) decodes in milliseconds, and counts as free."""
+"""Data within both of these limits (size and number of frozensets) is given a decoding cost of zero."""
 
 _CONTAINER_COST: Final = 3
 _EXTENSION_COST: Final = 8
 _TIMESTAMP_COST: Final = 1024
-"""Timestamps are never valid, and cost a lot because colliding timestamp keys take quadratic time."""
+"""The decoding cost of a msgpack timestamp, which is never valid in Casty.
+
+The cost is high because a map with colliding timestamp keys takes quadratic time to decode.
+"""
 _COPIED_BYTES: Final = 256
 _SET_FACTOR: Final = 3
 _MARK: Final = ord("?")

@@ -220,7 +220,11 @@ class ConvertedCodec(DataclassCodec):
         return False
 
     def _converted(self, value: object) -> tuple[object, ...]:
-        """Call the user's `encode`. Raise `SerializationError` if it fails or a subclass loses its type."""
+        """Convert `value` with the user's `encode` function.
+
+        Raises `SerializationError` if the function fails, or if an instance of a subclass would lose its
+        type.
+        """
         converted = self._call("encode", self.encode, value)
         if type(value) is not self._kind:
             again = self.restore({"value": self._call("encode", self.encode, value)})

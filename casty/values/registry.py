@@ -173,7 +173,10 @@ class TypeRegistry:
             )
 
     def sent_as(self, cls: type) -> type | None:
-        """Return the class whose codec serializes `cls`: itself, a base with a custom encoder, or None."""
+        """Return the class whose codec serializes `cls`, or None if there is no such class.
+
+        The result is either `cls` itself or a base class that has a custom encoder.
+        """
         if ApplicationError in cls.__mro__:
             return ApplicationError
         if is_sendable_class(cls):
@@ -272,7 +275,10 @@ class TypeRegistry:
         return codec
 
     def names(self) -> Mapping[str, Collection[str]]:
-        """Return the wire names of accepted classes, grouped by `__qualname__`, once per class and group."""
+        """Return the wire names of all accepted classes, grouped by `__qualname__`.
+
+        A class with several wire names appears only once in each group.
+        """
         # These collections normally only grow, so their sizes make a cheap cache key.
         sizes = len(sys.modules), len(self._admitted), len(self._packages), len(self._sent)
         if sizes != self._names[0]:

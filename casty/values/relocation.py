@@ -63,7 +63,10 @@ class Relocations:
         return find_collisions([*names, *(name for group in errors.values() for name in group)])
 
     def find_candidates(self, name: str, names: Iterable[str]) -> list[str]:
-        """Return the `names` that the class `name` may have moved to, given all versions' name collisions."""
+        """Return the wire names in `names` that could refer to the class `name` after a move.
+
+        The name collisions recorded by all application versions are taken into account.
+        """
         qualname = qualname_in(name)
         alike = [each for each in names if qualname_in(each) == qualname]
         if not alike:

@@ -80,7 +80,10 @@ def _is_own(kind: type, name: str) -> bool:
 
 
 def _reject_unsupported(value: Any, *, buffers: bool) -> None:
-    """Reject types that msgpack packs but cannot restore, except byte views if `buffers` is set (VALUE-1)."""
+    """Reject a value that msgpack can encode but cannot decode to the same type (VALUE-1).
+
+    If `buffers` is true, bytearray and memoryview are allowed.
+    """
     kind = type(value)  # pyright: ignore[reportUnknownVariableType]
     if kind is not memoryview or not buffers:
         advice = ": use bytes" if kind in (bytearray, memoryview) else ""

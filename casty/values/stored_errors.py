@@ -27,7 +27,10 @@ _NEEDS_CLASSES: Final = ContextVar("casty.needs_error_classes", default=False)
 
 @contextmanager
 def require_error_classes() -> Generator[None]:
-    """Within this context, fail to decode a stored error whose class the writer had but this process lacks."""
+    """Return a context manager that makes decoding fail if a stored error's class is missing.
+
+    This applies only to classes that were known to the process that stored the error.
+    """
     token = _NEEDS_CLASSES.set(True)
     try:
         yield

@@ -130,7 +130,9 @@ class ValueCodec:
         self._level: _Level | None = _Level(self._encoders, self._known, self._add_encoder)
 
     def encode(self, value: object, payload: dict[str, object] | None = None) -> bytes:
-        """Encode `value` as msgpack. If `payload`, a map containing `value`, is given, encode that instead.
+        """Encode `value` as msgpack.
+
+        If `payload` is given, it must be a map that contains `value`, and the whole map is encoded.
 
         Raises `SerializationError`, with the path to the offending part, if the value would arrive changed or
         a receiver would reject it for any reason but an unknown type. When the types alone do not settle
@@ -237,7 +239,7 @@ def copy_value(value: Any, *, keep: type | tuple[type, ...] = ()) -> Any:
 
 
 class _Level:
-    """A packer for one level of nested extension values. Each level has one: packers are not reentrant."""
+    """A msgpack packer for one nesting level. Packers are not reentrant, so each level needs its own."""
 
     __slots__ = ("_add", "_deeper", "_depth", "_encoders", "_known", "pack", "to_try")
 
@@ -251,7 +253,10 @@ class _Level:
     ) -> None:
         self.pack: Pack = new_packer(self._extension)
         self.to_try: set[type] = set() if to_try is None else to_try
-        """Key types that might not round-trip, plus `object` if any other value might not. Shared by levels."""
+        """The types that require a round-trip test. All nesting levels share this set.
+
+        It holds the types of doubtful keys, plus `object` if any other value needs the test.
+        """
         self._encoders = encoders
         self._known = known
         self._add = add

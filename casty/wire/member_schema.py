@@ -39,7 +39,7 @@ class Fields(NamedTuple):
     others: frozenset[str]
 
     def unmarked(self, fields: Mapping[Any, Any]) -> dict[str, object]:
-        """Return a command's fields, minus metadata and optional fields this class lacks (spec COMMIT-8)."""
+        """Return a command's fields, omitting metadata and unknown optional fields (spec COMMIT-8)."""
         plain = {
             name: value
             for name, value in fields.items()

@@ -79,7 +79,7 @@ class Hello(NamedTuple):
     ancestors: bytes = b""
     """The concatenated ids of the clusters that this cluster was restored or recovered from (RESTORE-1)."""
     volatile: bool = False
-    """The member keeps its log only in memory (CLIENT-2)."""
+    """Whether the member keeps its log only in memory (CLIENT-2)."""
     client_of: ClusterId | None = None
     """The id of the cluster that a non-member node is attached to (CLIENT-1)."""
     clock: int | None = None
@@ -102,7 +102,10 @@ class Peer(NamedTuple):
 
 
 class Peers(NamedTuple):
-    """Gossip with a node's status and known peers. Only the first `peers_max` peers are read, unvalidated."""
+    """A gossip message that carries a node's status and the peers that the node knows.
+
+    Decoding keeps only the first `peers_max` peers, and does not validate them.
+    """
 
     node_id: NodeId
     peers: tuple[Peer, ...]
@@ -202,7 +205,7 @@ class AskResponse(NamedTuple):
 
 
 class Ping(NamedTuple):
-    """A connection liveness probe. The reply echoes `id` with `pong` set (PEER-8)."""
+    """Checks that a connection is alive. The reply is a `Ping` with the same `id` and `pong` set (PEER-8)."""
 
     id: int
     pong: bool

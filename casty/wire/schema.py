@@ -79,7 +79,7 @@ def unpacked(name: str, data: bytes) -> object:
 
 
 def check_whole(name: str, data: bytes) -> None:
-    """Raise `ProtocolError` unless the payload is exactly one msgpack value within the nesting limit."""
+    """Raise `ProtocolError` unless the payload is exactly one msgpack value that is not nested too deeply."""
     try:
         check_msgpack(data)
     except Exception as error:

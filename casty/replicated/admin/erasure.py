@@ -53,7 +53,7 @@ from casty.values.packing import pack, unpack
 logger = logger_of(__name__)
 
 GRACE_SECONDS: Final = 2.0
-"""How long connected clients have to receive their replies and tombstones before these are erased."""
+"""The delay before an erasure, which lets connected clients receive pending replies and deletions."""
 
 
 class ErasureWatermark(NamedTuple):
@@ -61,7 +61,7 @@ class ErasureWatermark(NamedTuple):
 
     began: Millis
     clean_index: Index
-    """The log index from which the store holds nothing that was deleted before the erasure began."""
+    """From this log index on, the store has no trace of data that was deleted before the erasure."""
 
     @classmethod
     def find(cls, data: SortedMap) -> ErasureWatermark | None:
@@ -106,7 +106,10 @@ class Erasure:
             self._log.warning(f"a scheduled erasure failed and will be retried: {error}", key=("erase",))
 
     async def run(self) -> dict[str, int]:
-        """Erase everything deleted before this call. Return the watermark's index and counts of what remains.
+        """Erase the remaining copies of all data that was deleted before this call.
+
+        Return the log index from which the store is clean, and counts of the items that could not be
+        erased.
 
         Raises:
             NotExecutedError: The disks are full, or this member is no longer the leader.
@@ -158,11 +161,17 @@ class Erasure:
     # ------------------------------------------------------------------------------- the kinds of leftovers
 
     def _erase_replies(self, key: bytes, value: bytes) -> Writes:
-        """Delete stored replies. Their session will delete the key again later, which is harmless."""
+        """Return the writes that delete a group of stored replies.
+
+        The session that owns the replies will delete the same key again later, which is harmless.
+        """
         return _deletion(key)
 
     def _erase_record(self, key: bytes, value: bytes) -> Writes | None:
-        """Empty an idempotency record, even a live actor's: it may contain data about a deleted one."""
+        """Return the writes that remove the message and the reply from an idempotency record.
+
+        Records of existing actors are cleared too, because they may contain data about a deleted actor.
+        """
         self._retained["keys"] += self._is_deleted(store_keys.address_in(key))
         first = IdempotencyRecord.decode(value)
         if first.is_erased:
@@ -172,7 +181,7 @@ class Erasure:
         return writes
 
     def _erase_expiry(self, key: bytes, value: bytes) -> Writes | None:
-        """Delete a change feed's tombstone, or an expiry entry that `retire` has orphaned."""
+        """Return the writes that delete a change feed tombstone or a retired actor type's expiry entry."""
         data = self._pipeline.pending.data
         expiring = key[len(EXPIRY) + TIME_BYTES :]
         if expiring.startswith(CHANGES):

@@ -33,7 +33,7 @@ WARN_STEPS: Final = 60
 
 
 class FileErasure:
-    """Watches the erasure watermark and deletes the files that predate it."""
+    """Deletes the log segments and snapshots that were written before the most recent data erasure."""
 
     def __init__(self, node: Node, host: RaftHost, store: Store) -> None:
         self._node = node

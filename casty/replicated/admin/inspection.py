@@ -34,10 +34,10 @@ from casty.replicated.store.state_machine import REVISION_BYTES
 from casty.values.packing import unpack
 
 VALUE_BYTES_MAX: Final = 16_384
-"""Listings report only the size of a larger value."""
+"""The largest value that a listing shows, in bytes. For larger values, only the size is shown."""
 
 DEAD_LETTER_PREFIX: Final = "d"
-"""The prefix of a dead letter's id, which distinguishes it from the repeating timer that produced it."""
+"""The prefix that distinguishes a dead letter's id from the id of the timer that produced the letter."""
 
 PAGE_SIZE = 1000
 """The number of keys in one page, which is read in one step of the scheduler."""
@@ -102,7 +102,7 @@ def actor_types(data: SortedMap) -> list[str]:
 
 
 def actors(data: SortedMap, name: str, prefix: str = "") -> Listing[tuple[str, bytes]]:
-    """List the address and record of each actor of a type whose key starts with `prefix`."""
+    """List the address and record of each actor that has the type `name` and a key starting with `prefix`."""
     ranges = store_keys.ranges_with(ACTORS, name, prefix)
     return Listing(data, ranges, lambda key, record: (key.removeprefix(ACTORS).decode(), record))
 
@@ -124,7 +124,7 @@ def timers(data: SortedMap, address: str) -> Listing[Item]:
 
 
 def dead_letters(data: SortedMap, address: str) -> Listing[Item]:
-    """List the dead letters addressed to an actor or job queue, then those of the actor's failed jobs."""
+    """List the dead letters addressed to an actor or job queue, followed by the actor's failed jobs."""
     queues = [queue.address for queue in StoredQueue.all_in(data) if queue.address != address]
     failed_jobs = [Channel(queue, address).prefix(DEAD) for queue in queues]
     return Listing(data, _ranges(store_keys.prefix_of(DEAD, address), *failed_jobs), _letter_item)
@@ -168,7 +168,10 @@ def actor_jobs(data: SortedMap, address: str, now: Millis) -> Listing[Item]:
 
 
 def queued_jobs(data: SortedMap, queue: StoredQueue, now: Millis) -> Listing[Item]:
-    """List the jobs of a class, oldest first, including failed ones that still await a worker's late report."""
+    """List the jobs in a queue, oldest first.
+
+    This includes failed jobs that are retained in case a worker reports a late result.
+    """
 
     def decode(_: bytes, row: bytes) -> Item:
         job = queue.find(queue.revision_in(row), include_failed=True)
@@ -248,7 +251,10 @@ def lease_report(data: SortedMap, prefix: str) -> Report:
 
 
 def key_page(data: SortedMap, name: str, prefix: str, after: str | None) -> Report:
-    """Return a page of an actor type's keys that start with `prefix` and sort after `after`."""
+    """Return one page of actor keys for the actor type `name`.
+
+    Only keys that start with `prefix` and are greater than the `after` argument are included.
+    """
     head = store_keys.actor_key(f"{name}/")
     first = head + prefix.encode()
     if after is None:
@@ -261,7 +267,10 @@ def key_page(data: SortedMap, name: str, prefix: str, after: str | None) -> Repo
 
 
 def actor_report(data: SortedMap, address: str, now: Millis) -> Report:
-    """Describe an actor's state, timers, jobs and dead letters. The version is None if it has no state."""
+    """Describe an actor's state, timers, jobs and dead letters.
+
+    The report's version field is None if the actor has no stored state.
+    """
     if not store_keys.is_address(address):
         return {"version": None}
     record = data.get(store_keys.actor_key(address))

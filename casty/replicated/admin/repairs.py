@@ -98,7 +98,10 @@ class Repairs(PipelineObserver):
     async def change_all(
         self, change: KeyRepair, ranges: Ranges, start: bytes, until: bytes | None
     ) -> Progress:
-        """Apply `change` to the keys in `ranges` from `start` on, skipping revisions later than `until`."""
+        """Call `change` for each key in `ranges`, beginning at the key `start`.
+
+        Items that are newer than the revision given as `until` are skipped.
+        """
         total = 0
         at: bytes | None = start
         for _ in range(REQUEST_STEPS):
@@ -153,7 +156,7 @@ class Repairs(PipelineObserver):
     def _set(
         self, address: str, name: str, value: bytes, kind: object, pending: PendingState
     ) -> dict[str, Any]:
-        """Write an attribute, provided that its old value has the type `kind`. None allows any type."""
+        """Overwrite an actor's attribute if the old value has the type `kind`, or if `kind` is None."""
         key = store_keys.actor_key(address)
         record = pending.data.get(key)
         if record is None:
@@ -215,7 +218,7 @@ class Repairs(PipelineObserver):
         return True
 
     def send_again(self, key: bytes, pending: PendingState) -> bool:
-        """Requeue a dead letter at the end of its outbox channel. Return whether it existed."""
+        """Put a dead letter's message back in the outbox. Return whether the dead letter existed."""
         value = pending.data.get(key)
         if value is None:
             return False

@@ -133,7 +133,7 @@ class ReplicatedContext[M](ABC):
     time: float
     """The current Unix time in seconds, according to the voters' clocks. It never goes backward."""
     is_new: bool
-    """Whether the actor did not exist before this message."""
+    """True if the actor is being created by the current message."""
 
     @property
     @abstractmethod

@@ -52,7 +52,11 @@ class Job[R]:
     __slots__ = ()
 
     timeout: ClassVar[float] = 60.0
-    """The time limit per attempt, in seconds. An async handler is then canceled; a thread cannot be."""
+    """The time limit for each attempt, in seconds.
+
+    An async handler that exceeds the limit is canceled. A synchronous handler keeps running, because its
+    thread cannot be interrupted.
+    """
 
     max_attempts: ClassVar[int | None] = None
     """The number of attempts after which the job fails, or `None` to retry indefinitely."""
@@ -157,8 +161,14 @@ class Failed[J](Internal):
     job: J
     """The job that failed."""
     error: ApplicationError
-    """The `ApplicationError` that the handler raised, or a plain one that describes any other failure."""
+    """The `ApplicationError` that the handler raised.
+
+    If the job failed for another reason, this is a generic `ApplicationError` that describes the failure.
+    """
     may_have_acted: bool
-    """Whether side effects are possible. False only if no attempt started, or all raised `ApplicationError`."""
+    """Whether the job may have had side effects.
+
+    This is False only if no attempt started, or if every attempt raised `ApplicationError`.
+    """
     id: str
     """The job's id, equal to `JobContext.id`."""

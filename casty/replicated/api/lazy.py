@@ -30,7 +30,7 @@ class AttributeLoader(Protocol):
 
 
 class _HasDict:
-    """Owns the instance dictionary.
+    """A base class that provides the real instance `__dict__` for `LazyAttributes`.
 
     Without this base, Python would add a `__dict__` descriptor to each user class, hiding the property below.
     """
@@ -41,7 +41,10 @@ loaded_attributes: Final[Callable[[object], dict[str, Any]]] = vars(_HasDict)["_
 
 
 class LazyAttributes(_HasDict):
-    """Loads missing attributes from the actor's `AttributeLoader`, which is unset in the constructor."""
+    """A base class that loads an actor's attributes on first access, using an `AttributeLoader`.
+
+    No loader is attached while the actor's constructor runs.
+    """
 
     __slots__ = (_LOADER, "context")
 
@@ -89,7 +92,10 @@ def _load_all(actor: object) -> None:  # pyright: ignore[reportUnusedFunction] (
 
 
 def can_load_lazily(kind: type, name: str) -> bool:
-    """Whether every first use of the attribute `name` on an instance of `kind` reaches `LazyAttributes`."""
+    """Return whether the attribute `name` of the class `kind` can be loaded on first access.
+
+    This requires that the class offers no way to use the attribute that bypasses `LazyAttributes`.
+    """
     if hasattr(kind, name):  # a slot or a class-level default is found before `__getattr__` is tried
         return False
     for hook in ("__getattr__", "__getattribute__", "__delattr__", "__dict__"):

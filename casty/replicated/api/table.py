@@ -138,7 +138,7 @@ class Table[K, V](MutableMapping[K, V]):
 
 
 state_of: Final[Callable[[Table[Any, Any]], TableState[Any, Any]]] = attrgetter("_state")
-"""Return the state behind a table. This is not a method, so that `Table` offers only its public interface."""
+"""Return a table's internal `TableState`. This is a function to keep it out of the public `Table` API."""
 
 
 def open_table(state: TableState[Any, Any]) -> Table[Any, Any]:

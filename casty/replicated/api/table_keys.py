@@ -32,7 +32,10 @@ _INTEGER_BYTES_MAX: Final = 127
 
 
 def sort_key(key: object) -> bytes:
-    """Encode a key as bytes that preserve its order and equality, or raise TypeError (spec REPLICA-7)."""
+    """Encode a table key as bytes that sort and compare the same way as the key (spec REPLICA-7).
+
+    Raises TypeError if the value is not a supported table key.
+    """
     match key:
         case Enum():
             return sort_key(key.value)

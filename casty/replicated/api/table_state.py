@@ -85,7 +85,10 @@ class TableState[K, V]:
         return self.touched.get(encoded_key)
 
     def key_at(self, encoded_key: bytes, sought: object = None) -> Any:
-        """Return the decoded key of a row, or `ABSENT`. Passing the key as `sought` can avoid decoding."""
+        """Return a row's decoded key, or `ABSENT` if the row does not exist.
+
+        A caller that already has the key can pass it as `sought`, which often makes decoding unnecessary.
+        """
         if encoded_key in self.touched:
             return self.touched[encoded_key][0]
         if self._rows is None or (row := self.stored_row(encoded_key)) is None:
@@ -153,7 +156,10 @@ class TableState[K, V]:
         return self._rows.prefix
 
     def fault(self) -> str:
-        """Describe how the key encoding has changed, or return "". If it has, only `as_dict` is reliable."""
+        """Describe how a deploy changed the encoding of this table's keys, or return "" if it did not.
+
+        After such a change, the rows can be read reliably only through `as_dict`.
+        """
         return "" if self._rows is None else self._rows.fault
 
     def as_dict(self) -> dict[Any, Any]:

@@ -60,7 +60,7 @@ class Cursor(NamedTuple):
     feed: bytes
     """A hash of the cluster, index and query, used to reject a cursor from another feed."""
     start: bytes
-    """The latest revision when the reader started. Older tombstones are irrelevant to it."""
+    """The latest revision when the reader started. The reader does not need earlier deletions."""
     position: bytes
 
     @classmethod
@@ -140,7 +140,11 @@ class Feeds:
         return frame.progress is None
 
     def _begin(self, frame: QueuedFrame, request: FeedRequest) -> _Page | Response | CastyError | None:
-        """Return a new page to fill, an immediate outcome, or None if the request now waits for a change."""
+        """Start handling a change feed request.
+
+        Return a new page to fill, or the outcome if it is already known. Return None if the request has to
+        wait for an actor to change.
+        """
         _, name, query, _, known, is_up_to_date = request
         if not store_keys.is_address(name) or has_key(name):
             text = f"cannot read the changes of {shown(name)}; expected the name of an actor type"
@@ -182,7 +186,10 @@ class Feeds:
         return self._store.data.first(prefix, prefix + cursor.position + b"\0")
 
     def _step(self, frame: QueuedFrame, page: _Page, request: FeedRequest, done: OutcomeCallback) -> bool:
-        """Process one index entry. Return True if more steps are needed; otherwise `done` gets the page."""
+        """Process the next entry in the change index, and return whether the page needs more steps.
+
+        The finished page is passed to the `done` callback.
+        """
         name = request.actor_type
         query = request.message
         context = request.context

@@ -1,4 +1,4 @@
-"""Asks the leader about name collisions, so that a client can decode relocated classes (spec VALUE-11)."""
+"""Asks the leader which classes share a name, so that a client can identify moved classes (spec VALUE-11)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ class NameCollisionCache:
         leader.on_leader(lambda _: self._reported.clear())  # it may be another version
 
     def groups_for(self, name: str) -> Groups:
-        """Return the cached collisions for a type name. On a miss, remember it and raise UnknownTypeError."""
+        """Return the cached name collisions for a type name.
+
+        If the name is not cached, record it for `learn` to fetch, and raise UnknownTypeError.
+        """
         if name not in self._reported:
             self._wanted = name
             raise UnknownTypeError(

@@ -33,7 +33,9 @@ class PendingSends:
         self._watcher: asyncio.Task[None] | None = None
 
     async def begin(self, address: str, message: object) -> OutcomeCallback | None:
-        """Wait for a free slot, in call order, and return the callback for the message's outcome.
+        """Wait until another message may be sent, and return the callback for that message's outcome.
+
+        Waiting senders proceed in the order in which they called this method.
 
         If the endpoint is not running, record a dead letter and return None.
         """
@@ -79,7 +81,7 @@ class PendingSends:
         self._endpoint.dead_letters.add(letter)
 
     def _warn(self, letter: DeadLetter) -> None:
-        """Log a lost message. It may never have reached the cluster, so this could be its only trace."""
+        """Log a warning about a lost message, since the cluster may have no record of that message."""
         kind = type(letter.message).__qualname__
         fate = "may be" if letter.may_be_handled else "is"
         fields = {"actor": letter.address, "node": self._endpoint.known_as}

@@ -135,7 +135,7 @@ class ActorClient:
     def __init__(
         self, endpoint: Endpoint, route: Route, types: TypeRegistry, codec: Callable[..., ValueCodec]
     ) -> None:
-        """`codec` creates a `ValueCodec` whose decoded references are bound to this endpoint."""
+        """Create the client. `codec` is a factory for codecs that bind decoded references to `endpoint`."""
         self.sends = PendingSends(endpoint)
         self.session = SessionClient(endpoint, route)
         self.route = route
@@ -255,7 +255,7 @@ class ActorClient:
     async def next_response(
         self, address: str, query: bytes, context: bytes | None, known: bytes | None
     ) -> tuple[bytes | None, Response]:
-        """Wait until the actor's version differs from `known`, then return it with the query's response.
+        """Wait until the actor's version differs from `known`. Return the new version and query response.
 
         This is not an async generator, because Python 3.12 cannot close one whose waiting task is destroyed.
         """
@@ -303,7 +303,7 @@ class Proxy:
         self._class_at = class_at
 
     def take(self, address: str, envelope: Envelope) -> bool:
-        """Relay a message if `address` belongs to a replicated actor, and return whether it does.
+        """Relay a message if it is addressed to a replicated actor. Return False for any other address.
 
         Raises OverloadedError if the sender has too many messages in flight (spec CLIENT-5).
         """

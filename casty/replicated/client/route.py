@@ -31,7 +31,10 @@ class Route:
         return self.leader.bound_cluster_id
 
     def send(self, request: OutgoingRequest, done: OutcomeCallback) -> None:
-        """Send a request without retrying. Either raise CastyError or call `done` once, maybe synchronously."""
+        """Send a request once, without retrying.
+
+        This either raises CastyError or calls the `done` callback exactly once, possibly before returning.
+        """
         self._sender.send(self.leader.connection(), request, done)
 
     def _follow_leader(self, leader: NodeId) -> None:
@@ -65,7 +68,10 @@ class Route:
         raise NotExecutedError(f"no leader responded within {seconds:g} s: {reason}")
 
     def _with_budget(self, request: OutgoingRequest, seconds: float, deadline: float) -> OutgoingRequest:
-        """Add the budget for one attempt to a query. Other requests, such as lease renewals, are never shed."""
+        """Return the request with a limit on its queueing time, if the request is a query.
+
+        Other requests, such as lease renewals, are exempt from load shedding and are returned unchanged.
+        """
         if request.kind != QUERY:
             return request
         budget = query_budget_millis(self._endpoint.loop.time(), seconds, deadline)

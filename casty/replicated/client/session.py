@@ -68,7 +68,10 @@ SENT_BYTES_MAX: Final = 16 << 20
 """The size of the send window in bytes: a quarter of what the leader accepts."""
 
 UNACKNOWLEDGED_BYTES_MAX: Final = 1 << 16
-"""An idle client acknowledges its replies once they exceed this size. Less is not worth a log entry."""
+"""An idle client acknowledges the replies it has received once they total more than this many bytes.
+
+An acknowledgment costs a log entry, which is not worthwhile for smaller amounts.
+"""
 
 ACKNOWLEDGE_SECONDS: Final = 5.0
 
@@ -184,10 +187,13 @@ class Call:
     reason: str = ""
     """Why the last attempt failed."""
     start_by: float = inf
-    """The loop time at which the call is shed unless it has started. Infinite for Casty's own calls."""
+    """The event loop time by which the call must start, or else be rejected because of overload.
+
+    Casty's internal calls have no such deadline.
+    """
 
     def set_budget(self, now: float) -> None:
-        """Derive `start_by` from the time that remains.
+        """Compute the call's latest start time (`start_by`) from its remaining timeout.
 
         This is repeated after the call has waited for a leader or a session, because that wait is not overload.
         """
@@ -317,7 +323,7 @@ class SessionClient:
 
     @property
     def is_settled(self) -> bool:
-        """Whether every message from this client has either taken effect or never will."""
+        """Whether every message from this client has either taken effect or can no longer take effect."""
         return not self._open and not self._has_unknown_outcomes()
 
     def _has_unknown_outcomes(self) -> bool:
@@ -327,7 +333,7 @@ class SessionClient:
         )
 
     async def settle(self, seconds: float) -> None:
-        """Wait until every earlier message has either taken effect or never will (spec SESSION-9).
+        """Wait until every earlier message has taken effect or can no longer do so (spec SESSION-9).
 
         Raises NotExecutedError after `seconds`, or the shutdown error if the client was closed.
         """
@@ -378,7 +384,10 @@ class SessionClient:
             self._endpoint.create_task(self._open_session(), eager=True)
 
     def _is_crowded_out(self, call: Call) -> bool:
-        """Whether an unsent call has spent its budget behind other calls, rather than waiting for a leader."""
+        """Return whether an unsent call missed its start deadline because other calls were ahead of it.
+
+        Time spent waiting for a leader does not count.
+        """
         session = self._session
         if call.session is not None or session is None or session.has_ended or self._paused:
             return False
@@ -413,7 +422,7 @@ class SessionClient:
         self._number_waiting()
 
     async def _try_to_open(self) -> bool:
-        """Try once to open a session. Return False on a transient error, and raise a permanent one."""
+        """Try once to open a session. Return False after a transient error; permanent errors propagate."""
         cluster_id = self._route.bound_cluster_id
         try:
             response = await self._route.attempt(OutgoingRequest(OPEN))

@@ -47,7 +47,7 @@ class InFlightRequests:
         self._first_open: dict[bytes, int] = {}
         self._size = 0
         self._was_single = True
-        """Whether the last response came alone, in which case batching would probably only add latency."""
+        """Whether the last frame held only one response, which suggests too little load for batching."""
 
     def __bool__(self) -> bool:
         return bool(self._calls)

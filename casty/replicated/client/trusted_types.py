@@ -17,7 +17,7 @@ class TrustedTypes:
         self.known: set[Any] = {None}
 
     def add(self, actor: Any) -> None:
-        """Allow an actor class's message types in replies, and trust its package (spec VALUE-2)."""
+        """Accept an actor class's message types in replies, and trust the class's package (spec VALUE-2)."""
         if actor not in self.known:
             self.known.add(actor)
             self._types.admit(message_hint(actor), for_replies=True)

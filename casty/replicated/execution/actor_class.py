@@ -1,4 +1,4 @@
-"""`ActorClass`: what reflection finds in a replicated actor class, such as its messages and attributes."""
+"""`ActorClass` inspects a replicated actor class to find its message types and attributes."""
 
 from __future__ import annotations
 
@@ -75,10 +75,16 @@ class ActorClass:
         """The attributes that must be decoded before `receive` runs."""
         self.is_built_in = is_reserved(name)
         self.shape = self._compute_shape()
-        """A hash of the attributes' names and types, or "". A record that carries it is loaded lazily."""
+        """A hash of the attributes' names and types, or "" if the class does not use lazy loading.
+
+        A stored record with the same hash is loaded lazily.
+        """
         self._first = self.snapshot(first)
         self._dates = {name for name, value in first.items() if _may_be_today(value)}
-        """The attributes that may be today's date. Two constructions would agree until midnight."""
+        """The attributes whose initial value may be today's date.
+
+        Comparing two new instances would not reveal that such a value varies.
+        """
         self.check_sharing(first)
 
     def _compute_shape(self) -> str:
@@ -89,7 +95,7 @@ class ActorClass:
         return derive(sorted(declared)).hex()[:12]
 
     def needs_check_on_load(self, values: Values, metadata: Mapping[str, TypeMetadata]) -> bool:
-        """Return whether a record needs a type check on load, even by a class with the same shape."""
+        """Return whether a record must be type-checked on load even if the actor class has not changed."""
         for name, (declared, samples) in metadata.items():
             # The order of table keys depends on their enums and named tuples, which the shape does not cover.
             if samples:
@@ -113,11 +119,14 @@ class ActorClass:
         return ClassSchema(class_name(self.kind), messages, self.attributes, self.migrate is not None)
 
     def accepted_types(self) -> list[Types | None]:
-        """Return the accepted message types, then the job types of `Done` and of `Failed`. None accepts any."""
+        """Return the accepted message types, the job types accepted in `Done`, and those in `Failed`.
+
+        In each position, None means that any type is accepted.
+        """
         return [self.accepted, *self._jobs.values()]
 
     def sample_attributes(self) -> Values:
-        """Return newly constructed attributes. Unlike in `initial`, tables keep their declared types."""
+        """Return the attributes of a newly constructed actor, preserving the declared types of its tables."""
         return self._constructed()
 
     def takes(self, outcome: type, job: object) -> bool:
@@ -175,7 +184,7 @@ class ActorClass:
             raise SerializationError(text) from None
 
     def samples_in(self, note: TypeMetadata) -> tuple[Counter[Sample], str]:
-        """Decode a table's key samples, and describe any change to their encoding (see `Rows.fault`)."""
+        """Decode the sample keys in a table's metadata, and describe any change in how they are encoded."""
         samples = Counter[Sample]()
         fault = ""
         for data, place, count in note[1]:
@@ -253,7 +262,7 @@ class ActorClass:
         }
 
     def varying_defaults(self, names: Collection[str]) -> list[str]:
-        """Return those of the named attributes whose initial value may differ between constructions."""
+        """Return the attributes in `names` whose initial value may differ from one new actor to the next."""
         initial = self._constructed()
         again = self.snapshot({name: initial[name] for name in names})
         return sorted(name for name in names if again[name] != self._first[name] or name in self._dates)
@@ -278,7 +287,7 @@ def _may_be_today(value: object) -> bool:
 
 
 def _check_class(kind: type[ReplicatedActor[Any]]) -> None:
-    """Raise TypeError for mistakes in an actor class that would otherwise go unnoticed."""
+    """Raise TypeError if an actor class has a mistake that would otherwise go unnoticed."""
     name = kind.__qualname__
     if inspect.isabstract(kind) or not inspect.iscoroutinefunction(kind.receive):
         raise TypeError(f"{name} needs `async def receive(self, msg, ctx)` and must not have abstract methods")

@@ -24,7 +24,10 @@ from casty.wire.member_schema import ClassSchema
 
 
 def _plain_value(data: bytes) -> object:
-    """Decode a message for a built-in actor. User types are excluded, since every member must read it."""
+    """Decode a message for a built-in actor.
+
+    Application types are not allowed, because every member must be able to decode the message.
+    """
     try:
         return unpack(data)
     except Exception as error:
@@ -45,7 +48,11 @@ class ActorRegistry:
         """The codec for states and messages."""
 
     def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object]) -> None:
-        """Register an application's actor class. Raise TypeError or ActorStartError if it is unusable."""
+        """Register one of the application's actor classes.
+
+        Raises TypeError if the class is not a valid replicated actor, and ActorStartError if its
+        constructor fails.
+        """
         self.classes[name] = ActorClass(name, kind, arguments, self.states)
 
     def add_built_in(self, name: str, kind: type[ReplicatedActor[Any]]) -> None:
@@ -66,7 +73,10 @@ class ActorRegistry:
     def decode(
         self, invocation: Invocation, data: bytes, *, is_stored: bool = False
     ) -> tuple[ActorClass, object]:
-        """Return the receiver's class and the decoded message, or raise UnreadableError."""
+        """Return the receiving actor's class and the decoded message.
+
+        Raises UnreadableError if this application version cannot handle the message.
+        """
         name = invocation.name
         address = invocation.address
         actor_class = self.classes.get(name) or self.built_in.get(name)

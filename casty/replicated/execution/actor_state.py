@@ -34,7 +34,7 @@ _set_attribute: Final = object.__setattr__
 
 
 class ActorState:
-    """The attributes and tables of one actor during one invocation. It is the actor's `AttributeLoader`."""
+    """Holds an actor's attributes and tables while it handles one message, and loads them on demand."""
 
     __slots__ = (
         "_class",
@@ -253,7 +253,10 @@ class ActorState:
         return data
 
     def _metadata_for(self, values: Values, unusual: Values) -> dict[str, TypeMetadata]:
-        """Return the new record's type metadata. `unusual` is the subset of `values` that may need any."""
+        """Return the type metadata for the actor's new record.
+
+        `unusual` is the subset of `values` that may need metadata.
+        """
         actor_class = self._class
         metadata: dict[str, TypeMetadata] = {}
         has_shape = bool(actor_class.shape) and not self._unknown and not self._others

@@ -1,4 +1,4 @@
-"""The busiest and the largest replicated actors of one member, for operators (spec REPLICA-12)."""
+"""Tracks a member's busiest and largest replicated actors, for display to operators (spec REPLICA-12)."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ LISTED: Final = 10
 
 WINDOW_SECONDS: Final = 60.0
 KEPT_PER_TICK: Final = 100
-"""Only the busiest actors of each second are kept, so the memory does not grow with the number of keys."""
+"""How many of the busiest actors are remembered for each second. The limit bounds memory use."""
 
 STEP_KEYS = 1000
 """The number of store keys scanned per scheduler step, which takes about a millisecond."""
 
 REUSE_FACTOR: Final = 20
-"""A result is cached for this multiple of its scan's duration, so scans take at most 5% of the time."""
+"""A scan's result is cached for this many times as long as the scan took, limiting scans to 5% of the time."""
 
 type Ranking = list[tuple[str, int]]
 """Pairs of an actor's address and its count or size, in descending order."""

@@ -102,14 +102,17 @@ class AttributeType:
 
 
 def _name_of(hint: object) -> str:
-    """Return a type's name without modules, so that moving a class does not change it."""
+    """Return a type's name without module prefixes, so that the name stays the same if a class moves."""
     if isinstance(hint, type):
         return hint.__qualname__
     return re.sub(r"(\w+\.)+", "", repr(hint))
 
 
 def _kind_of(cls: type) -> str:
-    """Return the name by which types are compared. Dataclasses share one, as they may form a union."""
+    """Return the name used to compare attribute types.
+
+    All dataclasses get the same name, because an attribute may hold any of several dataclasses.
+    """
     if cls in _BUILT_IN or issubclass(cls, Enum):
         return cls.__name__
     return "object"

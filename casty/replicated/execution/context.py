@@ -1,4 +1,4 @@
-"""The `ctx` of `receive`: `ActorContext` for users' actors, and `SystemContext` for built-in ones."""
+"""The contexts passed to `receive`: `ActorContext` for application actors, `SystemContext` for built-ins."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
 class ActorContext(ReplicatedContext[Any]):
-    """Implements `ReplicatedContext`, and has no other public names."""
+    """The `ReplicatedContext` implementation passed to application actors. It adds no public members."""
 
     __slots__ = ("_invocation",)
 
@@ -102,7 +102,10 @@ class ActorContext(ReplicatedContext[Any]):
 
 
 class SystemContext(ActorContext):
-    """The context of leases and job queues, which also see their sender and keys outside their own state."""
+    """The context passed to the built-in lease and job queue actors.
+
+    It also exposes the message's sender, and store keys outside the actor's own state.
+    """
 
     __slots__ = ("address", "effects", "environment", "sender", "view")
 
@@ -119,7 +122,7 @@ class SystemContext(ActorContext):
         self._invocation.writes.keys[key] = value
 
     def depend_on(self, address: str) -> None:
-        """Make observers repeat this query when `address` changes."""
+        """Make observers rerun the current query whenever the actor at `address` changes."""
         self._invocation.transaction.read[address] = None
 
     def send_encoded(self, receiver: str, message: OutboxMessage) -> None:

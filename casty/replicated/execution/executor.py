@@ -201,7 +201,7 @@ class Executor:
             raise UnreadableError("TypeError", f"{text}; subclass Query, but not Internal", name)
 
     def are_equal(self, view: View, address: str, first: bytes, second: bytes) -> bool:
-        """Return whether two encoded messages are equal. Raise UnreadableError if one cannot be decoded."""
+        """Return whether two encoded messages are equal. Raise UnreadableError if decoding either fails."""
 
         def compare(invocation: Invocation, message: bytes) -> bool:
             _, one = self._registry.decode(invocation, first)
@@ -219,7 +219,10 @@ class Executor:
                 return False
 
     def _invoke_asked(self, invocation: Invocation, data: bytes) -> Response:
-        """Run a nested ask. A failure is reported here, because only the asking actor sees the response."""
+        """Run a message that one actor sent to another with `ask`, within the same transaction.
+
+        Failures are reported to telemetry here, because only the asking actor sees the response.
+        """
         response = self._invoke(invocation, data)
         if response.status == FAILED:
             self._telemetry.report_failure_here(invocation.address, error_text(response))
@@ -306,7 +309,7 @@ class Executor:
         return failure(kind, text_of(error))
 
     def _rejection(self, address: str, error: ApplicationError) -> Response:
-        """Convert an application error to a response, keeping only its text if it cannot be sent."""
+        """Convert an application error to a response. If the error cannot be sent, send only its text."""
 
         def encode(sent: ApplicationError) -> bytes:
             text = packable(text_of(sent)[:TEXT_MAX])

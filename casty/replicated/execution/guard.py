@@ -95,7 +95,7 @@ class Guard:
         raise self._abort(address, TIME_LIMIT, text)
 
     def record_interrupted(self, address: str, message: bytes) -> None:
-        """Record which message was interrupted. As nested asks unwind, the innermost one is kept."""
+        """Record which message the time limit interrupted. With nested asks, keep the innermost message."""
         if self._interrupted is None:
             self._interrupted = f"{_kind_in(message)} for {address}"
 

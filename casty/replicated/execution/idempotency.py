@@ -33,7 +33,10 @@ class IdempotencyRecord(NamedTuple):
         return not self.message
 
     def erased(self) -> IdempotencyRecord:
-        """Return a copy without the message and the reply, which still shows whether it took effect."""
+        """Return a copy of this record with the message and the reply removed.
+
+        The copy still shows whether the message took effect.
+        """
         if self.status == OK:
             response = failure(LOST, "a message with this key has taken effect, but its reply was erased")
         else:
@@ -42,7 +45,7 @@ class IdempotencyRecord(NamedTuple):
 
 
 def is_recorded(view: View, address: str, key: str) -> bool:
-    """Whether `run_once` would answer from the record of this idempotency key, without running the actor."""
+    """Return whether a response is stored for this idempotency key, so that the actor need not run again."""
     stored = view.data.get(store_keys.idempotency_key(address, key))
     return stored is not None and IdempotencyRecord.decode(stored).expires > view.now
 

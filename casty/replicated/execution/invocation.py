@@ -59,16 +59,19 @@ class Environment:
     replies: ValueCodec
     tracing: Tracing | None
     bytes_max: int
-    """The limit for the writes of a transaction, and for a reply."""
+    """The maximum size, in bytes, of a transaction's writes or of a reply."""
     invoke: Callable[[Invocation, bytes], Response]
-    """Runs a message. Raises UnreadableError."""
+    """Runs a message, raising UnreadableError if this application version cannot handle it."""
     cluster_id: Callable[[], bytes | None]
     effects: Callable[[Invocation], HandleEffects]
     checks_sharing: bool = field(default_factory=lambda: platform.current().checks_states)
 
 
 class Invocation:
-    """One actor's part in a transaction. `sender` is None unless a client sent the message."""
+    """Tracks one actor's handling of one message within a transaction.
+
+    `sender` is None unless a client sent the message.
+    """
 
     __slots__ = (
         "actor_key",
@@ -128,7 +131,10 @@ class Invocation:
         self.is_read_only = True
 
     def begin_with(self, writes: Writes) -> None:
-        """Start from earlier timer and job writes, which the actor sees and commits with its own."""
+        """Add timer and job writes that were made before the actor runs.
+
+        These writes are visible to the actor, and are committed together with the actor's changes.
+        """
         self.writes.keys |= writes.keys
 
     def discard_writes(self) -> None:
@@ -136,7 +142,10 @@ class Invocation:
         self.writes = Writes()
 
     def reply(self, value: object) -> None:
-        """Encode the reply, unless there already is one. Raises SerializationError."""
+        """Encode and store the actor's reply, unless the actor has already replied.
+
+        Raises SerializationError if the value cannot be encoded.
+        """
         self.require_running()
         if self.answer is None:
             try:
@@ -151,7 +160,7 @@ class Invocation:
         self.is_stopped = True
 
     def next_number(self, kind: tuple[str, ...]) -> int:
-        """Count a new timer, message or job, and return how many of its kind came before it."""
+        """Return the next zero-based sequence number for a timer, message or job of the given kind."""
         number = self.counts.get(kind, 0)
         # The actor's previous step shares the mapping, and needs it unchanged after a rollback.
         self.counts = {**self.counts, kind: number + 1}

@@ -34,7 +34,7 @@ class MigratedState(NamedTuple):
 
 
 class Migration:
-    """The migration of one record, given its stored attribute names and their type metadata."""
+    """Migrates one actor's stored record, given the record's attribute names and type metadata."""
 
     __slots__ = ("_class", "_metadata", "_stored")
 
@@ -111,7 +111,10 @@ class Migration:
         *,
         may_repeat: bool,
     ) -> Values:
-        """Call `migrate`, then check and convert its result. Add attributes it left alone to `unread`."""
+        """Call the actor's `migrate` hook, then check and convert the result.
+
+        The names of attributes that the hook did not use are added to `unread`.
+        """
         faults = {
             name: state_of(each).fault() for name, each in stored_values.items() if each.__class__ is Table
         }

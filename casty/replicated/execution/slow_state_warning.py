@@ -12,9 +12,9 @@ logger = logger_of(__name__)
 
 SLOW_SECONDS: Final = 0.001
 SLOW_MESSAGES: Final = 10
-"""The number of consecutive slow saves that triggers the warning. One alone may be a machine stall."""
+"""How many consecutive slow saves trigger the warning. A single slow save may be due to a busy machine."""
 WATCHED_BYTES_MIN: Final = 1024
-"""Smaller records are not timed: if they are slow to save, their size is not the reason."""
+"""The minimum record size for which saves are timed. Below it, size cannot be what makes a save slow."""
 
 
 class SlowStates:

@@ -60,7 +60,7 @@ class Telemetry:
     """The metrics, failure traces and error logs of the replicated actors on one node."""
 
     def __init__(self, node: Node, registry: ActorRegistry, replies: ValueCodec) -> None:
-        """`replies` is the codec that decodes a message's propagated context."""
+        """Set up the metrics. `replies` is the codec used to decode a message's propagated context."""
         self.failures = Counter[tuple[type | None, str]]()
         """Failure counts by actor class and cause. The class is None for unknown and built-in actor types."""
         self.busiest = Busiest(node)

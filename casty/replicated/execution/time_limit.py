@@ -41,10 +41,16 @@ IMPORT_SECONDS_MAX = 60.0
 """How long a transaction may spend in imports before they are treated like any other code."""
 
 BUSY_SHARE: Final = 0.1
-"""Other threads are busy if they use this share of a core. It is low because the machine may be overloaded."""
+"""The fraction of a CPU core that other threads must use to be considered busy.
+
+The threshold is low because threads get little CPU time on an overloaded machine.
+"""
 
 CHARGED_SHARE_MIN: Final = 0.05
-"""The share of elapsed time that always counts, so that a polling loop ends even beside busy threads."""
+"""The minimum fraction of elapsed time that counts against the time limit.
+
+This ensures that a polling loop is eventually interrupted even while other threads are busy.
+"""
 
 _CASTY: Final = sys.modules["casty"].__path__[0] + os.sep
 _PROGRAMS: Final = _CASTY + "docs", _CASTY + "cli"
@@ -55,7 +61,7 @@ _PYTHON: Final = sysconfig.get_path("stdlib")
 
 _EVENTS: Final = sys.monitoring.events
 _TOOL_IDS: Final = 4, 3
-"""Python reserves the others for debuggers, coverage and profilers."""
+"""The `sys.monitoring` tool ids to try. Python reserves the rest for tools such as debuggers and profilers."""
 
 
 class TimeLimitExceeded(BaseException):
@@ -69,11 +75,11 @@ def cpu_seconds() -> tuple[float, float]:
 
 
 class _Meter:
-    """The duration of a time slice in seconds, as measured by either the alarm or the watchdog."""
+    """Measures how many seconds a time slice has run, for either the SIGALRM handler or the watchdog."""
 
     def __init__(self, cpu: tuple[float, float]) -> None:
         self.elapsed = 0.0
-        """Time outside of imports."""
+        """The elapsed time in seconds, excluding time spent importing modules."""
         self.importing = 0.0
         self._settled = 0.0
         self._charged = 0.0
@@ -99,7 +105,7 @@ class TimeLimit(SliceObserver):
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
         self.place: str | None = None
-        """The source location at which the current transaction was interrupted, if it was."""
+        """The source location where the current transaction was interrupted, or None if it was not."""
         self.is_stuck = False
         self._stuck_seconds = max(STUCK_SECONDS_MIN, STUCK_LIMITS * seconds)
         self._is_running = False
@@ -109,9 +115,12 @@ class TimeLimit(SliceObserver):
         self._watchdog_meter = _Meter((0.0, 0.0))
         self._is_late = False
         self._silent_seconds = 0.0
-        """How long ago the loop's thread last found itself within the limit."""
+        """Seconds since the event loop thread last confirmed that the time limit was not exceeded."""
         self._stalled_alarms = 0
-        """Alarms handled while a probe is unanswered: the thread gets the GIL, but stays in one call."""
+        """The number of alarms handled while the watchdog was waiting for the event loop thread.
+
+        Such alarms show that the thread can acquire the GIL but is blocked in a single call.
+        """
         self._alarmed_at = (0, 0)
         """The frame and the instruction at the last alarm."""
         self._handler = self._on_alarm
@@ -133,7 +142,7 @@ class TimeLimit(SliceObserver):
         self._has_alarm = False
 
     def end_process_if_stuck(self) -> None:
-        """Have the kernel kill the process if C code never returns, since it may be holding the GIL."""
+        """Arrange for the kernel to kill the process if C code hangs, possibly while holding the GIL."""
         self._ends_process = self._has_alarm
         if self._ends_process and sys.__stderr__ is not None:
             faulthandler.register(signal.SIGVTALRM, sys.__stderr__, chain=True)
@@ -159,7 +168,10 @@ class TimeLimit(SliceObserver):
         self._postpone_kill(is_importing=is_importing)
 
     def _postpone_kill(self, *, is_importing: bool) -> None:
-        """Restart the SIGVTALRM timer. It counts all threads, so it must expire only if the GIL is stuck."""
+        """Restart the SIGVTALRM timer that kills a hung process.
+
+        The timer counts the CPU time of all threads, so it must be restarted whenever the GIL is available.
+        """
         if self._ends_process:
             allowance = IMPORT_SECONDS_MAX if is_importing else 0.0
             signal.setitimer(signal.ITIMER_VIRTUAL, self._stuck_seconds + allowance)
@@ -189,7 +201,7 @@ class TimeLimit(SliceObserver):
     # ------------------------------------------------------------------------------------------ interrupting
 
     def look(self, seconds: float) -> bool:
-        """Check on the loop's thread. The watchdog calls this after waiting `seconds`.
+        """Check the event loop thread's progress. `seconds` is how long the calling watchdog has waited.
 
         Returns:
             Whether a transaction under this limit has been running since the previous call.
@@ -244,12 +256,18 @@ class TimeLimit(SliceObserver):
             self._silent_seconds = 0.0
 
     def _is_protected_import(self, frame: FrameType | None) -> bool:
-        """Whether the transaction is in an import. Many modules cannot be imported again once interrupted."""
+        """Return whether the transaction is running an import that must not be interrupted.
+
+        Many modules cannot be imported again after an interrupted import.
+        """
         spent = max(self._alarm_meter.importing, self._watchdog_meter.importing)
         return self._is_running and spent < IMPORT_SECONDS_MAX and _is_in_import(frame)
 
     def interrupt(self, frame: FrameType, *, is_busy: bool = False) -> None:
-        """Raise TimeLimitExceeded if that is safe in `frame`. `is_busy` means it is looping or blocked."""
+        """Raise TimeLimitExceeded if the code running in `frame` can be interrupted safely.
+
+        `is_busy` indicates that the code is in a loop or a blocking call.
+        """
         file = frame.f_code.co_filename
         if _is_casty(file):
             is_safe = file.startswith(_VALUES)
@@ -299,7 +317,7 @@ class TimeLimit(SliceObserver):
 
 
 def _is_in_import(frame: FrameType | None) -> bool:
-    """Whether the transaction has begun an import. An import around the whole program is ignored."""
+    """Return whether the transaction is importing a module. Imports that began before it are ignored."""
     while frame is not None and frame.f_code.co_filename != _EXECUTOR:
         if frame.f_code.co_filename.startswith("<frozen importlib._bootstrap"):
             return True

@@ -44,7 +44,7 @@ class UnreadableError(Exception):
 
 
 class Step(Protocol):
-    """The part of an `Invocation` that its transaction needs to commit it or roll it back."""
+    """The `Invocation` attributes that a transaction needs in order to commit or roll back."""
 
     address: str
     data: SortedMap
@@ -90,7 +90,7 @@ class Transaction:
 
     @property
     def causation_id(self) -> bytes:
-        """The id of the message that started the transaction, or a random id if it has none."""
+        """The id of the message that started the transaction, or a random id if that message has no id."""
         self._causation_id = self._causation_id or platform.current().random.randbytes(ids.ID_BYTES)
         return self._causation_id
 
@@ -100,7 +100,7 @@ class Transaction:
         return self.unreadable
 
     def begin_conversion(self) -> None:
-        """Count a possible migration in advance, because the time limit may interrupt it."""
+        """Count an actor's migration before it starts, in case the time limit interrupts the migration."""
         self.conversions += 1
 
     def cancel_conversion(self) -> None:

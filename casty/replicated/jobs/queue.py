@@ -55,10 +55,16 @@ from casty.values.packing import (
 
 TAKE_MAX: Final = 64
 TAKE_BYTES: Final = 256 << 10
-"""Limits on the jobs and bytes in one `take`, which keep it fast. It also stops at half a log entry."""
+"""The maximum number and total size of the jobs handed to a worker in one `take` request.
+
+These limits keep the request fast. The jobs are also limited to half the capacity of a log entry.
+"""
 
 SKIP_MAX: Final = 256
-"""The maximum number of jobs that one `take` examines during a pause. The next one continues from there."""
+"""The maximum number of jobs that one `take` request examines while some actors are paused.
+
+The next request continues where the previous one stopped.
+"""
 
 PROBLEM_MAX: Final = 1000
 """The maximum length of an error message that is stored for operators."""
@@ -99,14 +105,17 @@ class Progress:
     error: bytes | None = None
     """Once `result` or `error` is set, the job is not retried. If both are set, `result` wins."""
     cluster: bytes = b""
-    """A prefix of the cluster id at enqueue time. It reveals a restore, which may have lost attempts."""
+    """The first bytes of the cluster id at the time when the job was enqueued.
+
+    A different id means that a backup was restored, so earlier attempts may have been forgotten.
+    """
 
 
 _fields_of: Final = attrgetter(*Progress.__match_args__)
 
 
 class JobQueue(SystemActor):
-    """The queue for one job class, whose wire name is the actor's key.
+    """The built-in actor that queues the jobs of one class. Its key is the job class's wire name.
 
     Jobs are stored as plain arrays, keyed by revision. The attribute names are part of the storage format,
     and `StoredQueue` reads them directly.
@@ -157,7 +166,7 @@ class JobQueue(SystemActor):
             ctx.stop()
 
     def _earlier_queue(self) -> str | None:
-        """Return the address of the queue that the job class used before it was moved, if any."""
+        """Return the address of the queue, if any, that the job class used before moving to another module."""
         queue = self.context.effects.queue_for(self.context.key)
         self.context.depend_on(job_messages.NAME)  # wake observers when a queue is created
         return None if queue == self.context.address else queue
@@ -212,7 +221,10 @@ class JobQueue(SystemActor):
     # ---------------------------------------------------------------------------------------- the messages
 
     def _enqueue(self, revision: bytes, entry: list[Any]) -> None:
-        """Add a job. It may already be present if an operator retries it while a report is overdue."""
+        """Add a job to the queue.
+
+        The job may already be present, if an operator retries it while a worker's report is overdue.
+        """
         progress = Progress(self._now, self._now, cluster=self._cluster)
         if revision in self.progress:
             earlier = self._leave(revision)
@@ -318,7 +330,10 @@ class JobQueue(SystemActor):
     # ------------------------------------------------------------------------------- retrying and finishing
 
     def _continue(self, revision: bytes, retry_delay: float | None = None) -> None:
-        """Finish a job that has no running attempt, or schedule its retry, by default with backoff."""
+        """Finish a job that has no running attempt, or schedule its next attempt.
+
+        The retry uses exponential backoff unless `retry_delay` is given.
+        """
         entry = Entry(*self.entries[revision])
         progress = self._leave(revision)
         if progress.error is None and progress.attempts == entry.max_attempts:
@@ -355,7 +370,10 @@ class JobQueue(SystemActor):
         self.context.send_encoded(entry.actor, sent)
 
     def _record_late_success(self, revision: bytes, result: bytes) -> None:
-        """Dead-letter a success that arrived after the actor was sent `Failed`, for an operator to resolve."""
+        """Store a dead letter for a job that succeeded after its actor had already been sent `Failed`.
+
+        An operator has to resolve the conflict.
+        """
         entry = Entry(*self.entries[revision])
         text = "the job succeeded after its actor was sent Failed; check its side effects"
         letter = DeadLetterRecord(self.context.view.now, _done(entry, result), entry.context, entry.id, text)
@@ -382,7 +400,10 @@ class JobQueue(SystemActor):
 
 
 def ready_queue_start_key(queue: str) -> bytes:
-    """Return the store key that holds the ready queue position before which all jobs are paused."""
+    """Return the store key that records where to start scanning a queue for jobs that are ready.
+
+    All jobs before the recorded position belong to paused actors.
+    """
     return READY_QUEUE_STARTS + queue.encode()
 
 

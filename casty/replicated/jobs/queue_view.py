@@ -19,10 +19,13 @@ from casty.replicated.store.state_machine import TIME_BYTES, Writes
 from casty.values.packing import pack, unpack
 
 OLDEST_MAX: Final = 100
-"""The maximum number of jobs listed per class. The oldest run first, so they include the failing ones."""
+"""The maximum number of jobs listed per class.
+
+The oldest jobs are listed. They run first, so any failing jobs are among them.
+"""
 
 SEARCH_MAX: Final = 1000
-"""The maximum number of rows scanned for that list, which skips failed jobs that await a late report."""
+"""The maximum number of rows scanned when listing the oldest jobs. Retained failed jobs are skipped."""
 
 
 class OpenJob(NamedTuple):

@@ -146,12 +146,19 @@ class Worker:
         self._handlers: dict[asyncio.Task[None], bytes] = {}
         """Maps each running handler, which occupies one concurrency slot, to its job's revision."""
         self._unreported: set[tuple[bytes, int]] = set()
-        """Attempts whose report was refused. They keep their slots, so a full disk causes backpressure."""
+        """The attempts whose outcome could not be reported.
+
+        They still count against the concurrency limit, so a full disk stops the worker from taking more
+        jobs.
+        """
         self._calls: OrderedSet[asyncio.Task[Any]] = OrderedSet()
         """The tasks that a shutdown waits for: the `take` in flight, and all unreported attempts."""
 
     def follow_name(self) -> None:
-        """Switch queues if `register_type` renamed the job class. Running attempts report to the old one."""
+        """Switch to the new queue if `register_type` has renamed the job class.
+
+        Attempts that are already running still report to the old queue.
+        """
         before = self._address
         self._address = self._queue()
         if before != self._address and self._is_waiting and self._taker is not None:
@@ -378,7 +385,7 @@ def _is_async(handler: Callable[..., object]) -> bool:
 
 
 def _call(handler: Handler[Any, Any], job: object, ctx: JobContext) -> Any:
-    """Run a synchronous handler, converting StopIteration because a future cannot hold it."""
+    """Run a synchronous handler. StopIteration is replaced by an exception that a future can hold."""
     try:
         return handler(job, ctx)
     except StopIteration as error:

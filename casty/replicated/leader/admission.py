@@ -13,11 +13,11 @@ from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import Writes
 
 SMALL_REPLY_BYTES: Final = 1024
-"""A reply up to this size does not count as growth, so a message that deletes can still answer."""
+"""Replies up to this size do not count as growth, so that an actor can delete from a full store and reply."""
 
 
 class Priority(Enum):
-    """The purpose of a write, which determines how much of the reserves it may use."""
+    """The purpose of a write, which determines how much reserved memory and disk space the write may use."""
 
     BACKFILL = auto()  # builds an index, which can wait
     ACTOR = auto()  # a transaction of a user's actor
@@ -31,7 +31,7 @@ class Priority(Enum):
 
 
 def priority_of(address: str, client_message: bytes | None = None) -> Priority:
-    """Return the priority of a transaction of the actor at `address`."""
+    """Return the write priority for a transaction run by the actor at `address`."""
     if address.startswith(QUEUES):
         return Priority.JOB_QUEUE
     if not address.startswith(LEASES):
@@ -46,11 +46,11 @@ def priority_of(address: str, client_message: bytes | None = None) -> Priority:
 
 
 class DiskAllowance(NamedTuple):
-    """The fraction of the disks' reserve that a write may use."""
+    """How much of the reserved disk space a write may use."""
 
     reserve_fraction: float
     while_it_fits: bool = False
-    """Admit the write as long as it physically fits: another program may have taken the reserve."""
+    """Whether to allow any write that fits on the disk, even if another program has used up the reserve."""
 
 
 _MEMORY_SHARES: Final = {
@@ -72,7 +72,7 @@ _DISK_ALLOWANCES: Final = {
 
 
 class AdmissionPolicy:
-    """The limits that apply to one write. It reads the pending state and has no side effects."""
+    """Computes the memory and disk limits for one write from the leader's state, without side effects."""
 
     def __init__(self, pending: PendingState, writes: Writes, priority: Priority, reply_bytes: int) -> None:
         self._pending = pending
@@ -82,13 +82,13 @@ class AdmissionPolicy:
         self._depends_on_growth = priority in (Priority.ACTOR, Priority.JOB_QUEUE)
 
     def memory_fraction(self) -> float | None:
-        """Return the fraction of the memory quota at which the write is refused, or None if it never is."""
+        """Return the fraction of the memory quota at which this write is refused, or None for no limit."""
         if self._depends_on_growth and not self._frees_less_than(0, KEY_BYTES):
             return None
         return _MEMORY_SHARES.get(self._priority)
 
     def disk_allowance(self, size: int) -> DiskAllowance | None:
-        """Return the allowance of a write that appends `size` bytes, or None if it is never refused."""
+        """Return how much reserved disk space a write of `size` bytes may use, or None for no limit."""
         if self._depends_on_growth:
             if not self._frees_less_than(size):
                 return _DISK_ALLOWANCES[Priority.CLEANUP]

@@ -74,7 +74,10 @@ class ClientWrites:
         self._versions = versions
 
     def on_arrival(self, frame: QueuedFrame) -> None:
-        """Apply a frame's acknowledgment on arrival, so queued messages that were abandoned do not run."""
+        """Process the acknowledgment in a request frame as soon as the frame arrives.
+
+        This prevents queued messages from running after their client has abandoned them.
+        """
         requests = frame.requests
         if self._pipeline.is_ready and (session := self._session_of(frame)) is not None:
             self._pipeline.sessions.acknowledge(session, requests.first_open)
@@ -142,7 +145,10 @@ class ClientWrites:
     # ---------------------------------------------------------------------------------------------- messages
 
     def _run_message(self, frame: QueuedFrame, request: MessageRequest) -> bool:
-        """Run a message at most once. Raises CastyError to refuse it without using its sequence number."""
+        """Run a client's message at most once.
+
+        Raises CastyError if the message is refused, in which case its sequence number remains unused.
+        """
         number, sequence, after, address, message, context, key, _ = request
         pipeline = self._pipeline
         caller = frame.caller
@@ -182,13 +188,19 @@ class ClientWrites:
         return True
 
     def _may_shed(self, address: str, key: str | None) -> bool:
-        """Whether a late message may be shed. A retry of one that has run must get the original response."""
+        """Return whether a message that has been queued for too long may be rejected.
+
+        A retry of a message that has already run must receive the original response instead.
+        """
         if not address or self._registry.is_built_in(address):
             return False
         return key is None or not is_recorded(self._pipeline.pending, address, key)
 
     def _shed(self) -> Response:
-        """Fail a late message. This consumes its sequence number, so no duplicate can run later."""
+        """Reject a message that has been queued for too long.
+
+        The rejection consumes the message's sequence number, so no duplicate can run later.
+        """
         response = self._fail(SHED)
         self._node.refused["shed"] += 1
         self._log.warning(
@@ -199,7 +211,10 @@ class ClientWrites:
     def _transact(
         self, caller: Caller, address: str, message: bytes, context: bytes | None, key: str | None
     ) -> Response:
-        """Run a message's transaction and reserve space for its response. Raises NotExecutedError."""
+        """Run a message's transaction and reserve space for the response.
+
+        Raises NotExecutedError if the message is refused without taking effect.
+        """
         pipeline = self._pipeline
         if not address:  # a no-op request only consumes its sequence number
             pipeline.commit(Writes(), Priority.EXEMPT, reply_bytes=len(NIL))
@@ -246,7 +261,7 @@ class ClientWrites:
         return Response(status, data)
 
     def _fail(self, response: Response) -> Response:
-        """Reserve space to store a failed response. Raises DiskFullError if even that does not fit."""
+        """Reserve space to store a failure response. Raises DiskFullError if there is not enough space."""
         self._pipeline.commit(Writes(), Priority.FAILURE, reply_bytes=len(response.data))
         return response
 

@@ -39,7 +39,10 @@ RETRIES: Final = 256
 """The maximum number of failed retries per second, which costs the leader about 2% of its time."""
 
 MAX_TIMEOUTS: Final = 3
-"""Dead-letter a message after this many timeouts. One proves little, because the machine may have stalled."""
+"""The number of timeouts after which a message becomes a dead letter.
+
+A single timeout is not enough, because the whole machine may have stalled.
+"""
 
 _MIGRATING: Final = "the actor's state must first be migrated from another version"
 
@@ -143,7 +146,10 @@ class Delivery(PipelineObserver, ABC):
             self._scheduler.add(Kind.BACKGROUND, self._retry_next)
 
     def _retry_after_commit(self, error: CastyError | None) -> None:
-        """Retry without waiting for the next tick. After a crash, messages may run only once committed."""
+        """Retry a blocked message as soon as a batch has committed, instead of at the next periodic check.
+
+        After a crash, a message may be blocked until the write that stored it has committed.
+        """
         if error is None:
             self._retries_left += 1
             self._scheduler.add(Kind.BACKGROUND, self._retry_next)
@@ -172,7 +178,7 @@ class Delivery(PipelineObserver, ABC):
         dead_key: bytes,
         before: Writes | None,
     ) -> Problem | None:
-        """Run a stored message. Return why it is blocked, or None if it was consumed.
+        """Run a timer or outbox message. Return None if it was consumed, or else the reason it is blocked.
 
         `consume` holds the writes that remove the message, starting with its own key. `before` holds writes
         that must be visible to `receive`. This may transfer leadership, which discards the pending state.
@@ -238,7 +244,7 @@ class Delivery(PipelineObserver, ABC):
     def _move_to_dead_letters(
         self, stored: TimerRecord | OutboxMessage, consume: Writes, dead_key: bytes, error: str
     ) -> str | None:
-        """Replace a message with a dead letter. Return None on success, or why it could not be written."""
+        """Replace a message with a dead letter. Return None on success, or the reason the write failed."""
         size = self._pipeline.pending.complete(consume) + len(dead_key)
         consume.keys[dead_key] = self._encode_dead_letter(stored, size, error.encode(errors="replace"))
         try:
@@ -257,7 +263,7 @@ class Delivery(PipelineObserver, ABC):
     def _try_commit(
         self, writes: Writes, priority: Priority, sent: Sequence[Channel] = (), max_bytes: int | None = None
     ) -> str | None:
-        """Commit the writes and return None, or return why the message must wait for space."""
+        """Try to commit the writes. Return None on success, or an explanation if there is too little space."""
         try:
             self._pipeline.commit(writes, priority, sent=sent, max_bytes=max_bytes)
         except NotExecutedError as error:

@@ -30,7 +30,7 @@ REMEDY: Final = "delete data, or raise max_store_size"
 
 
 class MemoryQuota(MeshObserver):
-    """Tracks every member's memory limit. An offline member's limit still applies, because it may return."""
+    """Tracks every member's memory limit, including offline members, since they may come back online."""
 
     def __init__(self, node: Node, host: RaftHost, store: Store) -> None:
         self.least = self._own = node.options.max_store_size
@@ -75,7 +75,7 @@ class MemoryQuota(MeshObserver):
         return {"size": size, "limit": limit, "is_low": size >= WARNING_SHARE * limit, "is_full": size >= limit}
 
     def refusal(self, size: int, fraction: float = 1.0) -> StoreFullError | None:
-        """Return an error if `size` bytes reach `fraction` of the lowest limit, or else None."""
+        """Return an error if `size` is at least `fraction` times the lowest memory limit, or else None."""
         if size < fraction * self.least:
             return None
         limits = {server.node_id: limit for server, limit in self._reported.items()}
@@ -85,5 +85,5 @@ class MemoryQuota(MeshObserver):
 
     @property
     def refusing(self) -> StoreFullError | None:
-        """The error for writes that would grow the store, or None while it is below the limit."""
+        """The error that rejects writes because the store is full, or None if the store is below its limit."""
         return self.refusal(self._store.data.size)

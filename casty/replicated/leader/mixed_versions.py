@@ -49,7 +49,7 @@ START_TICKS = 2
 
 
 class MixedVersions:
-    """Uses the schemas that members advertise to decide which of them can run a message."""
+    """Decides which members can run a message, based on the schemas that they advertise."""
 
     def __init__(self, node: Node, host: RaftHost, pipeline: Pipeline, registry: ActorRegistry) -> None:
         self.retired: set[str] = set()
@@ -74,7 +74,7 @@ class MixedVersions:
     def able(
         self, data: SortedMap, address: str, message: bytes, error: UnreadableError
     ) -> Callable[[ServerId], bool]:
-        """Return a predicate for whether another member can run a message that failed here with `error`."""
+        """Return a function that tests whether another member can run a message that this member cannot."""
         codes = self._codes_for(data, address, message, error)
         return lambda server: self.compatibility.checksum_of(server) in codes
 

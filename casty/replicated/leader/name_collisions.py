@@ -28,7 +28,10 @@ def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
 
 
 class NameCollisions(PipelineObserver):
-    """Stores the leader's name collisions before its first transaction, and checks for new ones every tick."""
+    """Records in the store which of the leader's classes share a name.
+
+    This happens before the leader's first transaction, and periodically after that.
+    """
 
     def __init__(
         self, node: Node, pipeline: Pipeline, compatibility: MemberSchemas, relocations: Relocations

@@ -41,7 +41,7 @@ class Outbox(Delivery):
         self._ready: OrderedDict[Channel, None] = OrderedDict()
         """The channels that may have a message."""
         self._unseen = OUTBOX
-        """The position of the scan for channels left behind by earlier leaders."""
+        """The store key at which to continue scanning for messages that earlier leaders did not deliver."""
         self._starts: dict[Channel, bytes] = {}
         """Where each channel of job outcomes resumes. Earlier keys are blocked and listed in `problems`."""
 
@@ -114,7 +114,7 @@ class Outbox(Delivery):
             self._scheduler.add(Kind.OUTBOX, self._run_next)
 
     def _deliver(self, channel: Channel, key: bytes, sent: OutboxMessage) -> Problem | None:
-        """Deliver one outbox message. Return why it is blocked, or None if it was consumed."""
+        """Deliver one outbox message. Return None if it was consumed, or else the reason it is blocked."""
         consume = Writes()
         dead_key = DEAD + key[len(OUTBOX) :]
         consume.keys[key] = None

@@ -45,8 +45,11 @@ BATCH_BYTES = 1 << 20
 batch of its own."""
 
 MAX_BATCHES_IN_FLIGHT: Final = 4
-"""At this many unapplied batches, work queues up and makes the next batch larger. With a lower limit, a message
-would often wait for a full commit before its own could start."""
+"""The maximum number of batches that have been appended to the log but not yet applied.
+
+At the limit, new work queues up and makes the next batch larger. With a lower limit, a message would often
+have to wait for an earlier batch to commit.
+"""
 
 HEAD_BYTES: Final = 64
 """The space reserved for a batch's header: its revisions and timestamp."""
@@ -155,7 +158,10 @@ class Pipeline(SliceObserver):
     # ------------------------------------------------------------------------------------- the pending state
 
     def _begin(self) -> None:
-        """Create the pending state once this member leads and has applied its log. Safe to call at any time."""
+        """Create the leader's working copy of the store, if this member leads and has applied its whole log.
+
+        This method is safe to call at any time.
+        """
         raft = self._host.raft
         error = self.refusal()
         first_index = None if raft is None else raft.first_index_of_term
@@ -255,7 +261,9 @@ class Pipeline(SliceObserver):
         sent: Sequence[Channel] = (),
         max_bytes: int | None = None,
     ) -> int:
-        """Admit `writes` and add them to the next batch. They are durable only once that batch is applied.
+        """Check `writes` against the space limits and add them to the next batch.
+
+        The writes are durable only once that batch is applied.
 
         Args:
             writes: The changes, to which this adds the entries of change feeds. May be empty.
@@ -291,7 +299,10 @@ class Pipeline(SliceObserver):
         return size
 
     def require_space(self, size: int, priority: Priority) -> None:
-        """Raise NotExecutedError unless `size` bytes would be admitted, for work that cannot stop halfway."""
+        """Raise NotExecutedError unless there is room to write `size` bytes at this priority.
+
+        Call this before starting work that cannot be stopped halfway.
+        """
         self._enforce(AdmissionPolicy(self.pending, Writes(), priority, size), size)
 
     def _enforce(self, policy: AdmissionPolicy, size: int) -> None:
@@ -318,7 +329,7 @@ class Pipeline(SliceObserver):
         caller.promise(len(answer[2]))
 
     def when_applied(self, callback: Callable[[CastyError | None], None]) -> None:
-        """Register a callback that receives None when the next batch is applied, or the error if it fails."""
+        """Call `callback` when the next batch completes, passing None on success or the error on failure."""
         self._next.callbacks.append(callback)
 
     def change[T](self, operation: Operation[T]) -> asyncio.Future[T]:

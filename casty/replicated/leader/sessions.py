@@ -89,7 +89,7 @@ class Session:
 
 
 class Sessions:
-    """The session table of the pending state. A session is written once per batch, not once per message."""
+    """The leader's table of client sessions. Changes are saved once per batch, not once per message."""
 
     def __init__(self, pending: PendingState, random_bytes: Callable[[int], bytes]) -> None:
         self._pending = pending
@@ -106,7 +106,10 @@ class Sessions:
         return len(self._open) >= SESSIONS_MAX
 
     def open(self, owner: str, identity: str | None = None) -> Session:
-        """Open a session. At the limit, evict the idlest one of the client with the most (spec SESSION-4)."""
+        """Open a new session (spec SESSION-4).
+
+        If the table is full, the client with the most sessions loses its least recently used session.
+        """
         if self.is_full:
             [(largest, _)] = Counter([each.identity for each in self._open.values()]).most_common(1)
             self.close(next(each for each in self._open.values() if each.identity == largest))
@@ -137,11 +140,14 @@ class Sessions:
         return None
 
     def acknowledge(self, session: Session, first_open: int) -> None:
-        """Record that the client needs no replies below `first_open`, so its next batch can delete them."""
+        """Record that the client no longer needs the replies with sequence numbers below `first_open`.
+
+        Those replies are deleted the next time that the session is saved.
+        """
         session.first_open = max(session.first_open, first_open)
 
     def record(self, session: Session, sequence: int, status: str, data: bytes) -> None:
-        """Store a message's response, so that duplicates receive the same one."""
+        """Store a message's response, so that duplicates of the message receive the same response."""
         if session not in self._changed:
             self._use(session)
         session.last = sequence
@@ -149,7 +155,7 @@ class Sessions:
         self._pending.reserve(len(data) + REPLY_BYTES)
 
     def stored_response(self, session: Session, sequence: int) -> Response:
-        """Return the original response for a duplicate message, or OUTDATED if it has been discarded."""
+        """Return the stored response for a duplicate message, or OUTDATED if the response was discarded."""
         if session.new_replies and sequence >= session.new_replies[0][0]:
             replies = {each: Response(status, data) for each, status, data in session.new_replies}
             return replies.get(sequence, Response(OUTDATED))

@@ -29,7 +29,10 @@ from casty.replicated.store.keys import DEAD, DUE, TIMERS, Channel, TimerRecord
 from casty.replicated.store.state_machine import TIME_BYTES, Writes
 
 LOOK_AHEAD: Final = 32
-"""How many paused timers to look past when choosing the next wake-up, which is done after every time slice."""
+"""The maximum number of paused timers to skip when looking for the next timer to fire.
+
+The limit is low because this search runs after every time slice.
+"""
 
 
 class Timers(Delivery, SliceObserver):
@@ -53,7 +56,7 @@ class Timers(Delivery, SliceObserver):
         self._start = DUE
         """The scan position in the deadline index. All earlier timers are blocked or paused."""
         self._starts: dict[str, bytes] = {}
-        """The scan position among an actor's own timers, for each actor that has a blocked one."""
+        """For each actor with a blocked timer, the key at which to continue scanning that actor's timers."""
         self._skipped: OrderedDict[bytes, None] = OrderedDict()
         """The keys of the blocked timers, in deadline order."""
         self._alarm = Timer(self._wake)
@@ -126,13 +129,16 @@ class Timers(Delivery, SliceObserver):
         return True
 
     def _skip_paused(self, due: bytes) -> None:
-        """Skip a run of due timers of paused actors, starting at `due` and staying within one store leaf."""
+        """Skip consecutive timers that belong to paused actors, starting at the index key `due`.
+
+        One call examines at most one leaf of the store's sorted map.
+        """
         pending = self._pipeline.pending
         keys, _ = next(pending.data.parts(due, DUE + (pending.now + 1).to_bytes(TIME_BYTES)))
         self._start = keys[pending.pauses.first_free(keys) - 1] + b"\0"
 
     def run_due(self, address: str, time: int) -> bool:
-        """Fire the actor's next timer if it was due by `time`. Return whether there was one."""
+        """Fire the actor's next timer if it was due by `time`. Return whether such a timer existed."""
         key = self._pipeline.pending.data.first(
             store_keys.prefix_of(TIMERS, address), self._starts.get(address, b"")
         )

@@ -99,7 +99,10 @@ class Lease:
 
 
 class _Renewer:
-    """Keeps renewing one lease, and cancels the holder's block before expiry if renewal keeps failing."""
+    """Renews one lease periodically.
+
+    If renewal keeps failing, the holder's `async with` block is canceled before the lease expires.
+    """
 
     def __init__(
         self, client: LeaseClient, lease: Lease, deadlines: LeaseDeadlines, scope: asyncio.Timeout
@@ -160,7 +163,11 @@ class LeaseClient:
     def __init__(
         self, endpoint: Endpoint, actors: ActorClient, is_left_out: Callable[[], bool] = lambda: False
     ) -> None:
-        """`is_left_out` reports that the node gets no log entries. Being stale, it may then hold no lease."""
+        """Create the lease client.
+
+        `is_left_out` returns True while the node receives no log entries. Such a node has stale data and
+        must not hold a lease.
+        """
         self.endpoint = endpoint
         self.now = platform.current().uptime
         self._actors = actors
@@ -182,7 +189,7 @@ class LeaseClient:
         return self._actors.reply_in(response, PREFIX + name, [])
 
     async def renew(self, name: str, token: int, seconds: float) -> bool:
-        """Renew a lease, bypassing the session's queue. Return False if `token` no longer holds it.
+        """Renew a lease, bypassing the session's queue. Return False if `token` is no longer valid.
 
         Raises NotExecutedError if no leader has answered within `seconds`.
         """
@@ -234,7 +241,9 @@ class LeaseClient:
             self._start_release(name, token, duration)
 
     async def _wait_until_free(self, name: str, holders: list[str]) -> int:
-        """Wait until a lease is free and return 0, or return its token if this node held it before a restart.
+        """Wait until this node can try to acquire a lease.
+
+        Return 0 if the lease is free, or the lease's token if this node held the lease before restarting.
 
         `holders` is kept up to date with the current holder, for use in a timeout's error message.
         """
@@ -283,7 +292,10 @@ class LeaseClient:
             raise
 
     async def _take(self, name: str, seen: int, duration: float) -> int:
-        """Request a lease and return its token, or 0 if it is taken. A grant after cancellation is released."""
+        """Request a lease and return its token, or 0 if the lease is already held.
+
+        If the lease is granted after this call was canceled, it is released again.
+        """
         granted: asyncio.Future[int] = self.endpoint.loop.create_future()
         self.endpoint.create_task(self._ask_for(granted, name, seen, duration))
         try:

@@ -58,7 +58,7 @@ class LeaseExpiry(PipelineObserver):
         pipeline.subscribe(self)
 
     def next_change(self, name: str) -> asyncio.Future[None]:
-        """Return a future that resolves when the lease next changes. It is shared, so do not cancel it."""
+        """Return a future that resolves when the lease next changes. Do not cancel this shared future."""
         if name not in self._changes:
             self._changes[name] = self._node.loop.create_future()
         return self._changes[name]

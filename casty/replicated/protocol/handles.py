@@ -1,4 +1,4 @@
-"""The handles of timers and jobs, which states, messages and replies can contain.
+"""Timer and job handles, which can be included in actor state, messages and replies.
 
 Clients decode handles too, so this module reaches the running actor through protocols instead of importing the
 engine.
@@ -15,7 +15,7 @@ from casty.replicated.store.keys import TimerRecord
 
 
 class HandleEffects(Protocol):
-    """The operations of `Effects` that handles need."""
+    """The `Effects` methods that timer and job handles call."""
 
     def timer(self, handle: bytes) -> TimerRecord | None: ...
     def cancel_timer(self, handle: bytes) -> None: ...
@@ -24,7 +24,7 @@ class HandleEffects(Protocol):
 
 
 class HandleOwner(Protocol):
-    """The part of `Invocation` that handles need."""
+    """The subset of the `Invocation` interface that timer and job handles use."""
 
     has_ended: bool
 
@@ -36,7 +36,10 @@ current: Final[ContextVar[HandleOwner | None]] = ContextVar("casty_invocation", 
 
 
 def running(what: str) -> HandleOwner:
-    """Return the current invocation. Outside `receive`, raise a RuntimeError that names `what`."""
+    """Return the invocation that is currently running.
+
+    Outside `receive`, raise a RuntimeError whose message includes `what`, the attempted operation.
+    """
     invocation = current.get()
     if invocation is None or invocation.has_ended:
         raise RuntimeError(f"{what} works only until `receive` returns")

@@ -108,7 +108,7 @@ def enqueue(*jobs: tuple[bytes, Entry]) -> bytes:
 
 
 def enqueue_in(receiver: str, message: bytes) -> tuple[bytes, Entry] | None:
-    """Extract the job from a stored "enqueue" message, such as a dead letter. Return None for others."""
+    """Extract the job from a stored "enqueue" message. Return None for any other kind of message."""
     if not receiver.startswith(PREFIX):
         return None
     fields = cast("list[Any]", unpack(message))

@@ -16,7 +16,10 @@ LOOSE_TYPE: Final = "casty:Loose"
 
 @dataclass(frozen=True, slots=True)
 class Loose:
-    """Wraps a result that already violated its annotation when produced, so that no deploy is blamed."""
+    """Wraps a job result that did not match its declared type when the handler returned it.
+
+    The wrapper keeps the mismatch from being mistaken for a type change in a later deploy.
+    """
 
     value: object
 

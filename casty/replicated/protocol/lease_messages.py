@@ -22,7 +22,7 @@ _TAKE_START: Final = pack(["take", *range(5)])[:6]
 
 
 class Holder(NamedTuple):
-    """A lease's current holder, as returned by "look". The three ids together identify a process."""
+    """A lease's current holder, sent in reply to a "look" message. The three ids identify its process."""
 
     token: int
     node_id: str

@@ -69,7 +69,10 @@ def reply_in(codec: ValueCodec, response: Response, address: str, message: objec
 
 
 def display_error(error: str) -> str:
-    """Return an error ("Type" or "Type: message") as users see it. Poison messages have another wire name."""
+    """Format an error string ("Type" or "Type: message") for display.
+
+    The error type `SetAside`, which is used on the wire, is shown as `PoisonMessage`.
+    """
     kind, separator, text = error.partition(": ")
     if kind == POISON_MESSAGE:
         return f"PoisonMessage{separator}{text}"

@@ -124,7 +124,7 @@ def outcome_of(status: str, data: bytes) -> Response | CastyError:
 
 
 class SessionRequest(NamedTuple):
-    """A request to open a session, or to close the session of its frame."""
+    """A request to open a session, or to close the session that the enclosing frame names."""
 
     id: int
 
@@ -137,7 +137,7 @@ class MessageRequest(NamedTuple):
     after: int
     """The sequence number of the message that must run first, or 0."""
     address: str
-    """Empty for a message that only acknowledges earlier responses."""
+    """The receiving actor's address, or empty if the message only acknowledges earlier responses."""
     message: bytes
     context: bytes | None
     idempotency_key: str | None
@@ -165,7 +165,7 @@ class QueryRequest(NamedTuple):
 
 
 class ObserveRequest(NamedTuple):
-    """A query whose response waits until its version differs from the one that the client knows."""
+    """A long-polling query, answered once the actor's version differs from the one the client last saw."""
 
     id: int
     address: str
@@ -211,7 +211,7 @@ class RequestFrame(NamedTuple):
     first_open: int
     """The lowest sequence number that the client still has in flight."""
     items: list[Sequence[Any]]
-    """The requests as arrays, in which an absent budget is omitted. `REQUEST_TYPES` names their fields."""
+    """The requests as arrays, with the fields in `REQUEST_TYPES`. The `budget` field may be omitted."""
 
     def encode(self) -> bytes:
         return pack(self)
@@ -251,7 +251,10 @@ def decode_answers(data: bytes) -> list[Answer]:
 
 
 def _unpacked(data: bytes) -> object:
-    """Unpack a payload. Invalid or too expensive data is returned as is, and fails the caller's check."""
+    """Unpack a msgpack payload.
+
+    If the data is invalid or too expensive to decode, return the raw bytes, which the caller then rejects.
+    """
     try:
         if len(data) > FRAME_BYTES and decoding_cost(data, _WEIGHT_MAX) > _WEIGHT_MAX:
             return data

@@ -16,30 +16,36 @@ RESERVE_SHARE: Final = 0.25
 """The share of a timeout that is reserved for running the request, committing it and replying."""
 
 RESERVE_SECONDS_MAX: Final = 1.0
-"""A healthy cluster commits much faster than this, so a long timeout is almost all available for queueing."""
+"""The maximum part of a timeout that is reserved for running and committing a request, in seconds.
+
+A healthy cluster commits much faster, so most of a long timeout remains available for queueing.
+"""
 
 QUERY_BUDGET_MILLIS_MIN: Final = 20
-"""Two time slices of the scheduler: enough for a query to start unless other queries have piled up."""
+"""The minimum time that a query may wait in the queue.
+
+It equals two scheduler time slices, which is enough unless other queries have piled up.
+"""
 
 SHED: Final = failure(OVERLOADED, "the cluster was too busy to start it in time; retry with backoff")
-"""The response to a shed request. It is short because the session stores it for every shed message."""
+"""The response to a request rejected because of overload. The text is short because every copy is stored."""
 
 
 def latest_start(now: float, deadline: float) -> float:
-    """Return the time by which a request must start to be answered before `deadline`, in loop seconds."""
+    """Return the latest event loop time at which a request can start and still meet `deadline`."""
     return deadline - min(RESERVE_SHARE * (deadline - now), RESERVE_SECONDS_MAX)
 
 
 def budget_millis(now: float, start_by: float) -> int:
-    """Return the budget, in milliseconds, of a request that is sent at `now` and must start by `start_by`."""
+    """Return how many milliseconds a request may wait in the queue if it must start by `start_by`."""
     return max(0, math.ceil(1000 * (start_by - now)))
 
 
 def query_budget_millis(now: float, timeout: float, deadline: float) -> int:
-    """Return the budget, in milliseconds, of a query that is sent at `now`. Arguments are in seconds.
+    """Return how many milliseconds a query may wait in the queue. All arguments are in seconds.
 
-    A query first waits for its client's earlier messages, which under overload takes most of its timeout. A
-    share of the remainder would be too short for the reply, so the reserve is that of the whole timeout.
+    A query first waits for its client's earlier messages, which can use up most of the timeout under
+    overload. The time reserved for the reply is therefore based on the whole timeout, not on what remains.
     """
     start_by = latest_start(deadline - timeout, deadline)
     return max(QUERY_BUDGET_MILLIS_MIN, budget_millis(now, start_by))

@@ -25,7 +25,10 @@ type Keys = tuple[bytes, ...]
 
 
 class Observers:
-    """Groups parked requests by caller and keys, and passes a group to `wake` on a change or timeout."""
+    """Holds long-polling requests, grouped by caller and by the store keys that they watch.
+
+    A group is passed to the `wake` callback when one of its keys changes or its wait times out.
+    """
 
     def __init__(
         self, node: Node, store: Store, scheduler: Scheduler, wake: Callable[[QueuedFrame], None]

@@ -65,7 +65,7 @@ class QueuedFrame:
     """When the frame joined its queue, on the event loop's monotonic clock."""
 
     def is_late(self, request: MessageRequest | QueryRequest, now: float) -> bool:
-        """Whether a message or query has a budget and has spent it in the queue (spec SESSION-11)."""
+        """Return whether a request has been queued for longer than its sender allowed (spec SESSION-11)."""
         budget = request.budget
         return budget is not None and 1000 * (now - self.queued_at) >= budget
 
@@ -226,7 +226,10 @@ class Caller:
     # -------------------------------------------------------------------------------------------- the answers
 
     def respond(self, answers: list[Answer], promised: int = 0) -> None:
-        """Send responses, buffering what the connection cannot take, and release `promised` bytes."""
+        """Send responses, buffering any that the connection cannot accept yet.
+
+        `promised` is the number of bytes that `promise` reserved for these responses, and is now released.
+        """
         self._promised_bytes -= promised
         self._unsent += answers
         self._flush()

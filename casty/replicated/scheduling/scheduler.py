@@ -79,7 +79,7 @@ class Scheduler:
         self._endpoint = endpoint
         self._sources: dict[Kind, OrderedDict[Step, None]] = {kind: OrderedDict() for kind in Kind}
         self._turns: OrderedDict[Kind, None] = OrderedDict()
-        """The kinds that have work and are not paused, the next one first."""
+        """The kinds of work that are ready to run, in the order in which they will get their turns."""
         self._paused: set[Kind] = set()
         self._observers: list[SliceObserver] = []
         self._is_due = False

@@ -254,7 +254,7 @@ HANDLERS: Final[Mapping[str, Handler]] = {
     "resume": Handler(AdminService.pause_or_resume, {"name": str}),
     "break": Handler(AdminService.break_lease, {"name": str, "token": int}),
 }
-"""The handler of each operation. `roles.OPERATIONS` says who may call it."""
+"""Maps each operation to its handler. The required permissions are in `roles.OPERATIONS`."""
 
 
 def _handler_for(request: Message) -> Handler:

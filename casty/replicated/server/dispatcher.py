@@ -122,14 +122,17 @@ class Dispatcher(MeshObserver, PipelineObserver):
             self._writers.discard(caller)
 
     def connection_ended(self, connection: Connection) -> None:
-        """Drop a closed connection's reads. Its queued writes, including closing its session, still run."""
+        """Discard a closed connection's queued reads. Queued writes and session requests still run."""
         caller = self._callers.pop(connection, None)
         if caller is not None:
             caller.drop_reads()
 
 
 def _owner_of(certified: Certified | None) -> Owner:
-    """Identify a caller by its certificate's role and name, so sessions and leases survive a renewal."""
+    """Identify a caller by the role and name in its certificate.
+
+    These stay the same when the certificate is renewed, so the caller keeps its sessions and leases.
+    """
     if certified is None:
         return Owner("", is_member=True, may_work=True)
     role = certified.role

@@ -50,7 +50,7 @@ from casty.values.value_codec import ValueCodec
 
 
 class Engine:
-    """Owns a node's replicated actor components. Each depends only on those created before it."""
+    """Owns the components that run replicated actors on a node, and creates them in dependency order."""
 
     def __init__(
         self,

@@ -16,7 +16,10 @@ from casty.wire.member_schema import STORE
 
 
 class LocalRoute(Route):
-    """Serves a node's requests locally if it is the leader, and its reads whenever `can_read()` is true."""
+    """Serves a node's own requests without the network when possible.
+
+    The leader serves all of its own requests. Other nodes serve their own reads while `can_read()` is true.
+    """
 
     def __init__(
         self,

@@ -87,7 +87,7 @@ class Reads:
         sender: RequestSender,
         feeds: Collection[str],
     ) -> None:
-        """`feeds` lists the actor types that were replicated with `changes=True`."""
+        """Set up the read path. `feeds` lists the actor types that were declared with `changes=True`."""
         self._node = node
         self._host = host
         self._barriers = barriers
@@ -125,7 +125,10 @@ class Reads:
         await self._barriers.wait_for_store(BARRIER_SECONDS)
 
     def receive(self, frame: QueuedFrame) -> None:
-        """Queue a frame's reads after a read barrier, shared by all frames that arrive before it is sent."""
+        """Queue a frame's read requests once a read barrier confirms that the local store is up to date.
+
+        All frames that arrive before the barrier request is sent share the same barrier.
+        """
         question = self._barriers.rounds
         if question in self._arrived:
             self._arrived[question].append(frame)
@@ -164,7 +167,10 @@ class Reads:
         return True
 
     def _observe(self, frame: QueuedFrame, request: ObserveRequest) -> bool:
-        """Answer or park an observer. Observers with the same query and context share one response."""
+        """Answer an `observe` request, or hold it until an observed actor changes.
+
+        Observers with the same query and context share one response.
+        """
         number, address, message, context, known = request
         keys: Keys = (store_keys.actor_key(address),)
         query = (address, message, context)
@@ -233,7 +239,8 @@ class Reads:
     def _run(self, frame: QueuedFrame, query: EncodedQuery, otherwise: OutcomeCallback) -> Result | None:
         """Run a query locally and return its result.
 
-        If this version cannot run it, return None. `otherwise` then gets another member's response or an error.
+        If this application version cannot run the query, return None. The callback passed as `otherwise`
+        then receives another member's response, or an error.
         """
         address, message, context = query
         view = View(self._store.data, self._clock.now())

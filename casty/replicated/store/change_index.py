@@ -110,7 +110,10 @@ def _remove_tombstone(data: SortedMap, pointer_key: bytes, index_prefix: bytes, 
 
 
 def build(data: SortedMap, name: str, revisions: Iterator[bytes]) -> Writes:
-    """Return the writes for the next backfill step of an index. They are empty once it is complete."""
+    """Return the writes that add the next group of existing actors to a new change index.
+
+    There are no writes once the index is complete.
+    """
     writes = Writes()
     alone = store_keys.actor_key(name)  # the actor whose name has no key
     prefix = store_keys.prefix_of(CHANGES, name)
@@ -129,7 +132,10 @@ def build(data: SortedMap, name: str, revisions: Iterator[bytes]) -> Writes:
 
 
 def on_tombstone_expired(data: SortedMap, key: bytes, writes: Writes) -> None:
-    """Add the writes that expire the cursors before the tombstone at `key`, and remove its pointer."""
+    """Add the cleanup writes for the expired tombstone at `key`.
+
+    They invalidate cursors that are older than the tombstone, and remove the pointer to the tombstone.
+    """
     name = store_keys.address_in(key)
     state = FeedState.find(data, name)
     tombstone = data.get(key)

@@ -1,4 +1,4 @@
-"""`LogClock` provides the time that the leader writes into batches and actors see (spec REQUEST-3). Pure.
+"""`LogClock` provides the timestamps in log batches, which actors see as `ctx.time` (spec REQUEST-3). Pure.
 
 The store's time never goes backward, so a single wrong clock must not be able to advance it. It follows the
 time that a majority of the voters' clocks have reached. If it gets ahead of them, it runs slightly slower
@@ -61,7 +61,7 @@ class LogClock:
 
     @property
     def ahead_seconds(self) -> float:
-        """How far the time of the store is ahead of the voters' clocks."""
+        """How many seconds the store's clock is ahead of the voters' clocks."""
         agreed = self._agreed_time()
         if agreed is None:
             return 0.0

@@ -74,7 +74,7 @@ TIMER_TYPE: Final = "casty:Timer"
 
 ADDRESS_BYTES_MAX: Final = 255
 OWN_ADDRESS_BYTES_MAX: Final = ADDRESS_BYTES_MAX + 32
-"""The limit for built-in actors, whose addresses add a prefix to a name that the user chose."""
+"""The maximum address size for built-in actors, which add a prefix to a name that the user chose."""
 
 DUE_KEYS_MAX: Final = 100
 """The maximum number of due-time index keys that are deleted along with an actor.
@@ -83,7 +83,7 @@ The limit keeps the deletion within one log entry. The leader deletes the rest a
 """
 
 type Attributes = dict[str, bytes | int]
-"""The encoded value of each attribute, or the number of its table."""
+"""Maps each attribute name to its encoded value or, for a `Table` attribute, to the table's number."""
 
 type TypeMetadata = tuple[str, Sequence[tuple[bytes, bytes, int]]]
 """An attribute's declared type and, for a table, its key samples (spec REPLICA-6).
@@ -138,7 +138,11 @@ def split_record(record: bytes) -> tuple[Attributes, dict[str, TypeMetadata]]:
 
 
 def looks_renamed(stored: Collection[str], attributes: Collection[str]) -> bool:
-    """Return whether a record both lacks an attribute of the class and has a newly unknown one."""
+    """Return whether an attribute seems to have been renamed since a record was stored.
+
+    This is the case if the record lacks one of the class's attributes, and also contains an attribute that
+    the class no longer defines.
+    """
     has_other = any(name not in attributes and not name.endswith(UNKNOWN_SUFFIX) for name in stored)
     return has_other and any(name not in stored and name + UNKNOWN_SUFFIX not in stored for name in attributes)
 
@@ -348,7 +352,7 @@ class Channel(NamedTuple):
 
 
 class JobEnd(NamedTuple):
-    """Accompanies a job's `Done` or `Failed`, so that the job can be closed even if its actor ignores it."""
+    """Metadata sent with `Done` or `Failed`, used to close the job even if the actor ignores the message."""
 
     revision: bytes
     enqueue: bytes | None
@@ -365,7 +369,10 @@ class OutboxMessage(NamedTuple):
     """The sender's propagated context."""
     causation_id: bytes
     job: JobEnd | None = None
-    """Set if this reports a job's outcome. `message` is then empty if the actor does not accept it."""
+    """Present only if the message reports a job's outcome.
+
+    In that case, the `message` field is empty if the actor does not accept the outcome.
+    """
 
     def encode(self) -> bytes:
         return self.time.to_bytes(TIME_BYTES) + pack(self[1:])

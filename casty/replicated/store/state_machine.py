@@ -140,11 +140,11 @@ class Store:
         self._subscribers: list[Callable[[Writes | None], None]] = []
 
     def subscribe(self, changed: Callable[[Writes | None], None]) -> None:
-        """Call `changed` with the writes of every applied batch, and with None after loading a snapshot."""
+        """Register a callback that receives each applied batch's writes, or None when a snapshot is loaded."""
         self._subscribers.append(changed)
 
     def apply(self, data: bytes, decoded: Batch | None = None) -> bool:
-        """Apply a batch if it follows the current revision, and return whether it was applied."""
+        """Apply a batch if it was built on the store's current revision. Return whether it was applied."""
         batch = decoded or Batch.decode(data)
         if batch.previous != self.revision:
             return False
@@ -163,7 +163,7 @@ class Store:
         return chain([head], _chunks(self.data.copy()))
 
     def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
-        """Parse a snapshot and return a function that installs it. Raise ValueError if it is malformed."""
+        """Parse a snapshot and return a function that installs it. Malformed data raises ValueError."""
         data = SortedMap()
         head: list[bytes] = []
         last = b""

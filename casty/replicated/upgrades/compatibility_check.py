@@ -55,7 +55,10 @@ PAUSE_SECONDS_MAX: Final = 60.0
 
 ASKED_KEYS: Final = 64
 ASK_SECONDS: Final = 2.0
-"""The size and timeout of a request that asks a peer about unreadable keys. It must fit the smallest frame."""
+"""The size limit and timeout for asking a peer whether it can decode certain records.
+
+The request must fit within the smallest frame size limit that a node can have.
+"""
 
 LISTED_MAX: Final = 20
 """The maximum number of groups of unreadable records in a status report."""
@@ -82,10 +85,10 @@ class CompatibilityCheck(MeshObserver):
         """What has changed since this member was last ready; None if that is unknown."""
         self._fingerprints: Fingerprints | None = None
         self._checked_schema: Schema | None = None
-        """The schema for which a filtered or complete pass has finished."""
+        """The schema against which the store was last checked, either in full or only for changed classes."""
         self._decision: asyncio.Task[None] | None = None
         self._awaits_peer = False
-        """Whether readiness depends on a member that has not finished its complete pass."""
+        """Whether this member's readiness depends on a peer that is still checking its own store."""
         self._reason_changed = asyncio.Event()
         self._node = node
         self._host = host
@@ -198,7 +201,7 @@ class CompatibilityCheck(MeshObserver):
                     self._written.set(key, b"")
 
     def recheck(self, key: bytes) -> None:
-        """Include `key` in the next pass. A worker running a different version may have produced its value."""
+        """Check `key` again in the next scan, since a worker on another version may have produced its value."""
         self._written.set(key, b"")
 
     @property
@@ -320,7 +323,7 @@ class CompatibilityCheck(MeshObserver):
         return self._checked_schema is self._host.compatibility.here
 
     def _start_decision(self) -> None:
-        """Decide on readiness in a separate task, so that a retry need not wait for the complete pass."""
+        """Decide whether this member is ready, in a separate task that need not wait for the full scan."""
         is_idle = self._decision is None or self._decision.done()
         if is_idle and not self._has_passed and self._has_checked_changes:
             self._decision = self._node.create_task(self._decide(), eager=True)
@@ -336,9 +339,10 @@ class CompatibilityCheck(MeshObserver):
             self._reader.save(self._fingerprints)
 
     async def _judge(self) -> tuple[str, bool]:
-        """Return why unreadable records keep this member from being ready, and whether that is provisional.
+        """Return the reason why this member cannot become ready, and whether that decision is provisional.
 
-        The reason is empty if no other member can read those records either.
+        Unreadable records prevent readiness only if another member can read them. Otherwise the reason is
+        empty.
         """
         # Another pass may replace the findings while a question is in flight.
         keys = self._last_scan.keys

@@ -45,7 +45,10 @@ _type_digests: Final = WeakKeyDictionary[type, bytes]()
 
 
 class ChangedClasses:
-    """The actor types and value types that differ between two application versions. False if there are none."""
+    """The actor types and value types that differ between two application versions.
+
+    An instance is falsy if nothing differs.
+    """
 
     def __init__(self, actors: Collection[str], types: Iterable[str]) -> None:
         self._actor_names = _any_of(actors)
@@ -98,7 +101,10 @@ class Fingerprints(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> Fingerprints | None:
-        """Reverse `encode`. Return None if another version of Casty, with other decoders, wrote the data."""
+        """Decode saved fingerprints.
+
+        Return None if they were saved by another version of Casty, which may decode values differently.
+        """
         version, *parts = cast("list[Any]", unpack(data))
         if version != __version__:
             return None
@@ -109,7 +115,10 @@ class Fingerprints(NamedTuple):
         return ChangedClasses(_differing(self.actors, old.actors), _differing(self.types, old.types))
 
     def unverified_since(self, old: Fingerprints) -> Fingerprints:
-        """Return a copy in which the classes that differ from `old` match no version at all."""
+        """Return a copy with an invalid fingerprint for each class that differs from `old`.
+
+        Those classes then count as changed when compared with any application version.
+        """
         return Fingerprints(
             self.actors | dict.fromkeys(_differing(self.actors, old.actors), _UNVERIFIED),
             self.types | dict.fromkeys(_differing(self.types, old.types), _UNVERIFIED),
@@ -193,7 +202,7 @@ def _describe_hooks(cls: type) -> object:
 
 
 def _describe(thing: Any, outer: tuple[int, ...] = ()) -> object:
-    """Describe a value, type hint or function, without memory addresses or hash order.
+    """Describe a value, type hint or function in a way that is stable across processes.
 
     `outer` has the ids of the objects that contain `thing`.
     """
@@ -214,7 +223,7 @@ def _describe(thing: Any, outer: tuple[int, ...] = ()) -> object:
 
 
 def _parts_of(thing: Any) -> Iterable[object] | None:
-    """Return the objects that define `thing`, or None if its `repr` does."""
+    """Return the components that describe `thing`, or None if its `repr` is a sufficient description."""
     kind = type(cast("object", thing))
     if get_origin(thing) is not None:
         return get_origin(thing), *get_args(thing)

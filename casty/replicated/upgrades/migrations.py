@@ -32,7 +32,10 @@ from casty.replicated.upgrades.scanner import StoreScanner
 from casty.values.packing import pack, unpack
 
 ORDER = ACTORS + IDEMPOTENCY + ROWS + TIMERS + OUTBOX + DEAD
-"""The key spaces in migration order. `ROWS` covers only job queues: an actor's rows are migrated with it."""
+"""The key spaces, in the order in which they are migrated.
+
+`ROWS` covers only job queues, because other table rows are migrated together with their actor.
+"""
 
 
 class Migration(NamedTuple):
@@ -45,7 +48,7 @@ class Migration(NamedTuple):
     done: int = 0
     skipped: int = 0
     code: int = 0
-    """The application fingerprint that made this progress. A leader with a different one starts over."""
+    """The fingerprint of the application version running the migration. Another version starts over."""
 
     @classmethod
     def decode(cls, value: bytes) -> Migration:
@@ -91,7 +94,7 @@ class Migrations(PipelineObserver):
         return f"unknown actor type {shown(name)}; use a name that was passed to replicate()"
 
     def begin(self, name: str, pending: PendingState) -> None:
-        """Start migrating an actor type, or resume its unfinished migration. Run through `Pipeline.change`."""
+        """Start or resume the migration of an actor type. This must be called through `Pipeline.change`."""
         key = MIGRATIONS + name.encode()
         stored = pending.data.get(key)
         if stored is None or Migration.decode(stored).key is None:
@@ -173,7 +176,10 @@ class Migrations(PipelineObserver):
 
 
 def _first_key(data: SortedMap, name: str, start: bytes) -> bytes | None:
-    """Return the first key from `start` on, in migration order, that may belong to the actor type `name`."""
+    """Return the next store key that may belong to the actor type `name`.
+
+    The search begins at the key `start` and visits the key spaces in migration order.
+    """
     for number in ORDER[ORDER.index(start[0]) :]:
         space = bytes((number,))
         if space == ROWS:

@@ -72,7 +72,7 @@ _HEADER_BYTES: Final = 8 * _HEADER_SLOTS
 _MAX_FINGERPRINT_BYTES: Final = 16 << 20
 
 SEARCH_BYTES: Final = 64 << 10
-"""The filtered pass yields after searching this much of the store."""
+"""How many bytes a scan for changed classes searches before letting other work run."""
 
 STEP_ROWS: Final = 32
 STEP_BYTES: Final = 16 << 10
@@ -106,7 +106,7 @@ class Subject(NamedTuple):
 
 
 class _Stop(NamedTuple):
-    """The record that made the scanner give up on an actor type. It tries again once that record changes."""
+    """The record that made the scanner give up on an actor type. Scanning resumes if the record changes."""
 
     key: bytes
     value: bytes | None
@@ -124,7 +124,7 @@ class StoreScanner:
         self._header = memoryview(bytearray(_HEADER_BYTES)).cast("Q")
         self._map_file: Callable[[int], memoryview] | None = None
         self.saved: Fingerprints | None = None
-        """The fingerprints with which this member was last ready, if they are known."""
+        """The class fingerprints saved when this member last became ready, or None if they are unknown."""
         self._fatal: set[int] = set()
         self._code = 0
         self._late = b""
@@ -152,14 +152,17 @@ class StoreScanner:
         self._fatal = {each for each, crashes in Counter(header[_CRASHES:]).items() if each and crashes > 1}
 
     def _map(self, size: int) -> memoryview:
-        """Map the file again, and return the `size` bytes after its header. Raises OSError."""
+        """Memory-map the scanner's state file again, and return the `size` bytes that follow its header.
+
+        Raises OSError if the file cannot be mapped.
+        """
         assert self._map_file is not None, "the file is open"
         memory = self._map_file(_HEADER_BYTES + size)
         self._header = memory[:_HEADER_BYTES].cast("Q")
         return memory[_HEADER_BYTES:]
 
     def use_code(self, code: int) -> None:
-        """Record that the application has changed, so that values which hung or crashed it are tried again."""
+        """Record a new application version, so that values which hung or crashed the old one are retried."""
         self._code = code
         self._stops.clear()
 
@@ -170,7 +173,7 @@ class StoreScanner:
         return Fingerprints.of(self._registry.classes, self._retired, self._registry.types)
 
     def save(self, fingerprints: Fingerprints | None) -> None:
-        """Keep the fingerprints for the next start. If that fails, the next start checks the whole store."""
+        """Save the fingerprints for the next startup, which checks the whole store if saving fails."""
         if fingerprints is None or fingerprints == self.saved:
             return
         self.saved = fingerprints
@@ -212,7 +215,7 @@ class StoreScanner:
         return None
 
     def read(self, view: View, subject: Subject, at: bytes) -> tuple[bytes | None, Writes]:
-        """Decode a record, starting from `at`, which is its own key or the key of one of its table rows.
+        """Decode a stored record. The `at` argument is the record key or table row key to start from.
 
         Returns:
             The key at which to continue, or None when done, and the writes that re-encode the decoded values
@@ -341,7 +344,7 @@ class StoreScanner:
             queue.write(changed, invocation.writes)
 
     def _entry(self, invocation: Invocation, revision: bytes, entry: Entry) -> Entry:
-        """Check and re-encode a job's queue entry. Its actor may have been deleted or retired since."""
+        """Check and re-encode a queued job. The actor that enqueued the job may no longer exist."""
 
         def decode(stored: bytes) -> object:
             job = self._states.decode(stored)
@@ -361,7 +364,9 @@ class StoreScanner:
 
 
 def _read_actor(invocation: Invocation, actor_class: ActorClass, at: bytes) -> bytes | None:
-    """Load an actor and some of its rows from the key `at` on. Return the first row left unread, if any.
+    """Load an actor and some of its table rows, starting from the key given as `at`.
+
+    Return the key of the first row that was not read, if there is one.
 
     Unless the invocation is read-only, its writes then store these values as this version encodes them.
     Raises the errors of `ActorState.load` and `ActorState.save`.
@@ -424,7 +429,7 @@ class ScanResult:
         self.failed = Counter[tuple[str, str]]()
         self.examples: dict[tuple[str, str], list[str]] = {}
         self.keys = SortedMap()
-        """The keys of the unreadable records. A large dict would block the event loop when resized."""
+        """The keys of the unreadable records. This is not a dict, whose resizing could block the loop."""
         self._reader = reader
         self._visited_keys = 0
         self._total_keys = 0
@@ -447,7 +452,7 @@ class ScanResult:
         return self.read_keys(view, self._visit(view.data, [*sorted(KINDS.keys() - {ROWS}), *jobs]))
 
     def read_changed(self, view: View, changes: ChangedClasses) -> Iterator[None]:
-        """Decode only the subjects that `changes` affect. Yields after each short step."""
+        """Decode only the records that the changed classes affect, yielding after each short step."""
         searched = 0
         last_owner = b""
         for key, value in self._visit(view.data, sorted(KINDS)):
@@ -472,7 +477,10 @@ class ScanResult:
     def read_keys(
         self, view: View, items: Iterable[tuple[bytes, bytes]], *, all_rows: bool = True
     ) -> Iterator[None]:
-        """Decode the records that `items` belong to. Unless `all_rows`, read only the rows near each key."""
+        """Decode the records that `items` belong to.
+
+        If `all_rows` is false, read only the table rows near each key instead of all the actor's rows.
+        """
         reader = self._reader
         for key, _ in items:
             yield
