@@ -230,10 +230,12 @@ class ActorSystem(Spawner):
         """
         checked_timeout(timeout)
         if not isinstance(cast("object", ref), ActorRef):
-            raise TypeError(f"stop expects an ActorRef, not {shown_value(ref)}")
+            raise TypeError(f"stop() expects an ActorRef, not {shown_value(ref)}")
         cell = ref.cell if isinstance(ref, LocalRef) else None
         if cell is None or cell.host is not self._registry:
-            raise ValueError(f"{ref!r} does not belong to this system; ask it to stop itself")
+            raise ValueError(
+                f"{ref!r} does not belong to this system; send the actor a message that makes it stop itself"
+            )
         self._registry.check_loop()
         here = asyncio.current_task()
         cell.close(drain=True)

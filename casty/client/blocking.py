@@ -87,7 +87,10 @@ class _Starter:
     def __init__(self, seeds: Iterable[str], options: BlockingOptions) -> None:
         self._threads: dict[int, ClientThread] = {}
         if "on_dead_letter" in options:
-            raise TypeError("connect_blocking() does not accept on_dead_letter; catch the errors of send()")
+            raise TypeError(
+                "connect_blocking() does not accept on_dead_letter; catch the exceptions that send() raises "
+                "instead"
+            )
         self._seeds = _reusable(seeds)
         self._options = cast("BlockingOptions", {name: _reusable(value) for name, value in options.items()})
         self._latest = Client(self._seeds, **self._options)
@@ -101,7 +104,10 @@ class _Starter:
             return
         for thread in [thread for thread in self._threads.copy().values() if thread.is_open]:
             thread.stop()
-            text = f"the blocking client of {self._seeds} was not closed; create one for the whole program"
+            text = (
+                f"the blocking client for {self._seeds} was not closed; share one client across the program "
+                "and call close() when done"
+            )
             warnings.warn(text, ResourceWarning, stacklevel=2)
 
     @property
@@ -367,7 +373,10 @@ class BlockingClient:
             TypeError: The ref points to an actor that is not replicated.
         """
         if not isinstance(ref, ReplicatedRef):
-            raise TypeError(f"a client can only call replicated actors, not {ref}; use a non-member node")
+            raise TypeError(
+                f"a client can only call replicated actors, not {ref}; to call other actors, use a "
+                "non-member node (DistributedActorSystem with member=False)"
+            )
         return BlockingRef(self._starter, ref.address)
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> Generator[str]:

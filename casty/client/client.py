@@ -140,7 +140,7 @@ class ClientParts(Endpoint):
     ) -> None:
         addresses = [*map(parse_address, checked_texts("seeds", seeds, "addresses"))]
         if not addresses:
-            raise ValueError("seeds is empty; give at least one member's address, such as ['10.0.0.1:7000']")
+            raise ValueError("`seeds` is empty; give at least one member's address, such as ['10.0.0.1:7000']")
         if on_dead_letter is not None:
             checked_callable("on_dead_letter", on_dead_letter)
         trusted = None

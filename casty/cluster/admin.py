@@ -252,14 +252,17 @@ def _event_of(
         case {"op": "change", "add": [*add], "learn": [*learn], "remove": [*remove], "seconds": float(seconds)}:
             lists = [frozenset(NodeId(str(node_id)) for node_id in each) for each in (add, learn, remove)]
             if len(lists[0] | lists[1] | lists[2]) < len(add) + len(learn) + len(remove):
-                raise ValueError("name each node once, in one of the three lists")
+                raise ValueError(
+                    "the membership change repeats a node id; name each node once, in 'add', 'learn' or "
+                    "'remove'"
+                )
             timeout = Millis(int(seconds * 900))  # 90% of the caller's timeout leaves time for the reply.
             return lambda key: ChangeRequested(key, lists[0], lists[1], lists[2], timeout)
         case {"op": "transfer", "to": None | str() as to}:
             return lambda key: TransferRequested(key, NodeId(to) if to is not None else best)
         case _:
             ops = "change (add, learn, remove, seconds), transfer (to), or status"
-            msg = f"invalid request {shown(request)}; {ACTOR} takes an op: {ops}"
+            msg = f"invalid request {shown(request)}; {ACTOR} supports these operations: {ops}"
             raise ValueError(msg)
 
 

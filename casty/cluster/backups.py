@@ -48,7 +48,9 @@ class Backups:
         if offset + len(data) == snapshot.size:
             self._end(number)
         elif not data:
-            raise RuntimeError(f"its snapshot is damaged: it has {offset:,} bytes; expected {snapshot.size:,}")
+            raise RuntimeError(
+                f"the node's snapshot is damaged: it has {offset:,} bytes; expected {snapshot.size:,}"
+            )
         return {
             "reason": "",
             "backup": number,
@@ -74,7 +76,7 @@ class Backups:
         while applier.last_applied < index:  # Without an apply callback, being ready does not imply this.
             if applier.missing is not None or loop.time() >= end:
                 why = f": {applier.missing}" if applier.missing is not None else ""
-                raise RuntimeError(f"it has applied {applier.last_applied:,} of {index:,} entries{why}")
+                raise RuntimeError(f"the node has applied {applier.last_applied:,} of {index:,} entries{why}")
             await asyncio.sleep(PAUSE_SECONDS)
         for _ in range(2):  # the first call may share a snapshot that began before the last batches
             await asyncio.shield(applier.snapshotter.create())

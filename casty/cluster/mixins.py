@@ -338,7 +338,10 @@ class MembershipMixin(ClusterSystem):
         every = [checked_node_id(node_id) for ids in lists.values() for node_id in ids]
         repeated = sorted({node_id for node_id in every if every.count(node_id) > 1})
         if repeated:
-            msg = f"duplicate node ids: {', '.join(repeated)}; name each node once, in add, remove or learners"
+            msg = (
+                f"duplicate node ids: {', '.join(repeated)}; name each node once, in `add`, `remove` or "
+                "`learners`"
+            )
             raise ValueError(msg)
         await self._parts.leader_calls.call({"op": "change", **lists}, checked_seconds("timeout", timeout))
 

@@ -124,7 +124,10 @@ class Singletons:
         if name in self._names:
             raise NameTakenError(f"singleton({name!r}, ...) was already called on this node; reuse its ref")
         if self._node.registry.find(name) is not None:  # it would get messages for the singleton
-            raise NameTakenError(f"singleton({name!r}, ...) clashes with an actor on this node; rename one")
+            raise NameTakenError(
+                f"singleton({name!r}, ...) clashes with an actor of the same name on this node; rename one "
+                "of them"
+            )
         self._names.add(name)
         run = partial(self._run, name, make, duration, supervision)
         if self._early is None:

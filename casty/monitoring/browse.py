@@ -220,7 +220,7 @@ class _View:
     def _job(self, queue: StoredQueue, job_id: str, address: str) -> Iterator[Section]:
         revision = store_keys.revision_of(job_id)
         if revision is None:
-            raise BadQueryError(f"The job id is {shown(job_id)}; expected one such as 1.42.")
+            raise BadQueryError(f"The job id is {shown(job_id)}; expected an id such as 1.42.")
         letter = inspection.failed_job(self._data, queue.address, address, revision)
         job = queue.find(revision, include_failed=True)
         rows: list[Row]

@@ -191,7 +191,10 @@ class HttpPort:
             return _text(HTTPStatus.BAD_REQUEST, f"expected one Host header, got {len(hosts)}")
         for host in hosts:
             if not is_own_host(host, self._hosts):
-                text = f"the host {shown(host)} is not a name of this node; add it to http_hosts if it is one"
+                text = (
+                    f"the host {shown(host)} is not a name of this node; to allow this host name, add it to "
+                    "http_hosts"
+                )
                 self._parts.mesh.admission.refuse("host", f"an HTTP request from {peer}", text)
                 return _text(HTTPStatus.MISDIRECTED_REQUEST, text)
         return None

@@ -129,7 +129,9 @@ class Lookups(MeshObserver):
             name.encode()
         except UnicodeEncodeError:
             await asyncio.sleep(0)
-            raise ActorNotFoundError(f"there is no actor named {name!r}, which is not valid Unicode") from None
+            raise ActorNotFoundError(
+                f"there is no actor named {name!r}; the name is not valid Unicode"
+            ) from None
         done: asyncio.Future[Found] = node.loop.create_future()
         search = Search(name, done)
         self.open.add(search)

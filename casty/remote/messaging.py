@@ -412,7 +412,7 @@ class RemoteMessaging(MeshObserver):
     def _expire_asks(self) -> None:
         """Fail the asks whose deadline has passed, and rearm the timer that they all share."""
         for ask in self.asks.overdue(self.node.loop.time()):
-            fail(ask, AskTimeoutError("its deadline has passed"))
+            fail(ask, AskTimeoutError("the message's deadline has passed"))
         self._ask_timer.set(self.node.loop, self.asks.next_deadline())
 
     async def _ask_here(self, address: str, message: Any, timeout: float | None) -> Any:

@@ -71,7 +71,7 @@ class LongPolls:
         """Reply once `find` returns, failing any earlier poll with the same key."""
         if key in self.open:
             earlier, task = self.open.pop(key)
-            earlier.fail(CastyError("a later ask has replaced this one"))
+            earlier.fail(CastyError("this request was replaced by a newer request for the same watch or group"))
             task.cancel()
         self._enforce_limit()
         task = self._service.reply_later(ctx, find())
@@ -86,7 +86,9 @@ class LongPolls:
         for key in [key for key, (ctx, _) in self.open.items() if not ctx.is_awaited]:
             self.open.pop(key)[1].cancel()
         if len(self.open) >= OPEN_MAX:
-            raise OverloadedError(f"{OPEN_MAX:,} asks of {ACTOR} are already pending{self._registry.on_node()}")
+            raise OverloadedError(
+                f"{OPEN_MAX:,} requests to {ACTOR} are already pending{self._registry.on_node()}"
+            )
         self._sweep_size = min(max(SWEEP_SIZE_MIN, 2 * len(self.open)), OPEN_MAX)
 
     def _forget(self, key: PollKey, task: asyncio.Task[None]) -> None:
@@ -116,7 +118,8 @@ class ActorService(Service):
                 self.groups.answer((node_id, name), ctx, partial(self._members_of, name, known))
             case _:
                 raise ValueError(
-                    f"{ACTOR} supports the ops watch and group with their fields, not {shown(msg)}"
+                    f"{ACTOR} accepts only 'watch' and 'group' requests with their required fields, not "
+                    f"{shown(msg)}"
                 )
 
     async def _end_of(self, address: str) -> list[str]:

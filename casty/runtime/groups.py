@@ -117,7 +117,9 @@ class SharedGroup(Group[Any]):
         if not cell.is_open or ref.address in self.here:
             return
         if len(self.here) >= MEMBERS_MAX:
-            raise ValueError(f"group {self.name!r} has {MEMBERS_MAX:,} members on this node, the maximum")
+            raise ValueError(
+                f"group {self.name!r} has {MEMBERS_MAX:,} members on this node, the maximum allowed"
+            )
         cell.groups = cell.groups or OrderedSet()
         cell.groups.add(self)
         self.here[ref.address] = cell.ref
@@ -136,7 +138,10 @@ class SharedGroup(Group[Any]):
         host = self._groups.host
         cell = ref.cell if isinstance(ref, LocalRef) else None
         if cell is None or cell.host is not host:
-            raise ValueError(f"{ref!r} does not belong to this system; call join or leave on its own node")
+            raise ValueError(
+                f"{ref!r} does not belong to this system; call join() or leave() on the node where the actor "
+                "runs"
+            )
         host.check_loop()
         return cell
 
@@ -243,4 +248,4 @@ def _bytes_of(key: object) -> bytes:
         case int():
             return b"%d" % key
         case _:
-            raise TypeError(f"a key must be a str, bytes or an int, not {shown_value(key)}")
+            raise TypeError(f"a routing key must be a str, bytes or an int, not {shown_value(key)}")

@@ -134,7 +134,7 @@ class Timers:
     def when_idle(self, seconds: float, message: Any) -> Timer:
         """Send `message` whenever the actor has been idle for `seconds`."""
         if checked_seconds("seconds", seconds) == 0:
-            msg = "seconds must be more than 0"
+            msg = "the `seconds` argument of when_idle() must be more than 0"
             raise ValueError(msg)
         return self._added(IdleTimer(self._owner, self, message, seconds))
 

@@ -190,11 +190,11 @@ def create_tracing(context: Iterable[ContextVar[Any]], interceptor: Interceptor 
         variables += interceptor.variables
     for variable in cast("tuple[object, ...]", variables):
         if not isinstance(variable, ContextVar):
-            msg = f"context must contain ContextVar objects, not {shown_value(variable)}"
+            msg = f"`context` must contain ContextVar objects, not {shown_value(variable)}"
             raise TypeError(msg)
     names = [variable.name for variable in variables]
     if len(set(names)) < len(names):
-        msg = f"the variables in context need different names, because they are propagated by name: {names}"
+        msg = f"the variables in `context` need different names, because they are propagated by name: {names}"
         raise ValueError(msg)
     if interceptor is not None:
         checked_callable("interceptor", interceptor)

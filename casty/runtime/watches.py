@@ -61,7 +61,7 @@ class Watches:
     def add(self, ref: ActorRef[Any]) -> None:
         """Start watching an actor, unless it is already being watched."""
         if not isinstance(cast("object", ref), ActorRef):
-            raise TypeError(f"watch expects an ActorRef, not {shown_value(ref)}")
+            raise TypeError(f"watch() expects an ActorRef, not {shown_value(ref)}")
         watch = _Watch(ref._incarnation)  # pyright: ignore[reportPrivateUsage] (it is not for users)
         watches = self._open.setdefault(ref, OrderedSet())
         earlier = next(reversed(watches), None)

@@ -66,7 +66,9 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
     if has_callback_state and not has_snapshots:
         problems.insert(0, "the apply callback has a stored state: setup must call set_snapshot_callbacks()")
     if problems:
-        raise AssertionError("\n".join(map(printable, [f"this version cannot use all of {file}:", *problems])))
+        raise AssertionError(
+            "\n".join(map(printable, [f"this version cannot use all of the data in {file}:", *problems]))
+        )
     counts = dict.fromkeys((*KINDS.values(), JOBS), 0)
     for (_, kind), count in findings.read.items():
         counts[kind] += count

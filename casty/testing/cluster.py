@@ -81,7 +81,10 @@ class Cluster:
         """
         process = platform.current()
         if not isinstance(process, Process):
-            msg = "a Cluster needs virtual time: call it in casty.testing.run(), or use the fixture `cluster`"
+            msg = (
+                "a Cluster needs virtual time: start it inside casty.testing.run(), or use the fixture "
+                "`cluster`"
+            )
             raise RuntimeError(msg)
         if self._nodes is not None:
             msg = "this cluster has already been started; create another Cluster"

@@ -68,7 +68,10 @@ def test_usage_errors_are_explained(
     ):
         assert (make(folder, words), text in capsys.readouterr().err) == (status, True), words
     (tmp_path / "authorities").rename(tmp_path / "away")
-    assert (make(tmp_path, "--member n1"), "put it back" in capsys.readouterr().err) == (64, True)
+    assert (make(tmp_path, "--member n1"), "restore the authority's files" in capsys.readouterr().err) == (
+        64,
+        True,
+    )
     monkeypatch.setattr("casty.cli.main.find_spec", lambda name: None)
     assert (make(tmp_path, ""), "pip install cryptography" in capsys.readouterr().err) == (127, True)
 

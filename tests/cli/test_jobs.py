@@ -150,7 +150,7 @@ async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
     await asyncio.sleep(1)
     order = await casty(system, "casty actors show order/17")
     assert re.search(r"last = <job \d+\.\d+>\n  error = ApplicationError\('the job was cancelled'\)", order)
-    with pytest.raises(ActorNotFoundError, match="the classes are: shop:Charge, shop:Mail, shop:Ship"):
+    with pytest.raises(ActorNotFoundError, match="job classes are: shop:Charge, shop:Mail, shop:Ship"):
         await casty(system, "casty actors jobs Charge")
 
 

@@ -55,11 +55,11 @@ def _apply(state: KeyValue, op: str, key: str = "k", **fields: Any) -> Any:
     [
         ("text", "incr", 1, "incr needs a number, but the value is a str"),
         (True, "incr", 1, "the value is a bool"),
-        (1, "incr", "1", "incr adds a number, not a str"),
+        (1, "incr", "1", "the amount for incr must be a number, not a str"),
         (1, "incr", True, "not a bool"),
         ((1 << 64) - 1, "incr", 1, "the sum 18446744073709551616 does not fit"),
         (float("inf"), "incr", float("-inf"), "cannot add inf and -inf"),
-        (1, "append", "x", "append joins str to str, not str to int"),
+        (1, "append", "x", "append can only add str to str, not str to int"),
         ("x", "append", 1, "not int to str"),
         (b"x", "append", "x", "to bytes"),
     ],

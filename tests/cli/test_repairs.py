@@ -249,7 +249,7 @@ async def test_a_pause_holds_timers_and_messages_through_a_failover(
     assert "its receiver is paused" in await casty(system, "casty actors outbox")
     metrics.measure(parts.node.registry, parts)
     assert metrics.collect_node_metrics(parts)["paused"] == {"*": 0} | {name or "*": 1}
-    with pytest.raises(ChangeRefusedError, match="a different pause"):
+    with pytest.raises(ChangeRefusedError, match="does not match any pause"):
         await casty(system, f"casty actors resume {'' if name else 'it'}")
     await casty(system, f"casty actors resume {name}")
     await asyncio.sleep(0.1)

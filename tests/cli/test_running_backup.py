@@ -107,7 +107,7 @@ async def test_a_damaged_snapshot_replaces_no_backup(
     monkeypatch.setattr(SnapshotFiles, "read", damaged)
     assert await back_up(system, Namespace(file=str(file))) == 1
     assert file.read_bytes() == before
-    assert "n1: its snapshot is damaged" in capsys.readouterr().err
+    assert "n1: the node's snapshot is damaged" in capsys.readouterr().err
 
 
 async def test_a_backup_does_not_take_an_older_snapshot_that_is_being_made(

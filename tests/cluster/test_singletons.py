@@ -167,7 +167,7 @@ async def test_invalid_calls() -> None:
         with pytest.raises(NameTakenError):
             await alone.singleton("scheduler", Scheduler)
         await alone.spawn(Probe[str], name="probe")
-        with pytest.raises(NameTakenError, match="clashes with an actor on this node"):
+        with pytest.raises(NameTakenError, match="clashes with an actor of the same name on this node"):
             await alone.singleton("probe", Scheduler)
         with pytest.raises(RuntimeError, match=r"singleton\(\) cannot be used with member=False"):
             await outside.singleton("scheduler", Scheduler)

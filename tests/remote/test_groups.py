@@ -178,7 +178,7 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
 async def test_an_unknown_op_fails_and_names_the_known_ones() -> None:
     """A node of Casty 0.2 may ask for a spawn."""
     async with pair() as (a, _):
-        with pytest.raises(ActorFailedError, match=r"\$actors supports the ops watch and group"):
+        with pytest.raises(ActorFailedError, match=r"\$actors accepts only 'watch' and 'group'"):
             await a.ref(ACTOR, node="b").ask({"op": "spawn"}, timeout=BOUND)
 
 

@@ -38,7 +38,7 @@ async def test_lookup_that_finds_nothing_says_where_it_looked() -> None:
                 ActorNotFoundError, match=rf"no actor named '{name}' here or on a, after 0\.05 s"
             ):
                 await b.lookup(name, timeout=0.05)
-        with pytest.raises(ActorNotFoundError, match="which is not valid Unicode"):
+        with pytest.raises(ActorNotFoundError, match="the name is not valid Unicode"):
             await within(b.lookup("\ud800", timeout=None))
         assert len(messaging_of(b).lookups.requests) == 0
         assert not messaging_of(b).lookups.open

@@ -99,7 +99,7 @@ async def test_a_key_has_the_same_member_in_every_process(system: ActorSystem) -
 async def test_other_keys_are_refused(key: Any) -> None:
     """[ACTOR-55]: their bytes could differ between processes."""
     async with ActorSystem() as system:
-        with pytest.raises(TypeError, match="a key must be a str, bytes or an int, not"):
+        with pytest.raises(TypeError, match="a routing key must be a str, bytes or an int, not"):
             system.group("workers").by_key(key)
 
 

@@ -242,7 +242,7 @@ async def test_an_invalid_actor_name_is_refused() -> None:
             await system.lookup(wrong)
         with pytest.raises(TypeError, match="lookup takes a name and an Actor class, not 5"):
             await system.lookup("a", wrong)
-        with pytest.raises(TypeError, match="stop expects an ActorRef, not 5"):
+        with pytest.raises(TypeError, match=r"stop\(\) expects an ActorRef, not 5"):
             await system.stop(wrong)
         with pytest.raises(TypeError, match="an actor's name must be a str, not 5"):
             await system.spawn(Counting, name=wrong)

@@ -239,7 +239,7 @@ async def test_the_interceptor_surrounds_each_send_ask_and_receive() -> None:
 @pytest.mark.parametrize(
     ("options", "error", "text"),
     [
-        ({"context": ["request_id"]}, TypeError, "context must contain ContextVar objects, not 'request_id'"),
+        ({"context": ["request_id"]}, TypeError, "`context` must contain ContextVar objects, not 'request_id'"),
         ({"context": [tenant, ContextVar("tenant")]}, ValueError, "need different names"),
         ({"interceptor": 5}, TypeError, "interceptor"),
     ],

@@ -57,7 +57,7 @@ async def test_only_refs_are_watched(system: ActorSystem) -> None:
     """[ACTOR-47]: a name would be watched in vain."""
     ref = await system.spawn(Watcher)
     name: Any = "fragile"
-    with pytest.raises(ActorFailedError, match="TypeError: watch expects an ActorRef, not 'fragile'"):
+    with pytest.raises(ActorFailedError, match=r"TypeError: watch\(\) expects an ActorRef, not 'fragile'"):
         await ref.ask(name)
 
 
@@ -201,7 +201,7 @@ async def test_repeated_watches_of_a_remote_actor_count_once(reason: str, virtua
                 connection.close()
         probe.watch(there)
         assert (await probe.expect_terminated(there)).reason == reason
-        with pytest.raises(AssertionError, match="has not ended"):
+        with pytest.raises(AssertionError, match="did not stop"):
             await probe.expect_terminated(there)
 
 

@@ -187,7 +187,7 @@ def test_a_wrong_option_fails_the_test() -> None:
 
 
 async def test_a_cluster_needs_virtual_time() -> None:
-    with pytest.raises(RuntimeError, match=r"needs virtual time: call it in casty\.testing\.run\(\)"):
+    with pytest.raises(RuntimeError, match=r"needs virtual time: start it inside casty\.testing\.run\(\)"):
         await Cluster().start()
     with pytest.raises(RuntimeError, match=r"await cluster\.start\(\) first"):
         Cluster().heal()

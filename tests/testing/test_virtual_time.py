@@ -93,7 +93,9 @@ def test_the_time_waits_for_to_thread() -> None:
 async def test_real_io_is_refused_with_advice(virtual_time: None) -> None:
     with pytest.raises(OSError, match=r"db\.example:5432 is not part of this test.* virtual time: replace it"):
         await asyncio.open_connection("db.example", 5432)
-    with pytest.raises(RuntimeError, match=r"create_server\(\) waits for the real system.* asyncio\.run\(\)"):
+    with pytest.raises(
+        RuntimeError, match=r"create_server\(\) waits for the real operating system.* asyncio\.run\(\)"
+    ):
         await asyncio.start_server(print, "127.0.0.1", 0)
     with pytest.raises(RuntimeError, match=r"subprocess_exec\(\) waits"):
         await asyncio.create_subprocess_exec("true")
@@ -128,7 +130,7 @@ def test_a_thread_that_waits_for_the_loop_is_reported(monkeypatch: pytest.Monkey
 
     def report_after(seconds: float) -> str:
         monkeypatch.setattr("casty.testing.sim.threads.REAL_SECONDS_MAX", seconds)
-        with pytest.raises(RuntimeError, match="it blocks virtual time") as raised:
+        with pytest.raises(RuntimeError, match="virtual time cannot advance") as raised:
             run(main)
         return str(raised.value)
 

@@ -85,7 +85,9 @@ async def _jobs(system: DistributedActorSystem, arguments: argparse.Namespace) -
         _print(one, lambda _: _job_lines(one, name, options), arguments)
     else:
         known = printable(", ".join(classes)) or "none"
-        raise ActorNotFoundError(f"no job of the class {name!r} was enqueued; the classes are: {known}")
+        raise ActorNotFoundError(
+            f"no job of the class {name!r} was enqueued; the known job classes are: {known}"
+        )
 
 
 def _print(answer: Message, lines: Callable[[Message], Iterator[str]], arguments: argparse.Namespace) -> None:

@@ -102,7 +102,7 @@ async def _copy(system: DistributedActorSystem, node_id: str, path: Path) -> Sna
             file.append((await part_at(file.size, first["backup"]))["data"])
         if file.checksum != snapshot.checksum:
             what = f"checksum {file.checksum:08x}; expected {snapshot.checksum:08x}"
-            raise _NoBackupError(f"its snapshot is damaged: it has {what}")
+            raise _NoBackupError(f"the node's snapshot is damaged: it has {what}")
         snapshots.name_file(path, file, snapshot)
     finally:
         file.discard()
@@ -156,7 +156,9 @@ def _restore(arguments: argparse.Namespace) -> int:
     snapshot, chunks = snapshots.read_file(file := absolute(arguments.file, "the file"))
     data_dir = absolute(arguments.directory, "the directory")
     if data_dir.exists() and _files(data_dir):
-        raise UnusableStorageError(f"{data_dir}: not empty; expected an empty directory, or none")
+        raise UnusableStorageError(
+            f"{data_dir}: not empty; expected an empty directory or a path that does not exist yet"
+        )
     is_paused, log = log_of_restore(snapshot, snapshots.data_reader(file))
     begin_new_cluster(data_dir, node_id, snapshot.last_included_term, snapshot, chunks, [log] if log else ())
     _chown(_files(data_dir), data_dir.stat())

@@ -104,7 +104,10 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
     now = datetime.now(UTC)
     number = max((int(path.stem) for path in own.glob("[0-9]*.pem")), default=0)
     if not number and trusted.exists() and not arguments.new_authority:
-        raise ValueError(f"{own} has no authority for {trusted}: put it back, or add one with --new-authority")
+        raise ValueError(
+            f"{own} has no certificate authority for {trusted}; restore the authority's files, or create a "
+            "new authority with --new-authority"
+        )
     if arguments.new_authority or not number:
         number += 1
         own.mkdir(0o700, parents=True, exist_ok=True)
@@ -121,7 +124,7 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
     authority = Authority(x509.load_pem_x509_certificate(pem), _read_key(own / f"{number}.key"))
     end = min(now + timedelta(arguments.days), authority.certificate.not_valid_after_utc)
     if wanted and end <= now:
-        raise ValueError("the authority has expired: add one with --new-authority")
+        raise ValueError("the certificate authority has expired; create a new one with --new-authority")
     for name, role in wanted:
         key = _key(folder / f"{name}.key")
         hosts = [host.replace("{name}", name) for host in arguments.host]

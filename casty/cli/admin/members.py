@@ -30,7 +30,7 @@ async def change_members(system: DistributedActorSystem, arguments: argparse.Nam
         if {*change.get("add", ()), *change.get("learners", ())} <= {*report.members, *report.others}:
             raise
         waiting = ", ".join(report.others) or "none"
-        text = f"{error}. Check its node id, its seeds and its log. Nodes that can be added now: {waiting}"
+        text = f"{error}. Check the new node's id, seeds and log. Nodes that can be added now: {waiting}"
         raise ChangeRefusedError(text) from None
     print(format_report(await fetch_report(system), arguments.options))
     return 0
@@ -86,7 +86,7 @@ def _requested(arguments: argparse.Namespace, members: Mapping[str, Listed]) -> 
     voters = {node_id for node_id, member in members.items() if member.role in ("voter", "incoming")}
     if arguments.change == "add":
         if arguments.learner and (voting := sorted(voters.intersection(arguments.node))):
-            raise ChangeRefusedError(f"{voting[0]} is a voter; `casty members demote` makes it a learner")
+            raise ChangeRefusedError(f"{voting[0]} is a voter; use `casty members demote` to make it a learner")
         return {"learners" if arguments.learner else "add": arguments.node}
     if arguments.change == "replace":
         old = arguments.old

@@ -134,7 +134,9 @@ async def _change(system: DistributedActorSystem, request: Message, seconds: flo
 
 def _failure(why: str, *, was_retried: bool) -> Exception:
     if was_retried:
-        return CommitUncertainError(f"an unanswered attempt may have taken effect; on retry, {why}")
+        return CommitUncertainError(
+            f"an earlier attempt got no reply and may have taken effect; the retry failed: {why}"
+        )
     return ChangeRefusedError(why)
 
 
@@ -312,7 +314,11 @@ async def _pause(system: DistributedActorSystem, arguments: argparse.Namespace) 
     lines = [line for text in pause_warnings(paused, arguments.options) for line in text.split("\n")]
     is_still_paused = paused and (not name or "" in paused)
     if op == "resume" and not (answer["found"] or was_retried) and is_still_paused:
-        raise ChangeRefusedError("\n".join(["nothing was changed, because a different pause applies.", *lines]))
+        raise ChangeRefusedError(
+            "\n".join(
+                ["nothing was changed, because the request does not match any pause that is in effect.", *lines]
+            )
+        )
     _print({"paused": paused}, lines or ["Nothing is paused now."], arguments)
 
 

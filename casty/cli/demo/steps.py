@@ -244,10 +244,12 @@ class _Demo:
             await asyncio.sleep(PERIOD)
             await load.count()
         if list(load.sums) != [coins]:
-            raise DemoFailedError(f"the accounts had {list(load.sums)} coins; expected always {coins}")
+            raise DemoFailedError(
+                f"the accounts had totals of {list(load.sums)} coins; the total should always be {coins}"
+            )
         statements, *others = [await self._statements(node_id) for node_id in self._nodes]
         if any(other != statements for other in others):
-            raise DemoFailedError(f"the accounts on {', '.join(self._nodes)} differ")
+            raise DemoFailedError(f"the accounts differ between the nodes {', '.join(self._nodes)}")
         done = Counter(load.acknowledged)
         results = sum((Counter(receipts) for _, receipts in statements), Counter[int]())
         for what, found in (("receipts", Counter(load.mailed.values())), ("results of jobs", results)):

@@ -83,7 +83,7 @@ def _unpacked(data: bytes) -> dict[str, Scalar]:
         found[key] = value
         last = key
     if not is_exact or end != len(data):
-        raise ValueError("its pairs are not in the required order and form (KV-5)")
+        raise ValueError("the key-value pairs are not in the required order and form (KV-5)")
     return found
 
 
@@ -185,7 +185,7 @@ def _sum(before: Scalar, by: Scalar) -> int | float:
         msg = f"incr needs a number, but the value is a {type(before).__name__}"
         raise BadRequestError(msg)
     if isinstance(by, bool) or not isinstance(by, int | float):
-        msg = f"incr adds a number, not a {type(by).__name__}"
+        msg = f"the amount for incr must be a number, not a {type(by).__name__}"
         raise BadRequestError(msg)
     try:
         after = before + by
@@ -203,6 +203,6 @@ def _sum(before: Scalar, by: Scalar) -> int | float:
 
 def _joined(before: Scalar, more: Scalar) -> str:
     if not isinstance(before, str | None) or not isinstance(more, str):
-        msg = f"append joins str to str, not {type(more).__name__} to {type(before).__name__}"
+        msg = f"append can only add str to str, not {type(more).__name__} to {type(before).__name__}"
         raise BadRequestError(msg)
     return (before or "") + more

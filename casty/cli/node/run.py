@@ -117,7 +117,10 @@ def create_system(settings: Settings, options: Mapping[str, Any]) -> Distributed
     )
     taken = sorted(create.keywords.keys() & options.keys())
     if taken:
-        raise ValueError(f"{OPTIONS} has {taken[0]!r}, which is a setting of the node: see casty node --help")
+        raise ValueError(
+            f"{OPTIONS} has {taken[0]!r}, which is a setting of the node; remove that key and see `casty "
+            "node --help` for how to set it"
+        )
     try:
         with seeded(settings.random_seed):
             return create(**options)

@@ -139,7 +139,10 @@ class Counter(ReplicatedActor[list[Any] | Get]):
                 self.value += 1
                 ctx.reply(bytes(size))
             case _:
-                raise ValueError(f"a counter takes add, fail, reject and large, not {shown(msg)}")
+                raise ValueError(
+                    "a counter accepts only the operations 'add', 'fail', 'reject' and 'large', not "
+                    f"{shown(msg)}"
+                )
 
 
 type Result = tuple[Scalar | BadRequestError, LogPosition]

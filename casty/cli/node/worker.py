@@ -62,8 +62,8 @@ def _check_role(settings: Settings) -> None:
     own = settings.certificate()
     if own is not None and not own.role.may_work:
         raise ValueError(
-            f"the certificate {settings.tls_cert} has the role {own.role}; a worker needs the role worker or "
-            f"member: casty certificates DIR --worker NAME"
+            f"the certificate {settings.tls_cert} has the role {own.role}; a worker needs the role "
+            "worker or member. Create a worker certificate with `casty certificates DIR --worker NAME`"
         )
 
 
@@ -75,7 +75,10 @@ def _client(name: str | None, settings: Settings, options: Mapping[str, Any]) ->
     create = partial(Client, seeds=settings.seeds, name=name, cluster=settings.cluster, tls=settings.tls)
     taken = sorted(create.keywords.keys() & options.keys())
     if taken:
-        raise ValueError(f"{OPTIONS} has {taken[0]!r}, which is a setting: see casty worker --help")
+        raise ValueError(
+            f"{OPTIONS} has {taken[0]!r}, which is a setting of the worker; remove that key and see `casty "
+            "worker --help` for how to set it"
+        )
     node_options = {
         *inspect.signature(DistributedActorSystem).parameters,
         *inspect.signature(ActorSystem).parameters,

@@ -150,7 +150,9 @@ class Repairs(PipelineObserver):
             check_msgpack(value)
             kind = _kind_of(value)
         except Exception as error:  # a caller may send any bytes
-            raise SerializationError(f"the value is {shown(value)}; expected an encoded value") from error
+            raise SerializationError(
+                f"the value is {shown(value)}; expected an encoded value (valid msgpack bytes)"
+            ) from error
         return await self._pipeline.change(partial(self._set, address, name, value, None if force else kind))
 
     def _set(

@@ -59,9 +59,7 @@ def sort_key(key: object) -> bytes:
             return b"a"
         case _:
             kinds = "str, bytes, int, UUID, date, datetime, None, an enum, or a tuple of these"
-            raise TypeError(
-                f"the key of a Table is {shown(key)}, of type {type(key).__name__}; expected {kinds}"
-            )
+            raise TypeError(f"a Table key is {shown(key)}, of type {type(key).__name__}; expected {kinds}")
 
 
 def _terminated(data: bytes) -> bytes:
@@ -71,9 +69,7 @@ def _terminated(data: bytes) -> bytes:
 def _integer(number: int) -> bytes:
     size = (abs(number).bit_length() + 7) // 8
     if size > _INTEGER_BYTES_MAX:
-        raise TypeError(
-            f"an integer in the key of a Table has {size:,} bytes; the limit is {_INTEGER_BYTES_MAX}"
-        )
+        raise TypeError(f"an integer in a Table key has {size:,} bytes; the limit is {_INTEGER_BYTES_MAX}")
     if number < 0:
         return bytes((0x80 - size,)) + (number + (1 << 8 * size) - 1).to_bytes(size)
     return bytes((0x80 + size,)) + number.to_bytes(size)

@@ -167,7 +167,10 @@ class TableState[K, V]:
         rows: dict[Any, Any] = {}
         for key, value in filter(None, map(self.row_at, self.encoded_keys(b"", LAST))):
             if key in rows:
-                raise SerializationError(f"two rows of a table now have the key {shown(key)}")
+                raise SerializationError(
+                    f"two rows of a table now have the key {shown(key)} after decoding; use a key type that "
+                    "keeps the stored keys distinct"
+                )
             rows[key] = value
         return rows
 

@@ -29,7 +29,9 @@ def read_changes(
         if after is not None:
             cursor = bytes.fromhex(checked_text("after", after))
     except ValueError:
-        raise ValueError(f"after must be the cursor of an item, or None, not {shown(after)}") from None
+        raise ValueError(
+            f"`after` must be None or a cursor from an earlier changes() item, not {shown(after)}"
+        ) from None
     return _items(client, name, query, cursor)
 
 

@@ -36,8 +36,8 @@ class NameCollisionCache:
         if name not in self._reported:
             self._wanted = name
             raise UnknownTypeError(
-                f"the type {shown(name)} is unknown, and the leader has not confirmed whether it was "
-                "relocated; check that the cluster is reachable"
+                f"the type {shown(name)} is unknown, and the leader has not confirmed whether the class "
+                "was moved; check that the cluster is reachable"
             )
         return self._reported[name]
 

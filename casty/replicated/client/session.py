@@ -347,7 +347,7 @@ class SessionClient:
             if self._has_unknown_outcomes():  # a later request fences off the earlier ones
                 await self.call("", b"", None, max(0.0, deadline - loop.time()))
         except (DeadlineExceededError, CommitUncertainError):
-            text = f"an earlier message of this client is still pending after {seconds:g} s; retry the read"
+            text = f"an earlier message from this client is still pending after {seconds:g} s; retry the read"
             raise self.ended or NotExecutedError(text) from None
 
     def _release_reads(self) -> None:
@@ -395,8 +395,8 @@ class SessionClient:
 
     def _shed(self, call: Call) -> None:
         text = (
-            f"the message was not sent: too many earlier calls of this client were in flight to answer it "
-            f"within {call.seconds:g} s; retry with backoff, or use a longer timeout"
+            "the message was not sent: too many earlier calls from this client were in flight for a "
+            f"reply to arrive within {call.seconds:g} s; retry with backoff, or use a longer timeout"
         )
         self._finish(call, OverloadedError(text))
 
@@ -489,7 +489,9 @@ class SessionClient:
         if not call.address:  # expiry discards replies and fences off old messages, just as the no-op would
             self._finish(call, Response(OK, NIL))
         elif call.is_uncertain:
-            text = "the message may have taken effect; its session has expired, so its reply is unknown"
+            text = (
+                "the message may have taken effect; the client's session has expired, so the reply is unknown"
+            )
             self._finish(call, CommitUncertainError(text))
         else:
             session.end(call, None)

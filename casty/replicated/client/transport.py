@@ -108,7 +108,7 @@ class RequestSender(MeshObserver):
     def send(self, connection: Connection, request: OutgoingRequest, done: OutcomeCallback) -> None:
         """Send a request once. Raises NotExecutedError or MessageTooLargeError if it cannot be sent."""
         if connection.out.is_paused:
-            raise NotExecutedError(f"node {connection.node_id} reads too slowly")
+            raise NotExecutedError(f"node {connection.node_id} reads too slowly to accept more messages")
         if request.size > FRAME_BYTES:
             check_frame(request.size, connection)
         calls = self._open.get(connection)

@@ -73,10 +73,10 @@ class ActorContext(ReplicatedContext[Any]):
 
     def send_at(self, time: datetime, msg: Any) -> Timer:
         if not isinstance(cast("object", time), datetime):
-            raise TypeError(f"time must be a datetime, not {shown_value(time)}")
+            raise TypeError(f"`time` must be a datetime, not {shown_value(time)}")
         if time.utcoffset() is None:
             raise ValueError(
-                f"time must have a time zone, because the next leader may be in another one: {time}"
+                f"`time` must have a time zone, because the next leader may run in a different zone: {time}"
             )
         due = -((_EPOCH - time) // timedelta(milliseconds=1))  # rounded up
         return Effects(self._invocation).start_timer(

@@ -62,7 +62,9 @@ class TransactionRef[M](ReplicatedRef[M]):
 
 def _sender_without(key: str | None) -> Invocation:
     if key is not None:
-        raise TypeError("a message from `receive` takes effect exactly once, so it needs no idempotency_key")
+        raise TypeError(
+            "a message sent from `receive` takes effect exactly once, so it needs no idempotency_key"
+        )
     return cast("Invocation", running("a ref of a replicated actor"))
 
 

@@ -177,7 +177,10 @@ class Invocation:
 
     def require_running(self) -> None:
         if current.get() is not self or self.has_ended:
-            raise RuntimeError("the context of a replicated actor works only until `receive` returns")
+            raise RuntimeError(
+                "the context of a replicated actor works only until `receive` returns; do not keep the "
+                "context for later use"
+            )
 
     def require_writable(self, call: str) -> None:
         self.require_running()
@@ -192,7 +195,7 @@ class Invocation:
         """Run another actor in the current transaction, and return its reply or raise its error."""
         if not self.transaction.may_ask:
             raise RuntimeError(
-                "the query of changes() cannot ask other actors, because the feed would miss their changes"
+                "a query passed to changes() cannot ask other actors, because the feed would miss their changes"
             )
         if self.is_read_only and not is_query(message):
             raise RuntimeError(

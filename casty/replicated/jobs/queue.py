@@ -161,7 +161,9 @@ class JobQueue(SystemActor):
             case ["report", bytes(revision), int(serial), str(outcome), bytes(data)] if outcome in _OUTCOMES:
                 self._report(revision, serial, cast("Outcome", outcome), data)
             case _:
-                raise ValueError(f"a job queue accepts only take, report and status, not {shown(msg)}")
+                raise ValueError(
+                    f"a job queue accepts only the operations 'take', 'report' and 'status', not {shown(msg)}"
+                )
         if ctx.is_new and not self.entries:
             ctx.stop()
 
@@ -375,7 +377,9 @@ class JobQueue(SystemActor):
         An operator has to resolve the conflict.
         """
         entry = Entry(*self.entries[revision])
-        text = "the job succeeded after its actor was sent Failed; check its side effects"
+        text = (
+            "the job succeeded after its actor was told that the job had failed; check the job's side effects"
+        )
         letter = DeadLetterRecord(self.context.view.now, _done(entry, result), entry.context, entry.id, text)
         self.context.add_dead_letter(entry.actor, letter)
         self._leave(revision)

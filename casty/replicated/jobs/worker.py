@@ -84,7 +84,9 @@ class Workers:
         checked_seconds("stop_timeout", stop_timeout)
         Limits.of(kind)
         if kind in self.by_class:
-            raise ValueError(f"{kind.__qualname__} already has a worker; raise its concurrency instead")
+            raise ValueError(
+                f"{kind.__qualname__} already has a worker; increase that worker's concurrency instead"
+            )
         self._types.admit(kind)
         queue = partial(self._queue_of, kind)
         queue()  # raises if the class has no name
@@ -349,7 +351,7 @@ class Worker:
         return self._codec.encode(text_only(error))
 
     def _lost(self, error: CastyError) -> Report:
-        text = f"the result of a job of {self._address} cannot be sent: {error}"
+        text = f"the result of a job from the queue {self._address} cannot be sent: {error}"
         self._warn("lost", text)
         return "lost", _text(text)
 

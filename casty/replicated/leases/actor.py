@@ -67,7 +67,10 @@ class LeaseActor(SystemActor):
                 if (token, renewals) == (self.token, self.renewals):
                     self.token = 0
             case _:
-                raise ValueError(f"invalid lease message {shown(msg)}; expected take, renew, release or look")
+                raise ValueError(
+                    f"invalid lease message {shown(msg)}; expected the operation 'take', 'renew', 'release' "
+                    "or 'look'"
+                )
         if not self.token:
             ctx.stop()
 
@@ -83,9 +86,11 @@ class LeaseActor(SystemActor):
 
 def _check_take(name: str, holder: str, store: bytes, boot: bytes, millis: int, *, is_member: bool) -> None:
     if is_reserved(name) and not is_member:
-        raise PermissionError(f"the lease {name!r} is reserved for Casty, and needs the role member")
+        raise PermissionError(f"the lease {name!r} is reserved for Casty; only cluster members may acquire it")
     if not MILLIS_MIN <= millis <= MILLIS_MAX:
-        raise ValueError(f"a lease lasts {MILLIS_MIN} to {MILLIS_MAX:,} milliseconds, not {millis:,}")
+        raise ValueError(
+            f"the lease duration must be {MILLIS_MIN} to {MILLIS_MAX:,} milliseconds, not {millis:,}"
+        )
     if not is_node_id(holder) or len(store) != _ID_BYTES or len(boot) != _ID_BYTES:
         raise ValueError(
             f"invalid lease holder {shown([holder, store, boot])}; expected a node id, storage id and boot id"

@@ -137,7 +137,9 @@ class AdminService(Service):
             change = repairs.send_again if op == "retry_all" else repairs.drop
             ranges = _selected(DEAD, request)
         else:
-            raise SerializationError(f"until is {shown(until)}; expected the value returned by the op count")
+            raise SerializationError(
+                f"the field 'until' is {shown(until)}; expected the value returned by the 'count' operation"
+            )
         await self._require_leading()
         return (await repairs.change_all(change, ranges, request["start"], until))._asdict()
 
@@ -263,7 +265,10 @@ def _handler_for(request: Message) -> Handler:
     if isinstance(op, str) and op in HANDLERS and HANDLERS[op].accepts(request):
         return HANDLERS[op]
     ops = ", ".join(OPERATIONS[ACTOR])
-    raise SerializationError(f"{ACTOR} supports the ops {ops} with their fields, not {shown(request)}")
+    raise SerializationError(
+        f"{ACTOR} received the invalid request {shown(request)}; expected one of the operations {ops}, with "
+        "its required fields"
+    )
 
 
 def _checked_user_address(address: object) -> str:
@@ -293,7 +298,8 @@ def _selected(space: bytes, request: Message) -> Ranges:
             return [(space, end_of(space))]
         case _:
             raise SerializationError(
-                f"the request is {shown(request)}; expected an actor, or a name and a prefix"
+                f"the request is {shown(request)}; expected either the field 'actor' or the fields "
+                "'name' and 'prefix'"
             )
 
 

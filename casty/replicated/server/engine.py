@@ -129,7 +129,7 @@ class Engine:
         """Declare an actor type on this node. Raises ValueError if the name is invalid, taken or retired."""
         self._require_free(name)
         if name in self.versions.retired:
-            raise ValueError(f"{name!r} is retired; call either replicate() or retire() with a name")
+            raise ValueError(f"{name!r} is retired; do not pass the same name to both replicate() and retire()")
         self.registry.add(name, kind, arguments)
         if changes:
             self._indexes.declared.add(name)

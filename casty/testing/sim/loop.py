@@ -256,7 +256,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
 
 def _refuse(what: str) -> NoReturn:
-    msg = f"{what} waits for the real system, and this test runs in virtual time: {ADVICE}"
+    msg = f"{what} waits for the real operating system, but this test runs in virtual time: {ADVICE}"
     raise RuntimeError(msg)
 
 

@@ -271,7 +271,7 @@ class SimulatedSocket:
 
     def accept(self) -> tuple[SimulatedSocket, Place]:
         if not self.backlog:
-            raise BlockingIOError(errno.EAGAIN, "no connection waits")
+            raise BlockingIOError(errno.EAGAIN, "no connection is waiting to be accepted")
         end = self.backlog.popleft()
         return SimulatedSocket(self._interface, end), end.there
 

@@ -156,7 +156,10 @@ class SimulatedThread(Thread):
             self._end()
             frames = sys._current_frames()  # pyright: ignore[reportPrivateUsage] (documented in the library reference)
             stack = "".join(traceback.format_stack(frames.get(self.ident or 0), 5))
-            text = "it blocks virtual time. A thread may compute, but not wait for another task or thread"
+            text = (
+                "virtual time cannot advance until the thread finishes. A thread may compute, but not wait "
+                "for another task or thread"
+            )
             raise RuntimeError(f"thread {self.name!r} has run for {REAL_SECONDS_MAX:g} s: {text}\n{stack}")
 
     def wait(self) -> None:

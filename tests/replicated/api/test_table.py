@@ -233,7 +233,7 @@ def test_equal_keys_are_one_row_and_other_keys_are_refused() -> None:
         assert (other in table, table.pop(other, None)) == (False, None)
         with pytest.raises(TypeError, match=r"cannot have both keys \(<Color\.RED: 1>,\) and"):
             table[other] = 2
-    with pytest.raises(TypeError, match=r"the key of a Table is 1\.5, of type float; expected str"):
+    with pytest.raises(TypeError, match=r"a Table key is 1\.5, of type float; expected str"):
         Table({1.5: 0})
 
 

@@ -238,7 +238,7 @@ async def test_a_timeout_says_whether_the_message_was_sent(cluster: Cluster, cli
         AskTimeoutError, match=r"may have taken effect.*within 0\.1 s: the request is still pending"
     ):
         await ref.ask(ADD, timeout=0.1)
-    with pytest.raises(NotExecutedError, match="an earlier message of this client is still pending"):
+    with pytest.raises(NotExecutedError, match="an earlier message from this client is still pending"):
         await ref.ask(COUNT, timeout=0.1)
 
 
@@ -273,7 +273,7 @@ async def test_a_message_is_not_repeated_in_the_next_session(cluster: Cluster, c
         await cluster.run_on(others[0], lambda member: member.ref("it/other").ask(ADD))
     assert key not in stored(cluster.systems[leader], SESSIONS)
     await cluster.kill(leader)
-    with pytest.raises(AskTimeoutError, match="its session has expired"):
+    with pytest.raises(AskTimeoutError, match="the client's session has expired"):
         await call
     assert await ref.ask(ADD) == 3
 
