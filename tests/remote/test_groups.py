@@ -166,7 +166,9 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
             await until(lambda: messaging_of(b).reaches(identity_of(a).node_id))
             await ask(b, 110)
             request = {"op": "group", "group": "one more", "known": 0, "node": "b"}
-            with pytest.raises(ActorFailedError, match="100 asks of \\$actors are already pending on node a"):
+            with pytest.raises(
+                ActorFailedError, match="100 requests to \\$actors are already pending on node a"
+            ):
                 await b.ref(ACTOR, node="a").ask(request, timeout=BOUND)
             await a.spawn(Member, name="member")
             member = b.ref("member", node="a")  # the other ops have limits of their own
