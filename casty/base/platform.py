@@ -145,7 +145,10 @@ def absolute(path: str | os.PathLike[str], what: str = "") -> Path:
         raise ValueError(msg)
     expanded = os.path.expanduser(text)
     if expanded.startswith("~"):
-        msg = f"{label}must be a path, not {text!r}: there is no such home directory; {'./' + text!r} is a file"
+        msg = (
+            f"{label}must be a path, not {text!r}: there is no such home directory; for a file with "
+            f"that name, write {'./' + text!r}"
+        )
         raise ValueError(msg)
     try:
         return Path(expanded).absolute()

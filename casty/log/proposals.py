@@ -172,7 +172,8 @@ class Proposals:
         """Fail calls that wait for the apply callback while the callback waits for the caller (ACTOR-36)."""
         for call in self._applier.calls.stuck_calls():
             text = (
-                "deadlock: the apply callback asks the actor that makes this call, which waits for the callback"
+                "deadlock: this call waits for the apply callback, but the callback is waiting for a "
+                "reply from the calling actor"
             )
             if call in self._appending:
                 error = CommitUncertainError(f"{text}; the command is appended, and may be committed")

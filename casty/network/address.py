@@ -50,7 +50,7 @@ def parse_address(text: str) -> Address:
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        msg = f"an IPv6 address needs brackets, [{host}]:{port}, not {text!r:.80}"
+        msg = f"an IPv6 address needs brackets: write [{host}]:{port}, not {text!r:.80}"
         raise ValueError(msg)
     if not host or any(c in "[]" or c.isspace() or not c.isprintable() for c in host):
         msg = f"an address needs a host before the port, not {text!r:.80}"

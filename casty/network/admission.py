@@ -147,7 +147,10 @@ class AdmissionControl:
         most = max(1, int(min(CONNECTIONS_MAX, descriptors_for_connections() * 3 / 4 - p.PENDING_HELLOS_MAX)))
         if len(self.clients) >= most:
             idlest = min(self.clients.largest(), key=lambda each: each.heard_at)
-            text = f"the limit of {most:,} client connections is reached, and this client holds the most"
+            text = (
+                f"the limit of {most:,} client connections is reached, and this client holds the most "
+                "connections"
+            )
             self._close(idlest, "connections", text)
         self.clients.add(connection, identity)
         connection.quota = self._new_quota(
@@ -228,7 +231,7 @@ class AdmissionControl:
         while excess > 0:
             largest = max(self.clients.largest(sizes.__getitem__), key=sizes.__getitem__)
             excess -= sizes[largest]
-            text = f"its unread replies and incomplete frames take {in_units(sizes[largest])}"
+            text = f"this client's unread replies and incomplete frames take {in_units(sizes[largest])}"
             self._close(largest, "buffers", text)
 
     def _buffered(self, connection: Connection) -> int:

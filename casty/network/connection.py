@@ -447,8 +447,11 @@ class Connection(asyncio.BufferedProtocol, Subject):
 def _other_protocol(start: bytes) -> ProtocolError | None:
     """Return an error if a connection's first bytes look like TLS or a text protocol, otherwise None."""
     if start.startswith(TLS_RECORD):
-        return ProtocolError("HELLO_EXPECTED", "HELLO-1", "it uses TLS, and this node does not")
+        return ProtocolError("HELLO_EXPECTED", "HELLO-1", "the peer uses TLS, but this node does not")
     if WORDS.match(start):
-        text = f"it is not a node: it begins with {start.split()[0].decode(errors='replace')}"
+        text = (
+            "the peer is not a Casty node: the data it sent begins with "
+            f"{start.split()[0].decode(errors='replace')}"
+        )
         return ProtocolError("FRAME_TOO_LARGE", "HELLO-3", text)
     return None

@@ -83,7 +83,10 @@ class Endpoint(ABC):
         try:
             self.require_not_stopped(call)
             if not self.is_started:
-                msg = f"{call} needs a started node: call it in its `async with` block or during serve()"
+                msg = (
+                    f"{call} needs a started node: make the call inside the system's `async with` block "
+                    "or during serve()"
+                )
                 raise RuntimeError(msg)
         except Exception:
             await asyncio.sleep(0)  # keep a caller's retry loop from starving other tasks

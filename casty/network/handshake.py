@@ -75,7 +75,7 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
         )
         return ProtocolError("VERSION_MISMATCH", "CLIENT-3", text)
     if hello.expected_size == 0:
-        text = f"node {hello.node_id} expects a cluster of 0 members"
+        text = f"node {hello.node_id} expects a cluster of 0 members; the size must be at least 1"
         return ProtocolError("BAD_PAYLOAD", "HELLO-5", text)
     try:
         parse_address(hello.address)
@@ -135,7 +135,7 @@ def cluster_mismatch(
     """Return an error if both cluster ids are known and differ, otherwise None."""
     if theirs is None or mine is None or theirs == mine:
         return None
-    text = f"node {node_id} belongs to the cluster with id {theirs.hex()}, its peer to {mine.hex()}"
+    text = f"node {node_id} belongs to the cluster with id {theirs.hex()}, but its peer belongs to {mine.hex()}"
     return ProtocolError("CLUSTER_MISMATCH", rule, text)
 
 
@@ -261,7 +261,7 @@ class Handshakes:
         is_taken = hello.node_id in members
         higher = (other for other in self._routes.all() if other.is_open and other.role > connection.role)
         if is_taken or any(hello.node_id == each.node_id or hello.boot_id == each.boot_id for each in higher):
-            text = f"the id of node {hello.node_id} belongs to a node with a higher role than {connection.role}"
+            text = f"the node id {hello.node_id} belongs to a node with a higher role than {connection.role}"
             raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", text)
         # Boot ids are not secret, so compare certificates. HELLO-7 covers peers with a different boot id.
         same = (other for other in self._routes.of(hello.node_id) if other.boot_id == hello.boot_id)
@@ -269,7 +269,7 @@ class Handshakes:
             each.caller.name for each in (connection, *same) if each.caller and each.role is connection.role
         }
         if len(names) > 1:
-            text = f"the id of node {hello.node_id} belongs to a connected node with another certificate"
+            text = f"the node id {hello.node_id} belongs to a connected node with another certificate"
             raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", text)
 
     def _found_self(self, connection: Connection) -> None:
@@ -297,7 +297,7 @@ class Handshakes:
         """Disconnect other processes that use the sender's node id."""
         text = (
             f"the server that the cluster knows as {hello.node_id} has connected, and this process has a "
-            "different storage id: stop it, or give it another node id"
+            "different storage id: stop this process, or give it another node id"
         )
         for incumbent in incumbents:
             incumbent.send(self._node.wire.encode(ErrorFrame("NODE_ID_IN_USE", "HELLO-12", text)))

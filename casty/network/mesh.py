@@ -341,7 +341,7 @@ class Mesh:
 
     def _give_up_on(self, connection: Connection) -> None:
         if connection in self.routes.pending and connection not in self.routes.in_id_conflict:
-            text = f"no hello within {HELLO_SECONDS:g} s"
+            text = f"the handshake timed out: the peer sent no hello within {HELLO_SECONDS:g} s"
             self.close_with_error(connection, ProtocolError("HELLO_TIMEOUT", "HELLO-3", text))
 
     def _found_own(self, address: Address) -> None:
@@ -488,7 +488,9 @@ class Mesh:
             return
         try:
             if frame.type in NODE_NAMED and frame.name != connection.node_id:
-                text = f"received a frame from {frame.name!r:.80} on the connection of {connection.node_id}"
+                text = (
+                    f"received a frame from {frame.name!r:.80} on the connection with node {connection.node_id}"
+                )
                 raise ProtocolError("IDENTITY_CHANGED", "HELLO-8", text)
             if connection.is_limited:
                 self.admission.pass_on(connection, frame, handler)
@@ -706,7 +708,7 @@ class Mesh:
         if self.address_book.has_skipped_backoff(dial):
             return  # a dying process may close its listener last, which is no configuration mistake
         if self.certificates is not None:
-            hint = f"check that it trusts this node's certificate. {connection.cause or ''}".rstrip()
+            hint = f"check that the peer trusts this node's certificate. {connection.cause or ''}".rstrip()
         else:
             hint = "check that a node listens there; if it uses TLS, this side needs a certificate"
         text = f"{dial.address} closed the connection without a hello: {hint}"

@@ -153,11 +153,14 @@ def decode_configuration(data: bytes) -> Configuration:
     for name, servers in zip(_LISTS, lists, strict=True):
         if not _is_sorted(servers) or (name == "voters" and not servers):
             found = ", ".join(map(str, servers)) or "none"
-            msg = f"{name} must be sorted, distinct and at most {MEMBERS_MAX}, not {found:.200}"
+            msg = (
+                f"{name} must be sorted, without duplicates, and list at most {MEMBERS_MAX} servers; "
+                f"got {found:.200}"
+            )
             raise ValueError(msg)
     ancestors = value.get("ancestors", b"")
     if type(ancestors) is not bytes:
-        msg = f"ancestors must be a msgpack bin, not {ancestors!r:.80}"
+        msg = f"the configuration field 'ancestors' must be a msgpack bin, not {ancestors!r:.80}"
         raise ValueError(msg)
     return Configuration(ClusterId(cluster_id), lists[0], lists[1], lists[2], lists[3], ancestors)
 
@@ -172,5 +175,5 @@ def _server(value: Any) -> ServerId:
         case [str(node_id), bytes(store_id)] if len(store_id) == 16:
             return ServerId(NodeId(node_id), StoreId(store_id))
         case _:
-            msg = f"a member must be [node_id, 16 bytes], not {value!r:.80}"
+            msg = f"a member must be a pair of a node id and a 16-byte storage id, not {value!r:.80}"
             raise ValueError(msg)

@@ -141,7 +141,7 @@ def _check_new_entries(
     """
     if at <= state.commit_index:
         text = (
-            f"entry {at} of term {request.term}'s leader differs from the one committed here "
+            f"entry {at} from the leader of term {request.term} differs from the one committed here "
             f"(commit index {state.commit_index})"
         )
         return "COMMITTED_CONFLICT", "APPEND-6", text

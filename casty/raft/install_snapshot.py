@@ -44,7 +44,10 @@ def _assemble(state: State, sender: ServerId, request: InstallSnapshotRequest, v
     """Accept a snapshot's chunks in offset order (Figure 13, steps 2 to 4; spec SNAP-2)."""
     if request.size > state.options.snapshot_bytes_max:
         state.drop_incoming()
-        text = f"a snapshot of {request.size:,} bytes; the limit is {state.options.snapshot_bytes_max:,}"
+        text = (
+            f"a snapshot of {request.size:,} bytes is too large; the limit is "
+            f"{state.options.snapshot_bytes_max:,}"
+        )
         state.refuse(sender, via, "BAD_SNAPSHOT", "SNAP-3", text)
         _answer_snapshot(state, sender, request, via, offset=0, installed=False)
         return
@@ -67,7 +70,7 @@ def _assemble(state: State, sender: ServerId, request: InstallSnapshotRequest, v
         incoming.add(request.data)
     if arrived > request.size or (request.done and not incoming.is_whole):
         state.drop_incoming()
-        text = f"{arrived} bytes arrived for a snapshot of {request.size}, or its checksum is wrong"
+        text = f"the snapshot has the wrong size or checksum: received {arrived} of {request.size} bytes"
         state.refuse(sender, via, "BAD_SNAPSHOT", "SNAP-3", text)
         _answer_snapshot(state, sender, request, via, offset=0, installed=False)
         return

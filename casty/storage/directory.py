@@ -91,7 +91,7 @@ class UnfinishedFile:
             yield self._fd if self._fd is not None else -1
         except OSError as error:
             self.discard()
-            raise OSError(f"{self.path.name}: writing a new file: {error}") from error
+            raise OSError(f"{self.path.name}: error while writing a new file: {error}") from error
 
 
 class Directory:

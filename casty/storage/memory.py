@@ -160,7 +160,7 @@ class MemoryStorage:
     def _require_saved(self, snapshot: Snapshot) -> None:
         """Raise ValueError unless the snapshot was saved, and release older unreferenced snapshots."""
         if snapshot not in self._data:
-            raise ValueError(f"the data of {snapshot} was not saved")
+            raise ValueError(f"cannot use {snapshot}, because the snapshot data was not saved")
         end = snapshot.last_included_index  # another one may replace it, if it is damaged
         self._saved = {each for each in self._saved if each.last_included_index >= end} - {snapshot}
 
@@ -190,7 +190,9 @@ class MemoryStorage:
 
     def _require_running(self) -> None:
         if self._stopped is not None:
-            raise StorageError(f"nothing was done; the storage has stopped: {self._stopped}") from self._stopped
+            raise StorageError(
+                f"the operation was not performed because the storage has stopped: {self._stopped}"
+            ) from self._stopped
 
     def _stop(self, why: str) -> StorageError:
         stopped = StorageError(why)

@@ -153,7 +153,7 @@ def _unpack(payload: memoryview) -> Any:
 
 def _check_format(version: object) -> None:
     if not isinstance(version, int):
-        raise TypeError(f"format is {version!r:.100}; expected a number")
+        raise TypeError(f"the storage format version is {version!r:.100}; expected a number")
     if version != FORMAT:
         raise UnsupportedFormatError(version, FORMAT)
 
@@ -163,7 +163,7 @@ def _fields_of(value: object) -> tuple[object, ...]:
         case LogBase(index, term):
             return index, term
         case _:
-            raise TypeError(f"{value!r:.100} cannot be stored")
+            raise TypeError(f"{value!r:.100} cannot be stored in a log record")
 
 
 def _hard_state(fields: tuple[Any, Any, Any]) -> HardState:

@@ -94,7 +94,7 @@ class Chain:
         """
         padded = payload + _PADDING[len(payload) % ALIGNMENT_BYTES]
         if len(padded) > PAYLOAD_BYTES_MAX:
-            raise ValueError(f"record of {len(padded)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
+            raise ValueError(f"a record of {len(padded)} bytes is too large; the limit is {PAYLOAD_BYTES_MAX}")
         blanks = _blank_sectors(padded, self.offset) if _BLANK in padded else 0
         checksum = crc32(padded, self.checksum)
         front = _FRONT.pack(len(padded), record_type << 24 | blanks, checksum)

@@ -113,7 +113,7 @@ def read_log(
     names = _segment_names(directory)
     if not names:
         if snapshots.are_in(directory):
-            raise damaged(directory.path, "found snapshots, but no segment of the log")
+            raise damaged(directory.path, "found snapshots, but no log segments")
         return None
     reader = _Reader(directory, node_id, sizes, log_bytes_max)
     *older, newest = names
@@ -250,7 +250,9 @@ class _Reader:
 
     def _replay(self, number: int, record: Record, salt: int) -> None:
         if record.type is not RecordType.CHANGES:
-            raise _corrupt(self._path, record.offset, f"record of type {record.type.name}; expected CHANGES")
+            raise _corrupt(
+                self._path, record.offset, f"found a record of type {record.type.name}; expected CHANGES"
+            )
         try:
             for change in unpack_changes(record.payload):
                 self.replayed.apply(change)
@@ -264,14 +266,14 @@ class _Reader:
     def _require_intact(self, found: Scan, *, may_be_torn: bool) -> None:
         damage = found.damage
         if damage is None and not found.records:
-            raise _corrupt(self._path, 0, "the file is empty or all zeros; expected the header of a segment")
+            raise _corrupt(self._path, 0, "the file is empty or all zeros; expected a segment header")
         if damage is not None and not (may_be_torn and damage.torn and found.records):
             raise _corrupt(self._path, damage.offset, damage.text)
 
 
 def _segment_header(path: Path, record: Record) -> SegmentHeader:
     if record.type is not RecordType.SEGMENT:
-        raise _corrupt(path, 0, f"record of type {record.type.name}; expected SEGMENT")
+        raise _corrupt(path, 0, f"found a record of type {record.type.name}; expected SEGMENT")
     try:
         return unpack_segment_header(record.payload)
     except UnsupportedFormatError as error:

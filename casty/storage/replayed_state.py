@@ -122,20 +122,27 @@ class Metadata:
         if snapshot is not None and base is not None:
             end = snapshot.last_included_index
             if end < covered:
-                raise ValueError(f"snapshot up to {end}; expected {covered} or more")
+                raise ValueError(f"the snapshot ends at entry {end}; expected entry {covered} or later")
             if not self.base.index <= base.index <= end:
-                raise ValueError(f"log discarded up to {base.index}; expected {self.base.index} to {end}")
+                raise ValueError(
+                    f"the log was discarded up to entry {base.index}; expected an index from "
+                    f"{self.base.index} to {end}"
+                )
             if base.index < end > last:
-                raise ValueError(f"log kept from {base.index + 1}, but it ends at {last}, before the snapshot")
+                raise ValueError(
+                    f"the retained log starts at entry {base.index + 1} and ends at entry {last}, "
+                    "before the snapshot's last entry"
+                )
             covered = end
             last = max(last, end)
         elif base is not None:
-            raise ValueError(f"log discarded up to {base.index} without a snapshot")
+            raise ValueError(f"the log was discarded up to entry {base.index} without a snapshot")
         if first_index is None and entries:
-            raise ValueError(f"{len(entries)} entries without a first_index")
+            raise ValueError(f"the change record has {len(entries)} entries without a first_index")
         if first_index is not None and not covered < first_index <= last + 1:
             raise ValueError(
-                f"entries from {first_index}; expected a first index from {covered + 1} to {last + 1}"
+                f"the new entries start at index {first_index}; expected a first index from "
+                f"{covered + 1} to {last + 1}"
             )
 
 

@@ -137,7 +137,7 @@ class Segment:
             self._disk.write(self._fd, data, offset)
             self._disk.sync_data(self._fd)
             if self._counts_names and self._disk.is_removed(self._fd):
-                raise FileNotFoundError("the file has been removed")
+                raise FileNotFoundError("the segment file has been removed")
         except OSError as error:
             what = f"{self._path.name}: writing {len(data)} bytes at offset {offset}"
             raise OSError(f"{what}: {error}") from error

@@ -37,7 +37,9 @@ def error_codec(
 
     def decode(value: Any) -> ApplicationError:
         if not has_form(value, _FORM):
-            raise ValueError(f"got {shown(value)}; expected a type, a text, arguments and attributes")
+            raise ValueError(
+                f"the encoded exception is {shown(value)}; expected a type, a message, arguments and attributes"
+            )
         name, text, arguments, attributes = value
         kind = class_named(name)
         if kind is None:

@@ -153,7 +153,10 @@ class DataclassCodec:
             )
             is_cached = isinstance(inspect.getattr_static(self.cls, key, None), cached_property)
             if here != there and not has_identity and not is_cached:
-                raise SerializationError(f"the attribute {key!r} of {self.name} would be lost: make it a field")
+                raise SerializationError(
+                    f"the attribute {key!r} of {self.name} would be lost in serialization; declare "
+                    "the attribute as a field"
+                )
 
     def mark_unset(self, value: Any, unset: object) -> None:
         """Record which fields the sender did not set explicitly. Only pydantic models track this."""
@@ -168,7 +171,10 @@ class DataclassCodec:
         if missing:
             text = f"{self.name} is missing the field {missing[0]!r}, which has no default"
             if exact:
-                text += f"; the command has {listed(fields)}, and this node {listed(self.keys)}"
+                text += (
+                    f"; the command has the fields {listed(fields)}, "
+                    f"but the class on this node has {listed(self.keys)}"
+                )
             raise SerializationError(text)
 
     def _build_again(self, fields: dict[Any, Any]) -> object:
@@ -217,9 +223,9 @@ class DataclassCodec:
             if unknown:
                 why = f"does not know {listed(unknown)}"
             else:
-                why = f"makes a new default for {listed(made)}"
+                why = f"would compute its own default for {listed(made)}"
             raise SerializationError(
-                f"{self.name} has the fields {listed(fields)} in the command, and {listed(self.keys)} "
+                f"{self.name} has the fields {listed(fields)} in the command, but {listed(self.keys)} "
                 f"on this node, which {why}"
             )
 
@@ -255,7 +261,7 @@ class EnumCodec:
         except BaseException as error:
             here: Iterable[object] = getattr(self.cls, "_value2member_map_", ())
             raise SerializationError(
-                f"{construction_error(self.name, error)}; it has {listed(here)}"
+                f"{construction_error(self.name, error)}; the valid values are {listed(here)}"
             ) from error
 
     def name_of(self, member: Any) -> str | list[str | int] | None:
@@ -299,7 +305,8 @@ class EnumCodec:
         flags = self.member(value)
         if self._split(value)[1] != rest or self.value_of(flags) != value:
             raise SerializationError(
-                f"the bits {rest:#b} of {self.name} had no name, and mean something else in this version: "
+                f"the bits {rest:#b} of {self.name} had no name when the value was encoded, but "
+                "mean something else in this application version: "
                 "assign different bits to the new flags"
             )
         return flags
@@ -307,7 +314,8 @@ class EnumCodec:
     def _named(self, name: object) -> Any:
         if type(name) is not str or name not in self._by_name:
             raise SerializationError(
-                f"{self.name} has no member {shown(name)}; it has {listed(self._by_name)}. Add the member; "
+                f"{self.name} has no member {shown(name)}; the members are {listed(self._by_name)}. "
+                "Add the member; "
                 "if it was renamed, keep the old name as an alias: `OLD = NEW`"
             )
         return self._by_name[name]

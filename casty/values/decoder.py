@@ -120,7 +120,7 @@ class ValueDecoder:
     def _decode_dataclass(self, body: Any) -> object:
         # Every message passes through here, and this inline check is three times as fast as `array_of`.
         if not (body.__class__ is list and len(body) == 2 and type(body[0]) is str and type(body[1]) is dict):
-            raise BodyError("its body is not an array of a type and its fields")
+            raise BodyError("the extension body is not an array of a type and its fields")
         try:
             codec = self._find(body[0])
         except UnknownTypeError as error:
@@ -204,7 +204,7 @@ class ValueDecoder:
     def _decode_ref(self, body: object) -> object:
         node_id, address = checked_ref(*array_of(body, str, str))
         if self._make_ref is None:
-            raise BodyError("refs are not supported here")
+            raise BodyError("actor refs are not supported in this context")
         return self._make_ref(node_id, address)
 
 

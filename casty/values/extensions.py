@@ -43,25 +43,25 @@ def array_of(body: object, *kinds: type) -> list[Any]:
         else:
             return items
     expected = ", ".join(kind.__name__ for kind in kinds)
-    raise BodyError(f"its body holds {', '.join(map(shown, items[:4]))}; expected {expected}")
+    raise BodyError(f"the extension body holds {', '.join(map(shown, items[:4]))}; expected {expected}")
 
 
 def _array(body: object) -> list[Any]:
     if not is_array(body):
-        raise BodyError(f"its body is {shown(body)}; expected an array")
+        raise BodyError(f"the extension body is {shown(body)}; expected an array")
     return body
 
 
 def _text(body: object) -> str:
     if type(body) is not str:
-        raise BodyError(f"its body is {shown(body)}; expected a str")
+        raise BodyError(f"the extension body is {shown(body)}; expected a str")
     return body
 
 
 def _require_canonical[T](value: T, canonical: object, body: object) -> T:
     """Return the decoded `value`, or raise `BodyError` if `body` is not its canonical encoding."""
     if canonical != body:
-        raise BodyError("its body is not in canonical form")
+        raise BodyError("the extension body is not in canonical form")
     return value
 
 
@@ -71,7 +71,7 @@ def _to_set[S: (set[Any], frozenset[Any])](kind: type[S]) -> Callable[[object], 
         check_keys(items)
         made = kind(items)
         if len(made) != len(items):
-            raise BodyError("its body has two equal elements")
+            raise BodyError("the encoded set has two equal elements")
         return made
 
     return make
@@ -102,20 +102,20 @@ def _defaultdict_body(value: defaultdict[Any, Any]) -> list[object]:
 def _to_defaultdict(body: object) -> defaultdict[Any, Any]:
     name, items = array_of(body, object, dict)
     if type(name) not in (str, NoneType) or name not in _FACTORIES:
-        raise BodyError(f"{shown(name)} is not the name of a factory")
+        raise BodyError(f"{shown(name)} is not the name of a supported defaultdict factory")
     return defaultdict(_FACTORIES[name], items)
 
 
 def _to_deque(body: object) -> deque[Any]:
     items, maxlen = array_of(body, list, object)
     if maxlen is not None and (type(maxlen) is not int or maxlen < len(items)):
-        raise BodyError(f"its maxlen is {shown(maxlen)}, and it has {len(items):,} items")
+        raise BodyError(f"a maxlen of {shown(maxlen)} is invalid for a deque with {len(items):,} items")
     return deque(items, maxlen)
 
 
 def _to_counter(body: object) -> Counter[Any]:
     if not is_map(body):
-        raise BodyError(f"its body is {shown(body)}; expected a map")
+        raise BodyError(f"the extension body is {shown(body)}; expected a map")
     return Counter(body)
 
 

@@ -30,7 +30,7 @@ def check_keys(keys: Collection[object]) -> None:
         reject_collisions(keys)
         reject_equal_keys(keys)
     except TypeError:  # not hashable
-        raise ValueError("one of its keys or elements is mutable, or holds something mutable") from None
+        raise ValueError("a dict key or set element is mutable or contains a mutable value") from None
 
 
 def reject_collisions(keys: Collection[object]) -> None:
@@ -42,7 +42,9 @@ def reject_collisions(keys: Collection[object]) -> None:
     if len(keys) > _SAME_HASH_MAX:
         hashes = Counter(_hash(key) for key in keys if type(key) not in TEXTS)
         if max(hashes.values(), default=0) > _SAME_HASH_MAX:
-            raise ValueError(f"more than {_SAME_HASH_MAX} of its {len(keys):,} keys or elements share a hash")
+            raise ValueError(
+                f"more than {_SAME_HASH_MAX} of the collection's {len(keys):,} keys or elements share a hash"
+            )
 
 
 def reject_equal_keys(keys: Collection[object]) -> None:
@@ -56,7 +58,7 @@ def reject_equal_keys(keys: Collection[object]) -> None:
         return
     is_plain = _SIMPLE.issuperset(map(type, others))
     if len(set(others)) != len(others) or not (is_plain or len(set(map(_identity, others))) == len(others)):
-        raise ValueError(f"two of its {len(keys):,} keys or elements are equal")
+        raise ValueError(f"two of the collection's {len(keys):,} keys or elements are equal")
     if not is_plain:
         _reject_mixed_zones(others)
 
@@ -71,7 +73,8 @@ def _reject_mixed_zones(keys: list[object]) -> None:
     }
     if len(zones) > 1 and any(map(is_named_zone, zones)):
         raise ValueError(
-            "its keys or elements are times in several time zones, which may compare differently on other "
+            "the dict keys or set elements are times in several time zones, which may compare "
+            "differently on other "
             "nodes; convert them to UTC"
         )
 

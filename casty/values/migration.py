@@ -125,7 +125,7 @@ def convert_reply(codec: DataclassCodec, fields: dict[str, Any]) -> dict[str, An
     unknown = fields.keys() - codec.names - {EXTRA}
     missing = codec.names - fields.keys() - {EXTRA}
     if unknown and missing:
-        raise _unreadable(codec, sent, "the change looks like a rename")
+        raise _unreadable(codec, sent, "a field appears to have been renamed")
     return fields | marks
 
 
@@ -136,7 +136,7 @@ def convert_attributes(codec: DataclassCodec, stored: dict[str, Any], loose: Col
         fields = _migrated(codec, stored, list(stored))
     missing = [key for key in codec.keys if key not in fields and key not in loose]
     if missing and any(key not in codec.names and not key.startswith("__") for key in fields):
-        raise _unreadable(codec, stored, "the change looks like a rename")
+        raise _unreadable(codec, stored, "a field appears to have been renamed")
     required = [key for key in missing if key not in codec.constants]
     if required:
         raise _unreadable(codec, stored, f"{listed(required)} is missing and has no constant default")
@@ -200,7 +200,8 @@ def _convert_fields(
         why = f"{listed(missing)} is missing and has no default"
     elif marked and (new := _renamed(codec, fields, undecoded)):
         why = (
-            f"the change looks like a rename, and {listed(new)} would get a default instead of the stored value"
+            f"a field appears to have been renamed, and {listed(new)} would get a default instead of "
+            "the stored value"
         )
     elif retyped and (wrong := [key for key in mismatched_fields(codec, fields) if key in retyped]):
         kind = type(fields[wrong[0]]).__qualname__  # pyright: ignore[reportUnknownMemberType]

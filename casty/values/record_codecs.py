@@ -150,7 +150,9 @@ class PydanticCodec(DataclassCodec):
             if key in given and field is not given[key] and _is_converted(given[key], field)
         ]
         if converted:
-            raise SerializationError(f"{self.name} expects another type in its field {listed(converted)}")
+            raise SerializationError(
+                f"{self.name} received a value of the wrong type for the field {listed(converted)}"
+            )
 
     def _build_again(self, fields: dict[Any, Any]) -> object:
         cls: Any = self.cls

@@ -33,7 +33,7 @@ _BUILT_IN = PLAIN | {*ENCODERS, *COLLECTIONS, list, dict, tuple, set, frozenset,
 
 _ADVICE = (
     "import its module before such messages arrive, and register it with system.register_type(...) or list "
-    "its package in trusted_modules; if it was renamed, register the class under this old name"
+    "its package in trusted_modules; if it was renamed, register the class under this name"
 )
 ADVICE_ON_SCRIPTS = (
     f"a program that runs as a script calls its own module {_MAIN}; start it with `python -m MODULE`, or "
@@ -119,7 +119,7 @@ class TypeRegistry:
             raise ValueError(f"{cls.__qualname__} is local to a function; pass a name to register_type")
         known = (self._admitted | self._errors_by_name).get(name or wire_name(cls), cls)
         if wire_name(known) != wire_name(cls):
-            raise ValueError(f"{name!r} is registered for {known!r} already; choose another name for {cls!r}")
+            raise ValueError(f"{name!r} is already registered for {known!r}; choose another name for {cls!r}")
         if _is_error(cls):
             self._name_error(cls, name or wire_name(cls))
             if not is_sendable_class(cls):
@@ -353,7 +353,8 @@ class TypeRegistry:
             )
         if self._admitted.get(name) is not cls and _loaded(name) is not cls:
             raise SerializationError(
-                f"{cls!r} is not found by its name, {name}; give it a unique name with register_type(cls, name)"
+                f"{cls!r} cannot be looked up under the name {name}; give the class a unique name "
+                "with register_type(cls, name)"
             )
         return name
 
@@ -390,7 +391,8 @@ class CommonTypes:
         """Return the codec for `cls`. Raise `SerializationError` if other members might not accept it."""
         if not is_local(cls) and not self._types.is_common(cls):
             raise SerializationError(
-                f"other members may not know {wire_name(cls)}, nor this node after a restart: annotate the "
+                f"the type {wire_name(cls)} may be unknown to other members, or to this node after "
+                "a restart: annotate the "
                 "parameter of the apply callback with it, or call system.register_type(...) on all nodes "
                 "before set_apply_callback(...) or replicate(...)"
             )

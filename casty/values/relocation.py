@@ -83,7 +83,9 @@ class Relocations:
         if len(found) == 1:
             return found[0]
         if not alike:
-            raise UnknownTypeError(f"{error}; if it was removed, keep it while such values exist")
+            raise UnknownTypeError(
+                f"{error}; if the class was removed, restore it and keep it as long as stored values use it"
+            )
         raise UnknownTypeError(
             f"type {shown(name)} is not known here, and {listed(sorted(alike))} may be another class, because "
             "some application version defines several classes with that name: keep the class, or call "

@@ -90,5 +90,6 @@ def _reject_unsupported(value: Any, *, buffers: bool) -> None:
         raise SerializationError(f"cannot send a value of type {kind.__module__}.{kind.__qualname__}{advice}")
     if value != bytes(value):
         raise SerializationError(
-            f"cannot send a memoryview of items {value.format!r}: it would arrive as bytes; use tobytes()"
+            f"cannot send a memoryview with item format {value.format!r}: it would arrive as bytes; "
+            "use tobytes()"
         )

@@ -165,10 +165,10 @@ class ValueCodec:
             try:
                 decoded = self._trial.decode(data)
             except SerializationError as error:
-                raise SerializationError(f"no node could decode it: {error}") from error
+                raise SerializationError(f"no node could decode the serialized value: {error}") from error
             if level.pack(decoded) != data:
                 text = clipped(text_of(decoded, repr))
-                raise SerializationError(f"it would arrive as another value: its class turns it into {text}")
+                raise SerializationError(f"the value would change in transit: decoding produces {text}")
         check_value(data)
 
     def _encode_part(self, part: object) -> None:

@@ -29,7 +29,9 @@ def with_sendable_zone[M: (datetime, time)](value: M) -> M:
         return value
     offset = value.utcoffset()
     if offset is None:
-        raise ValueError(f"its tzinfo, a {type(zone).__name__}, gives no UTC offset; use datetime.timezone")
+        raise ValueError(
+            f"the value's tzinfo, a {type(zone).__name__}, gives no UTC offset; use datetime.timezone"
+        )
     return value.replace(tzinfo=timezone(offset))
 
 

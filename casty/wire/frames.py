@@ -39,11 +39,13 @@ def encode_frame(type: int, name: str, payload: bytes, frame_bytes_max: int = _F
     size = _OVERHEAD + name_length + length
     if name_length > _NAME_BYTES_MAX:
         raise MessageTooLargeError(
-            f"a frame with a name of {name_length:,} bytes; the limit is {_NAME_BYTES_MAX:,}"
+            f"the frame name is {name_length:,} bytes long; the limit is {_NAME_BYTES_MAX:,}"
         )
     if size > frame_bytes_max:
         kind = TYPE_NAMES.get(type, f"type {type}")
-        raise MessageTooLargeError(f"{kind} frame of {size:,} bytes; the limit is {frame_bytes_max:,}")
+        raise MessageTooLargeError(
+            f"cannot send this {kind} frame of {size:,} bytes; the limit is {frame_bytes_max:,}"
+        )
     return _HEAD.pack(type, name_length) + name_bytes + _LENGTH.pack(length) + payload
 
 

@@ -446,7 +446,7 @@ class MessageCodec:
                 return response
         response = AskResponse(*_ASK_RES.values_of(fields, data))
         if (is_map(fields) and "value" in fields) == (response.code is not None):
-            raise bad_payload("PAYLOAD-2", "ASK_RES must have value or code, and not both")
+            raise bad_payload("PAYLOAD-2", "ASK_RES must have exactly one of the fields 'value' and 'code'")
         return response
 
     def _fields_one_by_one(self, name: str, value_field: str, data: bytes) -> object:
@@ -458,7 +458,7 @@ class MessageCodec:
         for key_data, value_data in split_map(data):
             key = self._value(key_data)
             if type(key) is not str:
-                raise bad_payload("PAYLOAD-1", f"{name} has the key {shown(key)}; expected strs")
+                raise bad_payload("PAYLOAD-1", f"{name} has the key {shown(key)}; expected string keys")
             if key == value_field:
                 fields[key] = self._value(value_data)
             else:

@@ -134,7 +134,10 @@ def _append_entries(data: bytes) -> AppendEntriesRequest:
     term, seq, prev_log_index, prev_log_term, rows, leader_commit = _APPEND_ENTRIES_REQ.read(data)
     entries: tuple[Entry, ...] = ()
     if not prev_log_index and prev_log_term:
-        text = f"APPEND_ENTRIES_REQ.prev_log_term is {prev_log_term}, but prev_log_index is 0; expected 0"
+        text = (
+            f"APPEND_ENTRIES_REQ.prev_log_term is {prev_log_term}, but prev_log_index is 0; expected "
+            "term 0 at index 0"
+        )
         raise bad_payload("APPEND-9", text)
     if rows:
         terms, kinds, datas = _columns(rows, data)
@@ -189,11 +192,11 @@ def _check_order(
     in_order = [prev_log_term, *terms, term]
     if in_order != sorted(in_order):
         at = next(at for at, (one, other) in enumerate(pairwise(in_order)) if one > other)
-        text = f"term {in_order[at]} at index {prev_log_index + at} before term {in_order[at + 1]}"
+        text = f"term {in_order[at]} at index {prev_log_index + at} is followed by term {in_order[at + 1]}"
         raise bad_payload("APPEND-9", f"APPEND_ENTRIES_REQ.entries: {text}; expected terms that never decrease")
     if prev_log_index == 0 and kinds[0] != "members":
         raise bad_payload(
-            "FORM-8", f"APPEND_ENTRIES_REQ.entries[0].kind is {kinds[0]}; expected members at index 1"
+            "FORM-8", f"APPEND_ENTRIES_REQ.entries[0].kind is {kinds[0]}; expected a 'members' entry at index 1"
         )
 
 

@@ -66,7 +66,7 @@ class Shape:
         """Check that unknown fields, which are otherwise ignored, have string names and limited nesting."""
         for key in payload:
             if type(key) is not str:
-                raise bad_payload("PAYLOAD-1", f"{self._name} has the key {shown(key)}; expected strs")
+                raise bad_payload("PAYLOAD-1", f"{self._name} has the key {shown(key)}; expected string keys")
         check_depth(self._name, data)
 
 

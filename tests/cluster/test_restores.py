@@ -102,7 +102,7 @@ async def test_a_cluster_that_dials_a_new_client_does_not_get_it(caplog: pytest.
         async with client(other, port=port) as earlier:
             await note(earlier, "test")
         async with client(f"127.0.0.1:{own_port}", port=port) as worker:
-            await until(lambda: "must first reach its own seeds" in caplog.text)
+            await until(lambda: "must connect to a configured seed" in caplog.text)
             async with member(own_port, None) as own:
                 await note(worker, "payment")
                 assert (await notes(own), await notes(other)) == (["payment"], ["test"])

@@ -252,7 +252,9 @@ async def test_a_command_that_only_its_sender_could_read_is_refused_before_it_is
     applied: list[Any] = []
     async with cluster(1) as (alone,):
         alone.set_apply_callback(applied.append)  # whose package, and hints, say nothing of orders
-        with pytest.raises(SerializationError, match=r"members may not know .*test_appending:Order"):
+        with pytest.raises(
+            SerializationError, match=r"type .*test_appending:Order may be unknown to other members"
+        ):
             await alone.append_command({"orders": [Order("tea")]})
         alone.register_type(Order)
         assert await alone.append_command({"orders": [Order("tea")]})

@@ -167,7 +167,7 @@ async def test_a_mix_of_tls_and_plain_tcp_is_explained_on_both_sides(
                 TimeoutError, match=r"closed the connection without a hello: .* needs a certificate"
             ):
                 await other.wait_ready(0.01)
-    for words in ("the TLS handshake with 127.0.0.1 failed", "it uses TLS, and this node does not"):
+    for words in ("the TLS handshake with 127.0.0.1 failed", "the peer uses TLS, but this node does not"):
         assert [r for r in caplog.records if words in r.getMessage()]
 
 
@@ -189,7 +189,7 @@ async def test_another_protocol_is_named_by_its_first_bytes(
         assert b"FRAME_TOO_LARGE" in await within(reader.read())
         writer.close()
     [line] = [r.getMessage() for r in caplog.records if "closing the connection" in r.getMessage()]
-    assert f"it is not a node: it begins with {word}" in line
+    assert f"the peer is not a Casty node: the data it sent begins with {word}" in line
 
 
 async def test_a_dialler_whose_certificate_is_not_trusted_hears_of_it(tmp_path: Path) -> None:
@@ -199,7 +199,7 @@ async def test_a_dialler_whose_certificate_is_not_trusted_hears_of_it(tmp_path: 
     other = type(other)(other.cert, other.key, ours.file)  # it trusts a, but a does not trust it
     async with client(node_id="a", tls=mine) as a, node(a, node_id="b", tls=other) as b:
         await until(lambda: mesh_of(b).refusals.problems())
-        with pytest.raises(TimeoutError, match=r"check that it trusts this node's certificate"):
+        with pytest.raises(TimeoutError, match=r"check that the peer trusts this node's certificate"):
             await within(b.wait_ready(0.01))
 
 

@@ -101,7 +101,7 @@ async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
             b.applier.check_overload(AHEAD_MAX + 1, None)
         b.commit(1, bytes(MEMORY_BYTES_MAX), "x")
         await until(lambda: b.applier.in_store.value == 2)
-        with pytest.raises(OverloadedError, match=r"2 commands, 67,1.* bytes"):
+        with pytest.raises(OverloadedError, match=r"2 commands \(including 67,1.* bytes"):
             b.applier.check_overload(2, None)
         go.set()
         await b.applied(2)

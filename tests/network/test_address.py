@@ -46,7 +46,7 @@ def test_an_address_is_written_as_it_was_read(text: str, address: Address) -> No
         ("a[b:80", "needs a host"),
         ("[[::1]]:80", "needs a host"),
         ("a\n:80", "needs a host"),
-        ("::1:80", r"needs brackets, \[::1\]:80"),
+        ("::1:80", r"needs brackets: write \[::1\]:80"),
         ("x" * 254 + ":80", "at most 253 bytes, not 254"),
         ("é" * 127 + ":80", "at most 253 bytes, not 254"),
     ],

@@ -38,7 +38,7 @@ def test_invalid_options_are_refused_in_the_constructor() -> None:
         ({"port": 65536}, "port must be 0 to 65535, not 65536"),
         ({"port": -1}, "port must be"),
         ({"seeds": ["x"]}, "host:port"),
-        ({"seeds": ["::1:80"]}, r"needs brackets, \[::1\]:80"),
+        ({"seeds": ["::1:80"]}, r"needs brackets: write \[::1\]:80"),
         ({"advertise": "x:0"}, "not 'x:0'"),
         ({"node_id": ""}, "a node id must be 1 to 64"),
         ({"node_id": "a\n"}, "not 'a"),

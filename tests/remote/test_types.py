@@ -178,13 +178,18 @@ async def test_undecodable_value_fails_at_the_sender() -> None:
         await a.spawn(Undecided, name="undecided")
         ref = await b.lookup("undecided")
         bad: Any = [{float("nan"), float("nan")}]
-        with pytest.raises(SerializationError, match=r"list\[0\]: two of its 2 keys or elements are equal"):
+        with pytest.raises(
+            SerializationError, match=r"list\[0\]: two of the collection's 2 keys or elements are equal"
+        ):
             await ref.send(bad)
-        with pytest.raises(SerializationError, match=r"list\[0\]: two of its 2 keys or elements are equal"):
+        with pytest.raises(
+            SerializationError, match=r"list\[0\]: two of the collection's 2 keys or elements are equal"
+        ):
             await ref.ask(bad)
         with pytest.raises(
             ResultLostError,
-            match=r"two of its 2 keys or elements are equal \(actor undecided on node a, message str\)",
+            match=r"two of the collection's 2 keys or elements are equal "
+            r"\(actor undecided on node a, message str\)",
         ):
             await ref.ask("bad")
         assert await ref.ask("good") == "good"

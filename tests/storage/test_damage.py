@@ -46,7 +46,7 @@ def test_a_missing_log_beside_a_snapshot_is_noticed(tmp_path: Path) -> None:
     """STORE-10: the term and the vote are gone with it."""
     path = store_with(tmp_path / "store", append(1, *commands(3)), compact(2))
     (path / FIRST).unlink()
-    assert refusal(path) == "found snapshots, but no segment of the log"
+    assert refusal(path) == "found snapshots, but no log segments"
 
 
 def test_an_emptied_directory_is_another_store(tmp_path: Path) -> None:
@@ -155,7 +155,7 @@ def damaged_snapshot(tmp_path: Path, change: bytes | None, *, rest: slice = slic
 
 def test_a_snapshot_that_the_log_refers_to_must_be_there(tmp_path: Path) -> None:
     """STORE-14."""
-    assert damaged_snapshot(tmp_path, None) == "missing; the log refers to it"
+    assert damaged_snapshot(tmp_path, None) == "the log refers to this snapshot file, but the file is missing"
 
 
 def test_a_snapshot_cut_short_is_refused(tmp_path: Path) -> None:
@@ -187,12 +187,16 @@ HEADER = SegmentHeader(FORMAT, ME, StoreId(b"s" * 16), 1, 0, HardState(), None, 
 @pytest.mark.parametrize(
     ("records", "offset", "text"),
     [
-        ([(RecordType.CHANGES, pack([]))], 0, "record of type CHANGES; expected SEGMENT"),
+        ([(RecordType.CHANGES, pack([]))], 0, "found a record of type CHANGES; expected SEGMENT"),
         ([(RecordType.SEGMENT, b"\x07")], 0, "malformed segment header: "),
-        ([(RecordType.SEGMENT, b"\x92\xc0\xc0")], 0, "malformed segment header: format is None"),
+        (
+            [(RecordType.SEGMENT, b"\x92\xc0\xc0")],
+            0,
+            "malformed segment header: the storage format version is None",
+        ),
         ([(RecordType.SEGMENT, b"\x92\x05\xc0")], 0, "not enough values to unpack"),
         ([(RecordType.SEGMENT, b"\x99")], 0, ""),
-        ([(RecordType.SEGMENT, pack(HEADER))] * 2, 64, "record of type SEGMENT; expected CHANGES"),
+        ([(RecordType.SEGMENT, pack(HEADER))] * 2, 64, "found a record of type SEGMENT; expected CHANGES"),
         (
             [(RecordType.SEGMENT, pack(HEADER)), (RecordType.CHANGES, b"\x07")],
             64,
@@ -204,7 +208,7 @@ HEADER = SegmentHeader(FORMAT, ME, StoreId(b"s" * 16), 1, 0, HardState(), None, 
                 (RecordType.CHANGES, pack([Change(None, None, Index(7), [])])),
             ],
             64,
-            "entries from 7; expected a first index from 1 to 1",
+            "the new entries start at index 7; expected a first index from 1 to 1",
         ),
     ],
 )

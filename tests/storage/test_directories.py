@@ -203,7 +203,9 @@ def test_a_log_that_was_removed_promises_nothing(tmp_path: Path) -> None:
     path = store_with(tmp_path / "store")
     with opened(path) as store:
         shutil.rmtree(path)
-        with pytest.raises(StorageError, match=r"0000000001\.open: writing .*: the file has been removed"):
+        with pytest.raises(
+            StorageError, match=r"0000000001\.open: writing .*: the segment file has been removed"
+        ):
             store.write([hard_state(9)])
 
 
@@ -227,7 +229,7 @@ def test_a_directory_that_may_not_be_used_is_refused(tmp_path: Path) -> None:
     store = FileStorage.open(tmp_path / "store", ME, disk=Forbidden())
     with pytest.raises(UnusableStorageError, match="permission denied"):
         store.load()
-    with pytest.raises(StorageError, match="nothing was done; the storage has stopped"):
+    with pytest.raises(StorageError, match="the operation was not performed because the storage has stopped"):
         store.load()
     store.close()
 
@@ -322,7 +324,7 @@ def test_a_term_that_is_not_a_number_never_reaches_the_disk(tmp_path: Path) -> N
     with opened(path) as store:
         with pytest.raises(TypeError, match="18446744073709551616 cannot be stored"):
             store.write([hard_state(2**64)])
-        with pytest.raises(StorageError, match="nothing was done"):
+        with pytest.raises(StorageError, match="was not performed"):
             store.write([hard_state(1)])
     assert recovered_from(path).hard_state == HardState(Term(0))
 

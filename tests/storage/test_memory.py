@@ -40,9 +40,9 @@ def test_a_failed_sync_may_have_kept_what_was_staged(kept: int) -> None:
     store.fail_next_sync()
     with pytest.raises(StorageError, match="the sync failed"):
         store.sync()
-    with pytest.raises(StorageError, match="nothing was done"):
+    with pytest.raises(StorageError, match="was not performed"):
         store.stage(STAGED)
-    with pytest.raises(StorageError, match="nothing was done"):
+    with pytest.raises(StorageError, match="was not performed"):
         store.sync()
     store.crash(kept)
     recovered = store.load()

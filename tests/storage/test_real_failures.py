@@ -59,7 +59,7 @@ def test_a_full_disk_is_final_and_leaves_what_was_promised(tmp_path: Path, limit
     promised, first, second = output_of([sys.executable, "-c", UNTIL_FULL, str(path), str(limit)])
     what = re.escape(f"{path}: 0000000001.open: writing ") + r"\d+ bytes at offset \d+: "
     assert re.fullmatch(what + r"\[Errno 27\] File too large", first)
-    assert second == f"nothing was done; the storage has stopped: {first}"
+    assert second == f"the operation was not performed because the storage has stopped: {first}"
     store = FileStorage.open(path, ME)
     entries = store.load().entries
     assert len(entries) - int(promised) in (0, 1)
@@ -105,7 +105,7 @@ def test_a_snapshot_that_a_write_needs_and_that_cannot_be_saved_ends_the_store(
     with opened(path, failing) as store:
         store.write([append(1, *commands(5)), compact(2)])
         failing.armed = True
-        named = r"store: \d{20}\.snap\.\d+\.tmp: writing a new file: .* no space"
+        named = r"store: \d{20}\.snap\.\d+\.tmp: error while writing a new file: .* no space"
         with pytest.raises(StorageError, match=named):
             store.write([compact(4)])
     assert recovered_from(path).snapshot == snapshot(2)

@@ -224,7 +224,7 @@ def test_record_that_overflows_its_length_field_is_refused(monkeypatch: pytest.M
     """STORE-3: before the chain has moved, so that the next record still fits."""
     monkeypatch.setattr("casty.storage.records.PAYLOAD_BYTES_MAX", 64)
     chain = Chain()
-    with pytest.raises(ValueError, match="record of 80 bytes; the limit is 64"):
+    with pytest.raises(ValueError, match="record of 80 bytes is too large; the limit is 64"):
         chain.append(RecordType.SEGMENT, bytes(64))
     assert chain == Chain()
 

@@ -217,16 +217,25 @@ def test_a_snapshot_can_replace_one_of_the_same_state_at_once(machine: Machine) 
 @pytest.mark.parametrize(
     ("write", "text"),
     [
-        (append(7, command()), "entries from 7; expected a first index from 3 to 6"),
-        (append(2, command()), "entries from 2; expected a first index from 3 to 6"),
-        (compact(1), "snapshot up to 1; expected 2 or more"),
-        (compact(4)._replace(first_index=Index(4)), "entries from 4; expected a first index from 5 to 6"),
-        (compact(9)._replace(first_index=Index(11)), "entries from 11; expected a first index from 10 to 10"),
-        (Write(0, entries=commands(2)), "2 entries without a first_index"),
-        (compact(4, base=1), "log discarded up to 1; expected 2 to 4"),
-        (compact(4, base=5), "log discarded up to 5; expected 2 to 4"),
-        (compact(9, base=5), "log kept from 6, but it ends at 5, before the snapshot"),
-        (Write(0, base=LogBase(Index(4), Term(1))), "log discarded up to 4 without a snapshot"),
+        (append(7, command()), "the new entries start at index 7; expected a first index from 3 to 6"),
+        (append(2, command()), "the new entries start at index 2; expected a first index from 3 to 6"),
+        (compact(1), "the snapshot ends at entry 1; expected entry 2 or later"),
+        (
+            compact(4)._replace(first_index=Index(4)),
+            "the new entries start at index 4; expected a first index from 5 to 6",
+        ),
+        (
+            compact(9)._replace(first_index=Index(11)),
+            "the new entries start at index 11; expected a first index from 10 to 10",
+        ),
+        (Write(0, entries=commands(2)), "the change record has 2 entries without a first_index"),
+        (compact(4, base=1), "the log was discarded up to entry 1; expected an index from 2 to 4"),
+        (compact(4, base=5), "the log was discarded up to entry 5; expected an index from 2 to 4"),
+        (
+            compact(9, base=5),
+            "the retained log starts at entry 6 and ends at entry 5, before the snapshot's last entry",
+        ),
+        (Write(0, base=LogBase(Index(4), Term(1))), "the log was discarded up to entry 4 without a snapshot"),
     ],
 )
 def test_a_write_that_does_not_fit_is_refused(machine: Machine, write: Write, text: str) -> None:
@@ -248,9 +257,13 @@ def test_a_failed_sync_is_final(machine: Machine) -> None:
         with pytest.raises(StorageError):
             store.write([append(3, *commands(1))])
         for _ in range(2):
-            with pytest.raises(StorageError, match="nothing was done; the storage has stopped"):
+            with pytest.raises(
+                StorageError, match="the operation was not performed because the storage has stopped"
+            ):
                 store.write([append(3, *commands(1))])
-            with pytest.raises(StorageError, match="nothing was done; the storage has stopped"):
+            with pytest.raises(
+                StorageError, match="the operation was not performed because the storage has stopped"
+            ):
                 save(store, snapshot(1))
     assert found(machine).entries[:2] == commands(2)
 

@@ -163,6 +163,6 @@ def test_the_first_fdatasync_that_fails_is_the_last_call(tmp_path: Path) -> None
     said = output_of(command_line)
     assert said[:3] == ["promised 1", "promised 2", "promised 3"]
     assert "[Errno 5] Input/output error" in said[3]
-    assert said[4:] == [f"nothing was done; the storage has stopped: {said[3]}"] * 4
+    assert said[4:] == [f"the operation was not performed because the storage has stopped: {said[3]}"] * 4
     lines = [line for line in trace.read_text().splitlines() if "/store" in line]
     assert "(INJECTED)" in lines[-1]

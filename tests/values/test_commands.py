@@ -133,7 +133,7 @@ def test_a_constructor_written_in_a_string_is_tried(monkeypatch: pytest.MonkeyPa
                 self.a = a + 1
     """
     exec(compile(source, "<string>", "exec"), vars(module))
-    with pytest.raises(SerializationError, match="would arrive as another value: its class turns it into"):
+    with pytest.raises(SerializationError, match="would change in transit: decoding produces"):
         value_codec().encode(module.Own(1))
 
 
@@ -213,7 +213,7 @@ def test_type_accepted_only_by_a_local_actor_is_not_a_command(monkeypatch: pytes
     registry, codec = member()
     registry.trust(put)
     registry.admit(put)
-    with pytest.raises(SerializationError, match=r"other members may not know shop\.orders:Put"):
+    with pytest.raises(SerializationError, match=r"type shop\.orders:Put may be unknown to other members"):
         codec.encode([put(1)])
     registry.register(put)
     assert codec.decode(codec.encode(put(1))) == put(1)
@@ -226,7 +226,7 @@ def test_type_loaded_after_the_callback_was_set_is_not_a_command(monkeypatch: py
     registry, codec = member()
     monkeypatch.setitem(sys.modules, "tests.late", late_module := ModuleType("tests.late"))
     monkeypatch.setattr(late_module, "Put", late, raising=False)
-    with pytest.raises(SerializationError, match=r"other members may not know tests.late:Put"):
+    with pytest.raises(SerializationError, match=r"type tests.late:Put may be unknown to other members"):
         codec.encode(late(1))
     registry.admit_commands(apply)
     assert codec.decode(codec.encode(late(1))) == late(1)

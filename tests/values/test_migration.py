@@ -94,7 +94,7 @@ def test_a_renamed_field_that_had_its_default_gets_no_other_one() -> None:
     assert carried(old(), old, version(("term", int, 30))).term == 30
     assert carried(old(), old, version(term, migrate=lambda stored: {"term": stored["days"]})).term == 30
     for new in (version(term), version(term, migrate=lambda stored: stored)):
-        with pytest.raises(SerializationError, match="looks like a rename, and 'term'"):
+        with pytest.raises(SerializationError, match="appears to have been renamed, and 'term'"):
             carried(old(), old, new)
 
 
@@ -195,7 +195,7 @@ def test_an_alias_reads_an_old_name_and_missing_does_not() -> None:
 
     old, new = enum_of(Enum, "PAID"), enum_of(Enum, {"SETTLED": 7, "PAID": 7})
     assert carried(old.PAID, old, new) is new.SETTLED
-    with pytest.raises(SerializationError, match=r"no member 'PAID'; it has 'OTHER'.*alias"):
+    with pytest.raises(SerializationError, match=r"no member 'PAID'; the members are 'OTHER'.*alias"):
         carried(old.PAID, old, Open)
     assert carried(Open(5), Open, Open).value == 5
     data = codec_of(kind=old).encode([old.PAID])
@@ -246,7 +246,7 @@ def test_the_attributes_of_an_error_are_like_fields(is_dataclass: bool) -> None:
     new = error_version({"owed": 0}, is_dataclass, migrate=staticmethod(migrate))
     assert vars(carried(error, old, new)) == {"owed": 250}
     assert carried(error, old, error_version({"cents": 0, "tax": 7}, is_dataclass)).tax == 7
-    with pytest.raises(SerializationError, match=r"looks like a rename.*`migrate"):
+    with pytest.raises(SerializationError, match=r"appears to have been renamed.*`migrate"):
         carried(error, old, error_version({"owed": 0}, is_dataclass))
     del error.cents
     error.other = 250

@@ -156,8 +156,8 @@ def changed[T](value: T, **fields: object) -> T:
 
 
 UNREADABLE: dict[str, tuple[Any, str]] = {
-    "set of NaN": ({nan(), nan()}, "two of its 2 keys or elements are equal"),
-    "keys that are NaN": ({nan(): 1, nan(): 2}, "two of its 2 keys or elements are equal"),
+    "set of NaN": ({nan(), nan()}, "two of the collection's 2 keys or elements are equal"),
+    "keys that are NaN": ({nan(): 1, nan(): 2}, "two of the collection's 2 keys or elements are equal"),
     "decimal NaN": ({Decimal("NaN"), Decimal("NaN")}, "are equal"),
     "complex NaN": ({complex(nan(), 0), complex(nan(), 0)}, "are equal"),
     "NaN in tuples": ({(nan(), 1), (nan(), 1)}, "are equal"),
@@ -166,7 +166,7 @@ UNREADABLE: dict[str, tuple[Any, str]] = {
     "equal but for their identity": ({Thing(1), Thing(1)}, "are equal"),
     "keys of one hash": (
         dict.fromkeys(same_hash(100)),
-        "more than 64 of its 100 keys or elements share a hash",
+        "more than 64 of the collection's 100 keys or elements share a hash",
     ),
     "elements of one hash": (set(same_hash(65)), "share a hash"),
     "tuples of one hash": ({("a", n): n for n in same_hash(100)}, "share a hash"),
@@ -178,8 +178,8 @@ UNREADABLE: dict[str, tuple[Any, str]] = {
     ),
     "dataclasses of one hash": ({Key(n): n for n in same_hash(100)}, "share a hash"),
     "a clumsy hash": ({Clumsy(n): n for n in range(100)}, "share a hash"),
-    "a key that can change": ({Clumsy([1]): 1}, "is mutable, or holds something mutable"),
-    "an element that can change": ({Clumsy([1])}, "is mutable, or holds something mutable"),
+    "a key that can change": ({Clumsy([1]): 1}, "is mutable or contains a mutable value"),
+    "an element that can change": ({Clumsy([1])}, "is mutable or contains a mutable value"),
     "own __init__": (OwnInit(1), "unexpected keyword argument 'b'"),
     "__post_init__": (
         changed(Positive(1), a=-1),
@@ -187,14 +187,14 @@ UNREADABLE: dict[str, tuple[Any, str]] = {
     ),
     "a constructor that exits": (changed(Exiting(0), a=3), "could not be created: SystemExit: 3"),
     "an error without a text": (changed(Unspeakable(0), a=3), "which cannot be converted to a string"),
-    "a field that grows": (Growing(1), "it would arrive as another value"),
-    "what is not kept": (Rated(1.0, 0.25), "it would arrive as another value"),
-    "a metaclass": (changed(Tagged(1), a=1), "it would arrive as another value"),
+    "a field that grows": (Growing(1), "would change in transit"),
+    "what is not kept": (Rated(1.0, 0.25), "would change in transit"),
+    "a metaclass": (changed(Tagged(1), a=1), "would change in transit"),
     "a member that is NaN": (Odd.NAN, "nan is not a valid Odd"),
     "a member that is decimal NaN": (Odd.DECIMAL, "is not a valid Odd"),
     "extension 3": (msgpack.ExtType(3, b"\x90"), "cannot send a value of type msgpack.ext.ExtType"),
     "extension 42": (msgpack.ExtType(42, b""), "cannot send a value of type msgpack.ext.ExtType"),
-    "a view of integers": (memoryview(array("I", [1])), "cannot send a memoryview of items 'I'"),
+    "a view of integers": (memoryview(array("I", [1])), "cannot send a memoryview with item format 'I'"),
     "a zone of a file": (
         dt.datetime(2024, 1, 1, tzinfo=NOWHERE),
         "the time zone 'No/Where' is not known on this node",
@@ -495,7 +495,7 @@ def record(name: str, **fields: object) -> bytes:
 
 def test_an_unknown_field_in_a_command_is_refused_and_both_shapes_are_named() -> None:
     """COMMIT-6: else those who know it and those who do not would differ for good."""
-    shapes = "fields 'a', 'new' in the command, and 'a', 'b', 'c' on this node, which does not know 'new'"
+    shapes = "fields 'a', 'new' in the command, but 'a', 'b', 'c' on this node, which does not know 'new'"
     with pytest.raises(SerializationError, match=shapes):
         command_codec().decode(record("Versioned", a=1, new=2))
     with pytest.raises(SerializationError, match="does not know 'new'"):
@@ -508,7 +508,8 @@ def test_a_missing_field_in_a_command_takes_a_default_that_is_one_constant() -> 
     assert command_codec().decode(record("Stamped", a=1, at=5.0)) == Stamped(1, 5.0)
     with pytest.raises(
         SerializationError,
-        match=r"has the fields 'a' in the command, and 'a', 'at' on this node, which makes a new default",
+        match=r"has the fields 'a' in the command, but 'a', 'at' on this node, "
+        r"which would compute its own default",
     ):
         command_codec().decode(record("Stamped", a=1))
     with pytest.raises(SerializationError, match="is missing the field 'a', which has no default"):

@@ -205,7 +205,7 @@ def test_a_name_belongs_to_one_class() -> None:
     registry.register(Add, "x")
     with pytest.raises(
         ValueError,
-        match=r"'x' is registered for <class '.*Add'> already; choose another name for <class '.*Get'>",
+        match=r"'x' is already registered for <class '.*Add'>; choose another name for <class '.*Get'>",
     ):
         registry.register(Get, "x")
 

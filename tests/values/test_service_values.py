@@ -153,7 +153,7 @@ def codec_with(cls: type, mode: str) -> ValueCodec:
     return ValueCodec(registry, MODES[mode])
 
 
-@pytest.mark.parametrize(("field", "text"), [({"age": -1}, "greater than"), ({"age": "5"}, "another type")])
+@pytest.mark.parametrize(("field", "text"), [({"age": -1}, "greater than"), ({"age": "5"}, "the wrong type")])
 def test_a_message_is_validated_and_a_committed_value_is_not(field: dict[str, Any], text: str) -> None:
     loose = make_dataclass("Loose", ["password", "key", ("age", int)])
     data = codec_with(loose, "message").encode(loose("a", uuid4(), **field))
@@ -232,7 +232,7 @@ WRONG: list[tuple[Callable[[Any], object], Callable[[Any], object], str]] = [
     (str, sys.exit, "the decode function of path raised SystemExit"),
     (str, str, "the decode function of path returned a str"),
     (str, PurePath, "would arrive as a Pure"),
-    (lambda path: f"{path}x", Path, "would arrive as another value"),
+    (lambda path: f"{path}x", Path, "would change in transit"),
     (lambda path: path, Path, "nested deeper"),
 ]
 
@@ -314,12 +314,14 @@ def test_a_validator_changes_neither_the_sent_nor_the_received_model(codec: Valu
 
 
 @pytest.mark.parametrize("mode", ["message", "command"])
-@pytest.mark.parametrize(("count", "text"), [(0, "greater than"), ("5", "another type")])
+@pytest.mark.parametrize(("count", "text"), [(0, "greater than"), ("5", "the wrong type")])
 def test_the_sender_refuses_a_model_that_has_become_invalid(mode: str, count: Any, text: str) -> None:
     """VALUE-8: pydantic does not check an assignment."""
     cart = Cart(lines=[Line(count=1)])
     cart.lines[0].count = count
-    with pytest.raises(SerializationError, match=rf"(?s)Cart.lines\[0\]: no node could decode it.*{text}"):
+    with pytest.raises(
+        SerializationError, match=rf"(?s)Cart.lines\[0\]: no node could decode the serialized value.*{text}"
+    ):
         ValueCodec(TypeRegistry(), MODES[mode]).encode(cart)
 
 

@@ -121,8 +121,8 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
         (ValueError("x"), "cannot send a value of type ValueError"),
         (
             ODD.A,
-            "<enum 'Odd'> is not found by its name, tests.values.test_unsendable:Odd; "
-            "give it a unique name with register_type(cls, name)",
+            "<enum 'Odd'> cannot be looked up under the name tests.values.test_unsendable:Odd; "
+            "give the class a unique name with register_type(cls, name)",
         ),
         (Stack("name"), "Stack is a dataclass that inherits from a built-in type"),
         (
@@ -134,12 +134,12 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
             "local_class.<locals>.Local is local to a function, so no other node can find it; "
             "define it in a module or register it by name",
         ),
-        (Shadow(), "is not found by its name, tests.values.test_unsendable:Shadowed"),
+        (Shadow(), "cannot be looked up under the name tests.values.test_unsendable:Shadowed"),
         (
             {"k": ["\ud800"]},
             "dict['k'][0]: the str '\\ud800' cannot be sent as UTF-8: it has an unpaired surrogate at 0",
         ),
-        ([dt.datetime(2024, 1, 1, tzinfo=Zone())], "list[0]: its tzinfo"),
+        ([dt.datetime(2024, 1, 1, tzinfo=Zone())], "list[0]: the value's tzinfo"),
         (memoryview(b"abcd")[::2], "memoryview: "),
         (TIMESTAMP, "cannot send a value of type msgpack.ext.Timestamp"),
     ],

@@ -198,7 +198,7 @@ def test_a_map_or_set_loses_no_entry_in_silence(twins: tuple[object, object], wi
         if within:
             items = b"\xdc" + within.to_bytes(2) + data + msgpack.packb("x" * 90) * (within - 1)
             data = msgpack.packb(msgpack.ExtType(p.EXT_TUPLE, items))
-        with pytest.raises(SerializationError, match="two of its 2 keys or elements are equal"):
+        with pytest.raises(SerializationError, match="two of the collection's 2 keys or elements are equal"):
             codec.decode(data)
 
 
@@ -285,7 +285,7 @@ def test_a_ref_is_its_node_and_its_address() -> None:
     """VALUE-5: the code that builds the ref decides whether the actor is local."""
     data = value_codec().encode(Ref("n1", "counter"))
     assert msgpack.unpackb(data) == msgpack.ExtType(p.EXT_REF, msgpack.packb(["n1", "counter"]))
-    with pytest.raises(SerializationError, match="refs are not supported here"):
+    with pytest.raises(SerializationError, match="refs are not supported in this context"):
         ValueCodec(TypeRegistry()).decode(data)
 
 

@@ -159,5 +159,5 @@ def test_truncated_stream_reports_what_was_cut_off(arrived: int, text: str | Non
 def test_frame_that_overflows_its_length_fields_is_not_encoded() -> None:
     """FRAME-1: the name length has two bytes."""
     assert len(encode_frame(1, "n" * 65_535, b"")) == 65_542
-    with pytest.raises(MessageTooLargeError, match=r"a name of 65,536 bytes"):
+    with pytest.raises(MessageTooLargeError, match=r"the frame name is 65,536 bytes"):
         encode_frame(1, "n" * 65_536, b"")

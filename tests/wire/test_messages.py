@@ -179,7 +179,11 @@ U64 = "an integer 0 … 18446744073709551615"
         (p.PING, {"pong": True}, "PING.id is missing [BAD_PAYLOAD, PAYLOAD-2]"),
         (p.PING, {"id": True, "pong": True}, f"PING.id is true; expected {U64} [BAD_PAYLOAD, PAYLOAD-3]"),
         (p.PING, {"id": 1, "pong": 1}, "PING.pong is 1; expected a bool [BAD_PAYLOAD, PAYLOAD-2]"),
-        (p.PING, {"id": 1, "pong": True, 5: 6}, "PING has the key 5; expected strs [BAD_PAYLOAD, PAYLOAD-1]"),
+        (
+            p.PING,
+            {"id": 1, "pong": True, 5: 6},
+            "PING has the key 5; expected string keys [BAD_PAYLOAD, PAYLOAD-1]",
+        ),
         (
             p.ERROR,
             {"code": b"X", "rule": "", "text": ""},
@@ -195,7 +199,11 @@ U64 = "an integer 0 … 18446744073709551615"
             {"peers": [["a", "b"], ["c"]]},
             "PEER_LIST.peers[1] is an array of 1; expected [node_id, address] [BAD_PAYLOAD, PAYLOAD-2]",
         ),
-        (p.ASK_RES, {"id": 1}, "ASK_RES must have value or code, and not both [BAD_PAYLOAD, PAYLOAD-2]"),
+        (
+            p.ASK_RES,
+            {"id": 1},
+            "ASK_RES must have exactly one of the fields 'value' and 'code' [BAD_PAYLOAD, PAYLOAD-2]",
+        ),
         (p.ASK_REQ, {"id": 2.0, "message": 1}, f"ASK_REQ.id is 2.0; expected {U64} [BAD_PAYLOAD, PAYLOAD-3]"),
         (p.ASK_REQ, {"id": 2}, "ASK_REQ.message is missing [BAD_PAYLOAD, PAYLOAD-2]"),
         (p.ASK_REQ, [1, 2], "ASK_REQ is an array of 2; expected a map of fields [BAD_PAYLOAD, PAYLOAD-1]"),
@@ -354,7 +362,9 @@ def test_a_frame_over_the_limit_is_refused_before_it_is_sent() -> None:
     """FRAME-4, MSG-8: one byte decides."""
     codec = MessageCodec(value_codec(), frame_bytes_max=1000)
     assert len(codec.encode(ActorMessage("a", b"x" * 989))) == 1000
-    with pytest.raises(MessageTooLargeError, match=r"^ACTOR_MSG frame of 1,001 bytes; the limit is 1,000$"):
+    with pytest.raises(
+        MessageTooLargeError, match=r"^cannot send this ACTOR_MSG frame of 1,001 bytes; the limit is 1,000$"
+    ):
         codec.encode(ActorMessage("a", b"x" * 990))
 
 

@@ -173,9 +173,9 @@ def test_unknown_fields_of_an_entry_are_ignored_unless_too_deep() -> None:
 @pytest.mark.parametrize(
     ("terms", "prev_term", "text"),
     [
-        ([5, 4], 4, "term 5 at index 101 before term 4; expected terms that never decrease"),
-        ([3], 4, "term 4 at index 100 before term 3; expected terms that never decrease"),
-        ([4, 6], 4, "term 6 at index 102 before term 5; expected terms that never decrease"),
+        ([5, 4], 4, "term 5 at index 101 is followed by term 4; expected terms that never decrease"),
+        ([3], 4, "term 4 at index 100 is followed by term 3; expected terms that never decrease"),
+        ([4, 6], 4, "term 6 at index 102 is followed by term 5; expected terms that never decrease"),
     ],
 )
 def test_terms_do_not_fall(terms: list[int], prev_term: int, text: str) -> None:
@@ -189,7 +189,9 @@ def test_terms_do_not_fall(terms: list[int], prev_term: int, text: str) -> None:
 def test_the_first_entry_names_the_members(kinds: list[str]) -> None:
     """FORM-8: "an entry 1 that is not of kind members"."""
     entries = [{**GOOD, "kind": kind} for kind in kinds]
-    expected = f"FORM-8: APPEND_ENTRIES_REQ.entries[0].kind is {kinds[0]}; expected members at index 1"
+    expected = (
+        f"FORM-8: APPEND_ENTRIES_REQ.entries[0].kind is {kinds[0]}; expected a 'members' entry at index 1"
+    )
     assert fault(append(prev=0, prev_term=0), entries=entries) == expected
 
 

@@ -163,10 +163,13 @@ class CallbackApplier:
             self._apply_time.age(asyncio.get_running_loop().time() - self._yield_at)
         wait = ahead * self._apply_time.seconds
         if ahead > AHEAD_MAX or self.backlog.bytes > backlog.MEMORY_BYTES_MAX:
-            text = f"{ahead:,} commands, {self.backlog.bytes:,} bytes of them committed,"
+            text = f"{ahead:,} commands (including {self.backlog.bytes:,} bytes of committed commands)"
             raise OverloadedError(f"{text} are not applied yet; nothing was appended")
         if wait and seconds is not None and wait + self._apply_time.seconds > seconds * WAIT_SHARE:
-            text = f"{ahead:,} commands are waiting for the apply callback, an estimated {wait:.1f} s"
+            text = (
+                f"{ahead:,} commands are waiting for the apply callback, which will take an estimated "
+                f"{wait:.1f} s"
+            )
             raise OverloadedError(f"{text}; the timeout is {max(seconds, 0):.3g} s; nothing was appended")
 
     def end(self) -> None:

@@ -79,7 +79,10 @@ class Callbacks:
         _check_call(create)
         _check_call(restore, "data")
         if takes_chunks and inspect.iscoroutinefunction(restore):
-            raise TypeError(f"{restore!r:.100} is async; with chunks=True, restore runs in another thread")
+            raise TypeError(
+                f"{restore!r:.100} is async; with chunks=True, the restore callback runs in another "
+                "thread, so it must be a regular function"
+            )
         self._snapshots = new
 
     @property

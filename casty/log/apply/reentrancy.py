@@ -75,13 +75,19 @@ class ReentrancyGuard:
             return
         self.check_not_in_callback(call)
         if await wait_chain_to_caller(self._task):
-            msg = f"deadlock: an actor awaited by a callback calls {call}, which waits for the callback"
+            msg = (
+                "deadlock: an apply or snapshot callback is waiting for an actor, and that actor calls "
+                f"{call}, which waits for the callback"
+            )
             raise ReentrancyError(msg)
 
     def check_not_in_callback(self, call: str) -> None:
         """Raise ReentrancyError if `call` is made directly from a callback."""
         if self._task is not None and self._task is asyncio.current_task():
-            msg = f"an apply or snapshot callback awaits {call}, which waits for the callback"
+            msg = (
+                f"deadlock: an apply or snapshot callback awaits {call}, which waits for the callback "
+                "to return; make the call outside the callback"
+            )
             raise ReentrancyError(msg)
 
     @contextmanager

@@ -161,7 +161,7 @@ def read_contents(read: Read, total: int) -> Contents:
     if header[9:] == b"\0" and end == total:
         return Contents(store, None)
     expected = f"the size of the store's state in {total:,} bytes of data, and then 0 or 1"
-    raise ValueError(f"the header of the snapshot is {header.hex(' ')}; expected c1, {expected}")
+    raise ValueError(f"the snapshot header is {header.hex(' ')}; expected c1, {expected}")
 
 
 def read_chunks(read: Read, offset: int, size: int) -> Iterator[bytes]:

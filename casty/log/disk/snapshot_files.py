@@ -125,7 +125,7 @@ class SnapshotLoader:
             if size < load.snapshot.size:
                 self._sums[load.to] = size, checksum
             elif checksum != load.snapshot.checksum:
-                msg = f"its data has checksum {checksum:08x}; expected {load.snapshot.checksum:08x}"
+                msg = f"the snapshot data has checksum {checksum:08x}; expected {load.snapshot.checksum:08x}"
                 raise ValueError(msg)
         return data
 

@@ -181,7 +181,10 @@ class ClusterIdentity(MeshObserver):
         is_client = not self._node.identity.member
         is_stranger = dial is None and not connection.is_open and hello.address not in map(str, seeds)
         if is_client and before is None and theirs is not None and seeds and is_stranger:
-            text = f"node {hello.node_id} is in a cluster, but its peer must first reach its own seeds"
+            text = (
+                f"node {hello.node_id} is in a cluster, but the non-member node it dialed must connect "
+                "to a configured seed before accepting other nodes"
+            )
             raise ProtocolError("CLUSTER_MISMATCH", "CLIENT-1", text)
         if self.cluster_id is None and hello.member and theirs is not None:
             seed = None

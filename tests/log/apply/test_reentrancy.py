@@ -123,7 +123,7 @@ async def test_an_actor_that_a_callback_asks_gets_an_error_at_once(call: str, ac
         waits["begin"] = lambda: ref.ask(call, timeout=None)
         assert await within(node.append_command("begin", timeout=None))
         assert [type(error) for error in caller.raised] == [ReentrancyError]
-        assert "deadlock: an actor awaited by a callback calls" in str(caller.raised[0])
+        assert "deadlock: an apply or snapshot callback is waiting for an actor" in str(caller.raised[0])
         assert raft_of(node).log.last_index == 2
 
 

@@ -53,7 +53,7 @@ async def test_a_command_that_no_member_could_read_is_not_appended() -> None:
 async def test_types_are_checked_before_a_callback_is_set() -> None:
     """VALUE-2: a later callback must be able to read the command."""
     async with cluster(1) as (alone,):
-        with pytest.raises(SerializationError, match=r"members may not know .*Positive"):
+        with pytest.raises(SerializationError, match=r"type .*Positive may be unknown to other members"):
             await alone.append_command(Positive(1))
 
 

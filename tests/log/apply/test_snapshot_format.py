@@ -59,7 +59,7 @@ def test_a_snapshot_has_the_specified_bytes_for_all_states(
 def test_another_header_of_a_snapshot_is_an_error(text: str) -> None:
     """REQUEST-5."""
     data = bytes.fromhex(text)
-    with pytest.raises(ValueError, match="the header of the snapshot is c1"):
+    with pytest.raises(ValueError, match="the snapshot header is c1"):
         read_contents(lambda offset, size: data[offset : offset + size], len(data))
 
 

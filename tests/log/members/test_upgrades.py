@@ -206,7 +206,7 @@ async def test_a_member_that_finds_a_newer_command_ends_its_part_and_shows_both_
         await back.shutdown()
         old = node(rest[0], **durable(tmp_path)(0))
         with_ledger(old, OLD)
-        with pytest.raises(StorageError, match="'amount', 'note' in the command, and 'amount' on this node"):
+        with pytest.raises(StorageError, match="'amount', 'note' in the command, but 'amount' on this node"):
             await within(old.serve())
         await append(rest, "tea")
 
