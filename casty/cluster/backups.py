@@ -42,7 +42,7 @@ class Backups:
             self._snapshots[number] = await self._snapshot()
         snapshot = self._snapshots.get(number)
         if snapshot is None:
-            raise RuntimeError(f"no such backup is in progress (number {number}); start the backup again")
+            raise RuntimeError(f"no such backup is in progress: {number}; start a new backup")
         self._asked_at[number] = self._host.node.loop.time()
         data = await run_in_thread(self._host.snapshots.read, snapshot, offset, PART_BYTES)
         if offset + len(data) == snapshot.size:

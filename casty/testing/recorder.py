@@ -65,7 +65,7 @@ class Recorder:
 
     @property
     def violation(self) -> str | None:
-        """The first guarantee violation found, if any. Messages take precedence over log commands."""
+        """The first violation found in the messages or, failing that, in the log commands, if there is one."""
         return self.messages.violation or self.commands.violation
 
     def attach(self, system: DistributedActorSystem) -> None:

@@ -1,7 +1,8 @@
 """The messages that nodes exchange, and their conversion to and from frames.
 
-Raft messages are defined in `casty.raft.messages`, and all others here. A frame's name becomes a field of the
-decoded message, except for Raft messages, where it only repeats the sender's node id.
+Raft messages are defined in `casty.raft.messages`, and all others here. Each frame has a `name` field, such as
+the target actor's name, which is copied into the decoded message. Raft messages omit it, because there it only
+repeats the sender's node id.
 """
 
 from __future__ import annotations
@@ -380,7 +381,7 @@ class MessageCodec:
         lane, address, size, member, revision, boots = fields[5:11]
         ancestors, volatile, client_of, clock, frame_max, light, requests, crashes = fields[11:]
         if not is_node_id(name):
-            raise bad_payload("HELLO-5", f"the hello's frame name is {shown(name)}; expected {NODE_ID_FORM}")
+            raise bad_payload("HELLO-5", f"invalid node id {shown(name)} in the hello; expected {NODE_ID_FORM}")
         return Hello(
             NodeId(name),
             cluster,

@@ -52,7 +52,7 @@ class NameCollisionCache:
                     raise
 
     async def learn(self) -> bool:
-        """Fetch the entry for the last cache miss. Return whether decoding should be retried."""
+        """Ask the leader about the type that last missed the cache. Return whether to retry decoding."""
         name = self._wanted
         self._wanted = None
         if name is None:

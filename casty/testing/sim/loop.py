@@ -128,7 +128,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.free_at = max(self.free_at, self.clock.now) + seconds
 
     def work(self, seconds: float) -> None:
-        """Block the loop for `seconds`, and also advance `time()` for the rest of this iteration."""
+        """Simulate `seconds` of CPU work. Like `block`, except that `time()` reflects the delay immediately."""
         self.block(seconds)
         self._worked += seconds
 
