@@ -230,7 +230,7 @@ async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
             await expect(page.locator("#members tr.bad")).to_contain_text(
                 f"{leader.node_id}voterdoes not answer"
             )
-            await expect(page.locator("#events")).to_contain_text(f"connection with {leader.node_id} has ended")
+            await expect(page.locator("#events")).to_contain_text(f"{leader.node_id} disconnected")
             await expect(page.locator("#mailboxes")).to_contain_text(name)
             await expect(page.locator("#actors")).to_contain_text("Stuck")
             await expect(page.locator("#jobs")).to_contain_text("shop:Ship200")

@@ -162,13 +162,13 @@ async def do_nothing(*call: object) -> None:
 record, propose = Sessions.record, Proposals.propose
 
 BUGS: list[tuple[str, object, Operation, str]] = [
-    ("replicated.session_client.SessionClient.begin", answer_at_once, add, "an acknowledged call is not lost"),
-    ("replicated.sessions.Sessions.record", forget_last, add, "a call takes effect once"),
-    ("replicated.refs.AskTimeoutError", NotExecutedError, use_all, "a refused call has no effect"),
-    ("replicated.session_client.SessionClient.settle", do_nothing, use_all, "a query follows the earlier"),
-    ("replicated.reads.Reads.barrier", do_nothing, add_and_query, "a read is not stale: a query"),
-    ("log.read_barriers.ReadBarriers._read_index", first_index, add, "a read is not stale: a barrier"),
-    ("log.read_barriers.ReadBarriers._read_index", first_index, append, "a read is not stale: a barrier"),
+    ("replicated.client.session.SessionClient.begin", answer_at_once, add, "an acknowledged call is not lost"),
+    ("replicated.leader.sessions.Sessions.record", forget_last, add, "a call takes effect once"),
+    ("replicated.client.refs.AskTimeoutError", NotExecutedError, use_all, "a refused call has no effect"),
+    ("replicated.client.session.SessionClient.settle", do_nothing, use_all, "a query follows the earlier"),
+    ("replicated.server.reads.Reads.barrier", do_nothing, add_and_query, "a read is not stale: a query"),
+    ("log.calls.read_barriers.ReadBarriers._read_index", first_index, add, "a read is not stale: a barrier"),
+    ("log.calls.read_barriers.ReadBarriers._read_index", first_index, append, "a read is not stale: a barrier"),
     ("log.proposals.Proposals.propose", propose_twice, append, "a call takes effect once"),
     ("log.proposals.CommitUncertainError", NotExecutedError, append, "a refused call has no effect"),
 ]
