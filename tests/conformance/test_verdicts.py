@@ -87,7 +87,7 @@ def test_flood_stops_the_case_without_filling_the_disk(
             await asyncio.sleep(0)
 
     outcome = play(run, tmp_path)
-    assert (outcome.state, outcome.reason[:24]) == (State.INCONCLUSIVE, "the case was aborted after")
+    assert (outcome.state, outcome.reason[:26]) == (State.INCONCLUSIVE, "the case was aborted after")
     assert all(file.stat().st_size < 8000 for file in Path(outcome.artifacts).glob("wire.*"))
     assert "reached its size limit" in repr([*artifacts.records(Path(outcome.artifacts))][-1])
 
