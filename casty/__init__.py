@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from casty.network.tls import TLS
     from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedContext, ReplicatedRef
     from casty.replicated.api.changes import Changed, Deleted, QueryFailed, UpToDate
-    from casty.replicated.api.jobs import Done, Failed, Internal, Job, JobContext, JobHandle
+    from casty.replicated.api.jobs import Done, Failed, Internal, Job, JobContext, JobHandle, Retry
     from casty.replicated.api.table import Table
     from casty.system import ActorSystem
 
@@ -124,6 +124,7 @@ __all__ = [
     "Restart",
     "ResultLostError",
     "Resume",
+    "Retry",
     "SerializationError",
     "Stop",
     "StorageError",

@@ -213,6 +213,7 @@ class Repairs(PipelineObserver):
             job_key = _job_key_of(key, value)
             if job_key is not None:
                 writes.keys[job_key] = None
+                store_keys.delete_progress(writes, job_key[-REVISION_BYTES:], pending.data)
                 address = store_keys.address_in(job_key)
                 record = pending.data.get(store_keys.actor_key(address))
                 store_keys.bump_revision(writes, address, record, pending.new_revision())

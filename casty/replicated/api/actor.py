@@ -172,7 +172,7 @@ class ReplicatedContext[M](ABC):
         """
 
     @abstractmethod
-    def enqueue(self, job: Job[Any]) -> JobHandle:
+    def enqueue(self, job: Job[Any], *, key: str | None = None) -> JobHandle:
         """Enqueue a job, which a worker runs at least once after this transaction commits (ACTOR-80).
 
         When the job finishes, this actor receives `Done` or `Failed`, provided that its message type
@@ -180,6 +180,9 @@ class ReplicatedContext[M](ABC):
 
         Args:
             job: The job to run.
+            key: The group that the job belongs to, such as a tenant, in 1 to 255 bytes. Defaults to this
+                actor's full name. Workers serve the keys of a job class round-robin, and start each key's
+                jobs in order (ACTOR-100).
 
         Returns:
             A handle that you can store in the actor's state to cancel the job later.
@@ -187,8 +190,8 @@ class ReplicatedContext[M](ABC):
         Raises:
             SerializationError: The job cannot be serialized.
             MessageTooLargeError: The job is too large to store.
-            TypeError: `job` is not a `Job`, or a setting of its class has the wrong type.
-            ValueError: A setting of the job's class is out of range.
+            TypeError: `job` is not a `Job`, or `key` or a setting of the job's class has the wrong type.
+            ValueError: `key` is invalid, or a setting of the job's class is out of range.
             RuntimeError: The actor is handling a query.
         """
 

@@ -1,12 +1,16 @@
-"""The public job API: `Job`, `JobContext`, `JobHandle`, and the messages `Done` and `Failed`."""
+"""The public job API: `Job`, `JobContext`, `JobHandle`, `Retry`, and the messages `Done` and `Failed`."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Protocol, Self, cast
+from dataclasses import dataclass, field
+from datetime import timedelta
+from types import UnionType
+from typing import TYPE_CHECKING, ClassVar, Protocol, Self, cast, get_origin, is_typeddict
 
+from casty.base.arguments import checked_seconds, shown_value
 from casty.errors import ApplicationError
+from casty.replicated.api.job_settings import check_max_crashes, check_worker_limits
 
 _RENAMED_SETTINGS = {"pause": "retry_delay", "pause_max": "max_retry_delay"}
 
@@ -31,11 +35,12 @@ class Job[R]:
     """Base class for background work with side effects, such as charging a credit card.
 
     A subclass must be a dataclass or a pydantic model. `R` is the return type of its handler. An actor
-    stores a job with `ctx.enqueue`, and a worker runs it at least once (ACTOR-80). Jobs run in no
-    particular order. Failed attempts are retried with exponential backoff and jitter.
+    stores a job with `ctx.enqueue`, and a worker runs it at least once (ACTOR-80). Jobs with the same key
+    start in order (ACTOR-100). Failed attempts are retried with exponential backoff and jitter.
 
     Override the class attributes to configure timeouts and retries. Each job keeps the settings that were
-    in effect when it was enqueued.
+    in effect when it was enqueued, except for `concurrency_per_key`, `rate_limit` and `heartbeat_timeout`,
+    which come from the worker that runs it.
 
     Example:
         >>> from dataclasses import dataclass
@@ -59,7 +64,17 @@ class Job[R]:
     """
 
     max_attempts: ClassVar[int | None] = None
-    """The number of attempts after which the job fails, or `None` to retry indefinitely."""
+    """The number of attempts after which the job fails, or `None` to retry indefinitely.
+
+    Attempts that raise `Retry` or are stopped by a graceful shutdown do not count.
+    """
+
+    max_crashes: ClassVar[int | None] = 5
+    """The number of lost attempts, from 1 to 100, after which the job fails, or `None` for no limit.
+
+    This stops a job that crashes every worker that runs it. The other attempts in the same process are lost
+    too, so use `None` for a job that must succeed.
+    """
 
     retry_delay: ClassVar[float] = 1.0
     """Seconds before the first retry. The delay doubles with each retry; jitter shortens it by up to half."""
@@ -67,9 +82,31 @@ class Job[R]:
     max_retry_delay: ClassVar[float] = 300.0
     """The maximum delay between two attempts, in seconds."""
 
+    concurrency_per_key: ClassVar[int | None] = None
+    """How many jobs with the same key may be in progress across the cluster, or `None` for no limit.
+
+    A job holds its slot from its first attempt until it finishes, so a limit of 1 runs each key's jobs in
+    order (ACTOR-100).
+    """
+
+    rate_limit: ClassVar[float | None] = None
+    """How many attempts may start per second across the cluster, or `None` for no limit (ACTOR-101).
+
+    Up to one second's worth of attempts, and at least one, may start in a burst.
+    """
+
+    heartbeat_timeout: ClassVar[float | None] = 15.0
+    """Seconds, at least 3, without a heartbeat after which an attempt is lost and retried (ACTOR-102).
+
+    Workers send heartbeats automatically. A lost attempt may still be running on a worker that is cut off.
+    With `None`, the retry waits for the attempt's deadline instead.
+    """
+
     def __init_subclass__(cls, **kwargs: object) -> None:
         super().__init_subclass__(**kwargs)
         reject_renamed_settings(cls)
+        check_max_crashes(cls.__qualname__, cls.max_crashes)
+        check_worker_limits(cls.__qualname__, cls.concurrency_per_key, cls.rate_limit, cls.heartbeat_timeout)
 
     if TYPE_CHECKING:
         # As in `Request`: these connect a job with its result, and make R invariant.
@@ -92,11 +129,34 @@ class JobHandle(Protocol):
         """The job's id, which also appears in `JobContext`, `Done` and `Failed`."""
         ...
 
-    def cancel(self) -> None:
+    def progress[T](self, kind: type[T]) -> T | None:
+        """Return the latest stored value from the job's `JobContext.report_progress` (ACTOR-103).
+
+        An observed query that calls this method is rerun whenever the value changes. The value is deleted
+        once the actor has handled `Done` or `Failed`.
+
+        Args:
+            kind: The expected class of the value. The items of a collection are not checked.
+
+        Returns:
+            The value, or `None` if there is none or it has another type.
+
+        Raises:
+            TypeError: `kind` is not a class.
+            RuntimeError: Called in a query of `changes()`, from another actor, or outside `receive`.
+        """
+        ...
+
+    def cancel(self, *, interrupt: bool = False) -> None:
         """Prevent further attempts to run the job.
 
         The actor still receives `Done` or `Failed` once every attempt has finished or passed its deadline.
         Wait for that message before compensating; otherwise a refund could overtake its payment.
+
+        Args:
+            interrupt: Whether to stop running attempts too (ACTOR-102). An async handler is canceled, and a
+                synchronous one sees `JobContext.is_cancelled`. `Failed` then does not wait for lost
+                attempts, which may still have side effects afterwards, so do not interrupt payments.
 
         Raises:
             RuntimeError: Called in a query, from another actor, or outside `receive`.
@@ -106,6 +166,57 @@ class JobHandle(Protocol):
     def is_done(self) -> bool:
         """Whether the actor will get no further message about this job."""
         ...
+
+
+class Retry(Exception):
+    """Raised by a job handler to say that the attempt had no effect and should be repeated later.
+
+    The attempt does not count towards `Job.max_attempts`, and does not set `Failed.may_have_acted`.
+
+    Args:
+        after: The delay, in seconds or as a timedelta. The job waits at least 0.1 seconds.
+
+    Raises:
+        TypeError: `after` is neither a number nor a timedelta.
+        ValueError: `after` is a negative number, or is not finite.
+    """
+
+    after: float
+    """The requested delay, in seconds."""
+
+    def __init__(self, after: float | timedelta) -> None:
+        if isinstance(after, timedelta):
+            after = max(0.0, after.total_seconds())
+        self.after = checked_seconds("after", after)
+        super().__init__(self.after)
+
+
+def progress_as[T](kind: type[T], value: object) -> T | None:
+    """Return a progress value if it is an instance of `kind`, and otherwise None."""
+    expected = cast("object", get_origin(kind) or kind)
+    if not isinstance(expected, type) or expected is UnionType:
+        raise TypeError(f"kind must be a class, such as str, not {shown_value(kind)}")
+    if is_typeddict(expected):
+        matches = isinstance(value, dict)
+    elif expected is float:
+        matches = isinstance(value, (int, float))  # as for type checkers
+    else:
+        matches = isinstance(value, expected)
+    return cast("T", value) if matches else None
+
+
+class AttemptLink:
+    """Connects a `JobContext` to its worker. This base class serves contexts that tests create by hand."""
+
+    def __init__(self) -> None:
+        self.is_cancelled = False
+        self._value: object = None
+
+    def set_progress(self, value: object) -> None:
+        self._value = value
+
+    def get_progress(self) -> object:
+        return self._value
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +229,44 @@ class JobContext:
     """The attempt number, starting at 1."""
     actor: str
     """The full name of the actor that enqueued the job, such as "order/42"."""
+    _link: AttemptLink = field(default_factory=AttemptLink, compare=False, repr=False)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the attempt should stop: the job was interrupted or is over, or the worker is stopping.
+
+        A synchronous handler should poll this and raise an exception. Returning counts as success.
+        """
+        return self._link.is_cancelled
+
+    def report_progress(self, value: object) -> None:
+        """Publish a value for `JobHandle.progress` and for later attempts (ACTOR-103).
+
+        This method never blocks, and may be called from any thread. The worker sends the latest value four
+        times a second, so readers may not see every value.
+
+        Args:
+            value: Any serializable value of up to 64 KiB.
+
+        Raises:
+            SerializationError: The value cannot be serialized.
+            MessageTooLargeError: The value is too large.
+        """
+        self._link.set_progress(value)
+
+    def last_progress[T](self, kind: type[T]) -> T | None:
+        """Return the latest progress that this attempt has reported or an earlier attempt has stored.
+
+        Args:
+            kind: The expected class of the value. The items of a collection are not checked.
+
+        Returns:
+            The value, or `None` if there is none or it has another type.
+
+        Raises:
+            TypeError: `kind` is not a class.
+        """
+        return progress_as(kind, self._link.get_progress())
 
 
 type Handler[J, R] = Callable[[J, JobContext], Awaitable[R] | R]
@@ -155,7 +304,7 @@ class Done[J](Internal):
 class Failed[J](Internal):
     """The message that an actor receives when one of its jobs fails permanently or is canceled.
 
-    By then, every attempt has either finished or passed its deadline.
+    By then, every attempt has either finished or passed its deadline, unless the job was interrupted.
     """
 
     job: J
@@ -168,7 +317,7 @@ class Failed[J](Internal):
     may_have_acted: bool
     """Whether the job may have had side effects.
 
-    This is False only if no attempt started, or if every attempt raised `ApplicationError`.
+    This is False only if no attempt started, or if every attempt raised `ApplicationError` or `Retry`.
     """
     id: str
     """The job's id, equal to `JobContext.id`."""

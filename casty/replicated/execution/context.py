@@ -97,8 +97,8 @@ class ActorContext(ReplicatedContext[Any]):
             millis += 1
         return due_after(self._invocation.view.now, millis), millis
 
-    def enqueue(self, job: Job[Any]) -> JobHandle:
-        return Effects(self._invocation).enqueue(job)
+    def enqueue(self, job: Job[Any], *, key: str | None = None) -> JobHandle:
+        return Effects(self._invocation).enqueue(job, key)
 
 
 class SystemContext(ActorContext):

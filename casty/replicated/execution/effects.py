@@ -6,15 +6,16 @@ from typing import Any, Final, NoReturn, cast
 
 from casty.actor import Timer
 from casty.base.arguments import shown_value
-from casty.errors import MessageTooLargeError
+from casty.errors import MessageTooLargeError, SerializationError
 from casty.raft.types import Millis
 from casty.replicated.api.actor import ReplicatedRef
+from casty.replicated.api.job_settings import check_key
 from casty.replicated.api.jobs import Done, Failed, Job, JobHandle
 from casty.replicated.execution.invocation import Invocation, checked_address
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.context import encode_context
 from casty.replicated.protocol.handles import StoredJob, StoredTimer, running
-from casty.replicated.protocol.job_messages import Entry, Limits
+from casty.replicated.protocol.job_messages import SETTINGS, Entry, Limits
 from casty.replicated.protocol.replies import reply_in
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
@@ -103,17 +104,19 @@ class Effects:
         invocation = self._invocation
         return encode_context(invocation.environment.tracing, invocation.environment.replies)
 
-    def enqueue(self, job: Job[Any]) -> JobHandle:
+    def enqueue(self, job: Job[Any], key: str | None) -> JobHandle:
         invocation = self._invocation
         revision = invocation.new_revision("enqueue a job")
         own = invocation.environment.classes[invocation.name]
         if not isinstance(cast("object", job), Job):
             raise TypeError(f"enqueue() takes a Job, not {shown_value(job)}")
-        if fields := [name for name in Limits._fields if name in getattr(job, "__dict__", ())]:
+        if fields := [name for name in SETTINGS if name in getattr(job, "__dict__", ())]:
             raise TypeError(
                 f"{type(job).__qualname__}.{fields[0]} must be a ClassVar, because it is a job setting; "
                 "annotate it with ClassVar or rename the field"
             )
+        if key is not None:
+            check_key(key)
         limits = Limits.of(type(job))
         data = invocation.environment.states.encode(job)
         queue = self.queue_for(invocation.environment.types.codec_for(type(job)).name)
@@ -122,15 +125,17 @@ class Effects:
                 f"the name of {type(job).__qualname__} is too long; give it a shorter one with register_type"
             )
         job_id = self._new_id("job", job)
-        key = store_keys.job_key(invocation.address, revision)
+        store_key = store_keys.job_key(invocation.address, revision)
         with invocation.around("enqueue", TransactionRef[Any](invocation.address), job):
             takes_done = own.takes(Done, job)
             takes_failed = own.takes(Failed, job)
-            entry = Entry(job_id, invocation.address, data, self._context(), takes_done, takes_failed, *limits)
+            entry = Entry(
+                job_id, invocation.address, data, self._context(), takes_done, takes_failed, *limits, key
+            )
             self.check_job_size(f"the job {type(job).__qualname__}", data + (entry.context or b""))
         invocation.enqueued.setdefault(queue, []).append((revision, entry))
-        invocation.writes.keys[key] = queue.encode()
-        return StoredJob(ids.text_of(job_id), key)
+        invocation.writes.keys[store_key] = queue.encode()
+        return StoredJob(ids.text_of(job_id), store_key)
 
     def queue_for(self, name: str) -> str:
         """Return the queue address for a job class. A relocated class keeps its queue (spec JOB-1)."""
@@ -160,7 +165,27 @@ class Effects:
         queue = invocation.read(key)
         return None if queue is None else queue.decode()
 
-    def cancel_job(self, key: bytes) -> None:
+    def progress_of(self, key: bytes) -> object:
+        """Return a job's progress, or None if it has none that this version can decode."""
+        invocation = self._invocation
+        self.queue_of(key)  # raises if the job belongs to another actor
+        if not invocation.transaction.may_ask:
+            raise RuntimeError(
+                "a query passed to changes() cannot read a job's progress, because the feed would miss its "
+                "changes; use observe() instead"
+            )
+        revision = key[-REVISION_BYTES:]
+        invocation.transaction.read[store_keys.progress_key(revision)] = None
+        # The view still has the value while the transaction that delivers the outcome deletes it.
+        data = store_keys.progress_of(invocation.view.data, revision)
+        if data is None:
+            return None
+        try:
+            return invocation.environment.states.decode_request(data)
+        except SerializationError:
+            return None
+
+    def cancel_job(self, key: bytes, *, interrupt: bool) -> None:
         invocation = self._invocation
         invocation.require_writable("cancel a job")
         queue = self.queue_of(key)
@@ -168,7 +193,7 @@ class Effects:
             return
         self.flush_jobs()
         revision = key[-REVISION_BYTES:]
-        self.ask_queue(queue, job_messages.cancel(revision))
+        self.ask_queue(queue, job_messages.cancel(revision, interrupt=interrupt))
         letter = Channel(queue, invocation.address).prefix(DEAD) + revision
         if invocation.view.data.get(letter) is not None:
             # Drop the dead letter, so that an operator cannot retry the canceled job.

@@ -62,8 +62,8 @@ class Result(NamedTuple):
     data: bytes
     writes: Writes
     sent: Sequence[Channel] = ()
-    read: Iterable[str] = ()
-    """The addresses of the actors that the transaction read."""
+    read: Iterable[str | bytes] = ()
+    """The addresses of the actors, and the store keys of the job progress, that the transaction read."""
     conversions: int = 0
     """The number of actors that the transaction migrated."""
 

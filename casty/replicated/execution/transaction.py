@@ -74,8 +74,8 @@ class Transaction:
     def __init__(self, view: View, causation_id: bytes | None = None, *, may_ask: bool = True) -> None:
         self.view = view
         self.may_ask = may_ask
-        self.read: dict[str, None] = {}
-        """The addresses of the actors that were read, including actors that do not exist."""
+        self.read: dict[str | bytes, None] = {}
+        """The addresses of the actors and the store keys of the job progress that were read, even if absent."""
         self.unreadable: UnreadableError | None = None
         """The error that aborts the whole transaction, even if `receive` catches it."""
         self.conversions = 0

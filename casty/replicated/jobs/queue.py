@@ -5,52 +5,52 @@
                    └──←── paused ──←───┘
 
 The stored phase "paused" means waiting to retry. Such a job has a timer for its next attempt, and a running
-job has one for its deadline. A waiting job needs no timer. If an operator pauses a job's actor, the job keeps
-its position in the ready queue, and `take` skips it.
+job has one for its heartbeats and its deadline. A waiting job needs no timer. If an operator pauses a job's
+actor, the job keeps its position in the ready queue, and `take` skips it.
 
-An actor must never receive `Done` or `Failed` while an attempt can still have side effects, because it might
-compensate for the job too early. The outcome is therefore withheld until the running attempt is over.
+An actor must not receive `Failed` while an attempt can still have side effects, because it might compensate
+for the job too early. The job therefore stays "running" until its lost attempts have reported or timed out.
+
+This module handles the messages and the timers. The rules are in `state`, `fair_queue` and `rate_limit`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
-from dataclasses import dataclass
 from itertools import batched, islice
-from operator import attrgetter
-from typing import Any, Final, Literal, cast, get_args
+from typing import Any, Final, cast, get_args
 
 from casty.base import platform
 from casty.base.text import shown
-from casty.errors import ApplicationError, NotPermittedError, SerializationError
+from casty.errors import NotPermittedError
 from casty.replicated.api.actor import ReplicatedContext
+from casty.replicated.api.job_settings import JOB_KEY_BYTES_MAX, check_worker_limits
 from casty.replicated.api.table import Table
 from casty.replicated.execution.context import SystemActor
+from casty.replicated.jobs import outcomes
+from casty.replicated.jobs.fair_queue import FairQueue
+from casty.replicated.jobs.legacy import read_state
+from casty.replicated.jobs.outcomes import CANCELLED, PROBLEM_MAX
+from casty.replicated.jobs.rate_limit import TokenBucket
+from casty.replicated.jobs.state import JobState, Phase, requested_delay, unreadable_delay
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.handles import StoredTimer
 from casty.replicated.protocol.job_messages import (
-    DONE_TYPE,
-    FAILED_TYPE,
-    MARGIN_SECONDS,
+    HEARTBEAT_MAX,
+    PROGRESS_BYTES_MAX,
     Attempt,
     Entry,
     Outcome,
     Status,
+    WorkerLimits,
 )
-from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.keys import READY_QUEUE_STARTS, DeadLetterRecord, JobEnd, OutboxMessage
+from casty.replicated.store.keys import READY_QUEUE_STARTS
 from casty.replicated.store.pauses import ALL, Pauses
-from casty.replicated.store.state_machine import TIME_BYTES
-from casty.values.application_errors import ORIGINAL, describe_encoded_error
+from casty.replicated.store.state_machine import REVISION_BYTES
 from casty.values.packing import (
-    check_msgpack,
-    decoding_cost,
-    decoding_cost_limit,
+    has_form,
     pack,
-    record_of_packed,
-    too_expensive_error,
 )
 
 TAKE_MAX: Final = 64
@@ -61,57 +61,16 @@ These limits keep the request fast. The jobs are also limited to half the capaci
 """
 
 SKIP_MAX: Final = 256
-"""The maximum number of jobs that one `take` request examines while some actors are paused.
+"""The maximum number of jobs that one `take` request examines, including those that cannot start.
 
 The next request continues where the previous one stopped.
 """
 
-PROBLEM_MAX: Final = 1000
-"""The maximum length of an error message that is stored for operators."""
-
-GRACE_SECONDS: Final = 10.0
-"""How long a new leader postpones deadlines, because workers could not report during the election."""
-
-UNREADABLE_MILLIS: Final = 5000, 300_000
-"""The initial and maximum retry delay for a job that a worker cannot decode. Another version may succeed."""
-
-CANCELLED: Final = "the job was cancelled"
-
 LATE_SECONDS: Final = 7 * 86_400.0
 """How long a failed job is retained if an overdue attempt could still report success."""
 
-type Phase = Literal["waiting", "running", "paused", "failed"]
-
 _OUTCOMES: Final = get_args(Outcome.__value__)
-
-
-@dataclass(slots=True)
-class Progress:
-    """The mutable state of a queued job."""
-
-    since: int
-    """When the job entered its current phase, as Unix time in milliseconds."""
-    enqueued: int
-    phase: Phase = "waiting"
-    timer: bytes = b""
-    serial: int = 0
-    attempts: int = 0
-    may_have_acted: bool = False
-    is_overdue: bool = False
-    """Whether any attempt has passed its deadline without a report."""
-    problem: str = ""
-    """Why the last attempt failed."""
-    result: bytes | None = None
-    error: bytes | None = None
-    """Once `result` or `error` is set, the job is not retried. If both are set, `result` wins."""
-    cluster: bytes = b""
-    """The first bytes of the cluster id at the time when the job was enqueued.
-
-    A different id means that a backup was restored, so earlier attempts may have been forgotten.
-    """
-
-
-_fields_of: Final = attrgetter(*Progress.__match_args__)
+_WORKER_OPERATIONS: Final = ("take", "report", "heartbeat", "progress")
 
 
 class JobQueue(SystemActor):
@@ -124,8 +83,19 @@ class JobQueue(SystemActor):
     def __init__(self) -> None:
         self.entries = Table[bytes, list[Any]]()
         self.progress = Table[bytes, list[Any]]()
+        """The `JobState` of each job. The values from `report_progress` have store keys of their own."""
         self.line = Table[bytes, None]()
-        """The ready queue: jobs waiting for a worker, keyed by time and revision."""
+        """The ready queue: jobs waiting for a worker, keyed by position."""
+        self.keys = Table[str, list[Any]]()
+        """The `KeyState` of each key that is in use."""
+        self.backlog = Table[bytes, None]()
+        """The waiting jobs that are not in the ready queue, by key and position."""
+        self.ranking = Table[bytes, None]()
+        """The keys that have a backlog, largest first, for operators."""
+        self.per_key = 0
+        """The `concurrency_per_key` of the latest `take`, or 0 for no limit."""
+        self.bucket: list[Any] = []
+        """The fields of the `TokenBucket`, or empty if the latest `take` had no rate limit."""
         self.counts: dict[Phase, int] = {"waiting": 0, "running": 0, "paused": 0, "failed": 0}
         self.attempts = 0
         self.failures = 0
@@ -140,32 +110,59 @@ class JobQueue(SystemActor):
     def _cluster(self) -> bytes:
         return (self.context.environment.cluster_id() or b"")[:4]
 
+    @property
+    def _order(self) -> FairQueue:
+        return FairQueue(self, self.context.view)
+
     async def receive(self, msg: list[Any], ctx: ReplicatedContext[list[Any]]) -> None:
         sender = self.context.sender
         match msg:
-            case ["take" | "report", *_] if sender is not None and not sender.may_work:
-                raise NotPermittedError("a worker needs a certificate with the role worker or member")
-            case ["status" | "take" | "report", *_] if ctx.is_new and (queue := self._earlier_queue()):
-                ctx.reply(self.context.effects.ask_queue(queue, pack(msg)))
-            case ["status"]:
-                ctx.reply(list(self._status()))
             case ["enqueue", *jobs] if sender is None:
                 for revision, entry in batched(jobs, 2):
                     self._enqueue(revision, entry)
-            case ["cancel", bytes(revision)] if sender is None:
-                self._cancel(revision)
+            case ["cancel" | "interrupt" as operation, bytes(revision)] if sender is None:
+                self._cancel(revision, interrupt=operation == "interrupt")
             case ["due", bytes(revision)] if sender is None:
                 self._on_timer(revision)
-            case ["take", int(count)] if count >= 0:
-                ctx.reply(self._take(min(count, TAKE_MAX)))
+            case ["open"] if sender is None:
+                self._open_bucket()
+            case [operation, *_] if (
+                operation in _WORKER_OPERATIONS and sender is not None and not sender.may_work
+            ):
+                raise NotPermittedError("a worker needs a certificate with the role worker or member")
+            case [operation, *_] if (
+                ctx.is_new and operation in ("status", *_WORKER_OPERATIONS) and (queue := self._earlier_queue())
+            ):
+                ctx.reply(self.context.effects.ask_queue(queue, pack(msg)))
             case ["report", bytes(revision), int(serial), str(outcome), bytes(data)] if outcome in _OUTCOMES:
                 self._report(revision, serial, cast("Outcome", outcome), data)
             case _:
-                raise ValueError(
-                    f"a job queue accepts only the operations 'take', 'report' and 'status', not {shown(msg)}"
-                )
+                ctx.reply(self._answer(msg))
         if ctx.is_new and not self.entries:
             ctx.stop()
+
+    def _answer(self, msg: list[Any]) -> list[Any]:
+        """Handle an operation that has a reply."""
+        match msg:
+            case ["status"]:
+                return list(self._status(rate_limit=0))
+            case ["status", None | int() | float() as rate_limit]:
+                return list(self._status(rate_limit))
+            case ["take", int(count), *fields] if count >= 0 and len(fields) <= len(WorkerLimits._fields):
+                limits = WorkerLimits(*fields)
+                check_worker_limits("take", *limits)
+                return self._take(min(count, TAKE_MAX), limits)
+            case ["heartbeat", *attempts] if len(attempts) <= HEARTBEAT_MAX and _all_match(
+                attempts, bytes, int
+            ):
+                return self._heartbeat(attempts)
+            case ["progress", *values] if _all_match(values, bytes, int, bytes):
+                return self._store_progress(values)
+            case _:
+                raise ValueError(
+                    "a job queue accepts only the operations 'take', 'report', 'heartbeat', 'progress' and "
+                    f"'status', not {shown(msg)}"
+                )
 
     def _earlier_queue(self) -> str | None:
         """Return the address of the queue, if any, that the job class used before moving to another module."""
@@ -173,234 +170,305 @@ class JobQueue(SystemActor):
         self.context.depend_on(job_messages.NAME)  # wake observers when a queue is created
         return None if queue == self.context.address else queue
 
-    def _status(self) -> Status:
-        first = next(self._ready_keys(Pauses.of(self.context.view.data)), None)
+    def _status(self, rate_limit: float | None) -> Status:
+        """Return the queue's status. Jobs count as waiting only if a worker with this limit could take one."""
+        first = next(self._ready_positions(Pauses.of(self.context.view.data), 1), None)
         waiting = 0
         since = None
-        if first is not None:
+        if first is not None and not self._is_throttled(rate_limit):
             waiting = self.counts["waiting"]
-            since = store_keys.time_of(first)
+            opened = TokenBucket(*self.bucket).opens if self.bucket else 0
+            since = max(store_keys.time_of(first), opened)
         return Status(waiting, self.counts["running"], self.counts["paused"], since, self.attempts)
 
-    def _ready_keys(self, pauses: Pauses) -> Iterator[bytes]:
-        """Iterate over the keys of the ready queue, skipping jobs that are already known to be paused."""
-        if not pauses:
-            return iter(self.line)
+    def _ready_positions(self, pauses: Pauses, page_size: int) -> Iterator[bytes]:
+        """Iterate over the ready queue, skipping jobs that are already known to be paused."""
         if ALL in pauses:
             return iter(())
-        start = self.context.view.data.get(ready_queue_start_key(self.context.address))
-        return (ready_key for ready_key, _ in self.line.range(start))
+        start = None
+        if pauses:
+            start = self.context.view.data.get(ready_queue_start_key(self.context.address))
+        return self._order.ready(start, page_size)
 
     # ------------------------------------------------------------------------------------------ the phases
 
-    def _leave(self, revision: bytes) -> Progress:
-        """Remove a job from its current phase. The caller must then call `_enter` or `_delete`."""
-        progress = Progress(*self.progress[revision])
-        self.counts[progress.phase] -= 1
-        if progress.phase == "waiting":
-            del self.line[progress.since.to_bytes(TIME_BYTES) + revision]
-        else:
-            StoredTimer(progress.timer).cancel()
-        return progress
+    def _find(self, revision: bytes) -> JobState | None:
+        row = self.progress.get(revision)
+        return None if row is None else read_state(row)
 
-    def _enter(self, revision: bytes, progress: Progress, phase: Phase, seconds: float = 0.0) -> None:
+    def _entry(self, revision: bytes) -> Entry:
+        return Entry(*self.entries[revision])
+
+    def _leave(self, revision: bytes, job: JobState) -> None:
+        """Remove a job from its current phase. The caller must then call `_enter` or `_delete`."""
+        self.counts[job.phase] -= 1
+        if job.phase == "waiting":
+            self._order.remove(self._entry(revision).effective_key, revision, job)
+        else:
+            self.context.effects.cancel_timer(job.timer)
+
+    def _enter(self, revision: bytes, job: JobState, phase: Phase, seconds: float = 0.0) -> None:
         """Move a job into `phase`. Every phase except "waiting" times out after `seconds`."""
-        progress.phase = phase
-        progress.since = self._now
+        if phase != job.phase:
+            job.phase = phase
+            job.since = self._now
         self.counts[phase] += 1
         if phase == "waiting":
-            self.line[progress.since.to_bytes(TIME_BYTES) + revision] = None
+            self._order.add(self._entry(revision).effective_key, revision, job)
         else:
-            progress.timer = cast("StoredTimer", self.context.send_after(seconds, ["due", revision])).key
-        self._save(revision, progress)
+            job.timer = self._start_timer(seconds, ["due", revision])
+        self._save(revision, job)
 
-    def _save(self, revision: bytes, progress: Progress) -> None:
-        self.progress[revision] = list(_fields_of(progress))
+    def _move(self, revision: bytes, job: JobState, phase: Phase, seconds: float = 0.0) -> None:
+        self._leave(revision, job)
+        self._enter(revision, job, phase, seconds)
+
+    def _start_timer(self, seconds: float, message: list[Any]) -> bytes:
+        return cast("StoredTimer", self.context.send_after(seconds, message)).key
+
+    def _save(self, revision: bytes, job: JobState) -> None:
+        self.progress[revision] = job.to_row()
 
     def _delete(self, revision: bytes) -> None:
         del self.entries[revision], self.progress[revision]
 
-    # ---------------------------------------------------------------------------------------- the messages
+    def _overhead_bytes(self, key_bytes: int) -> int:
+        """Return an upper bound on the store keys, index rows and timers written to move one job."""
+        return 14 * (len(self.context.address.encode()) + 96) + 10 * key_bytes
+
+    # ----------------------------------------------------------------------------------- starting attempts
 
     def _enqueue(self, revision: bytes, entry: list[Any]) -> None:
         """Add a job to the queue.
 
         The job may already be present, if an operator retries it while a worker's report is overdue.
         """
-        progress = Progress(self._now, self._now, cluster=self._cluster)
+        job = JobState(self._now, self._now, cluster=self._cluster)
         if revision in self.progress:
-            earlier = self._leave(revision)
-            progress.serial = earlier.serial
-            progress.is_overdue = progress.may_have_acted = True
+            earlier = read_state(self.progress[revision])
+            self._leave(revision, earlier)
+            job.serial = earlier.serial
+            job.has_slot = earlier.has_slot
+            job.is_overdue = job.may_have_acted = True
         self.entries[revision] = entry
-        self._enter(revision, progress, "waiting")
+        self._enter(revision, job, "waiting")
 
-    def _take(self, count: int) -> list[list[Any]]:
+    def _is_throttled(self, rate_limit: float | None) -> bool:
+        return bool(self.bucket) and TokenBucket(*self.bucket).blocks(rate_limit, self._now)
+
+    def _open_bucket(self) -> None:
+        """End the wait for the rate limit. The change of state wakes the workers."""
+        if self.bucket:
+            bucket = TokenBucket(*self.bucket)
+            if bucket.timer:
+                self.context.effects.cancel_timer(bucket.timer)
+            self.bucket = list(bucket._replace(timer=b""))
+
+    def _take(self, count: int, limits: WorkerLimits) -> list[list[Any]]:
+        """Adopt a worker's limits, and start as many attempts as they allow."""
+        self.per_key = limits.concurrency_per_key or 0
+        rate = limits.rate_limit
+        if self._is_throttled(rate):
+            return []
+        self._open_bucket()
+        if rate is None:
+            self.bucket = []
+            return self._start_attempts(count, limits)
+        if self.bucket:
+            bucket = TokenBucket(*self.bucket).refilled(rate, self._now)
+        else:
+            bucket = TokenBucket.full(rate, self._now)
+        taken = self._start_attempts(min(count, bucket.available), limits)
+        bucket = bucket.spend(len(taken))
+        if not bucket.available:
+            timer = self._start_timer(bucket.wait_millis() / 1000, ["open"])
+            bucket = bucket._replace(opens=store_keys.due_time(timer), timer=timer)
+        self.bucket = list(bucket)
+        return taken
+
+    def _start_attempts(self, count: int, limits: WorkerLimits) -> list[list[Any]]:
         taken: list[list[Any]] = []
         room = min(TAKE_BYTES, self.context.environment.bytes_max // 2)
-        # An upper bound on the store keys that are written for one job's rows and timer.
-        key_bytes = 8 * (len(store_keys.actor_key(self.context.address)) + 64)
-        pauses = Pauses.of(self.context.view.data)
-        skipped = False
-        for ready_key in list(islice(self._ready_keys(pauses), SKIP_MAX if pauses else count)):
-            revision = ready_key[TIME_BYTES:]
-            entry = Entry(*self.entries[revision])
-            room -= key_bytes + len(pack([entry, self.progress[revision]]))
-            if len(taken) == count or ((taken or skipped) and room < 0):
+        data = self.context.view.data
+        pauses = Pauses.of(data)
+        for examined, position in enumerate(islice(self._ready_positions(pauses, count), SKIP_MAX)):
+            revision = position[-REVISION_BYTES:]
+            entry = self._entry(revision)
+            row = self.progress[revision]
+            progress = store_keys.progress_of(data, revision)
+            room -= self._overhead_bytes(len(entry.effective_key.encode())) + len(pack([entry, row, progress]))
+            if examined and room < 0:
                 break
             if pauses and pauses.is_paused(entry.actor):
-                skipped = True
                 # Within the current millisecond, another job could still be inserted ahead of this one.
-                if store_keys.time_of(ready_key) < self._now:
-                    self.context.write(ready_queue_start_key(self.context.address), ready_key + b"\0")
+                if store_keys.time_of(position) < self._now:
+                    self.context.write(ready_queue_start_key(self.context.address), position + b"\0")
                 continue
-            progress = self._leave(revision)
-            progress.serial += 1
-            progress.attempts += 1
+            job = read_state(row)
+            if not self._order.claim(entry.effective_key, revision, job):
+                self._save(revision, job)
+                continue
+            self.counts["waiting"] -= 1
             self.attempts += 1
-            self._enter(revision, progress, "running", entry.timeout / 1000 + MARGIN_SECONDS)
-            taken.append(list(Attempt(revision, progress.serial, progress.attempts, *entry[:4], entry.timeout)))
+            job.start_attempt(self._now, entry.timeout, limits.heartbeat_millis)
+            self._enter(revision, job, "running", job.watch_seconds(self._now))
+            taken.append(list(Attempt(revision, job.serial, job.attempts, *entry[:4], entry.timeout, progress)))
+            if len(taken) == count or not self.counts["waiting"]:
+                break
         return taken
+
+    # ------------------------------------------------------------------------------------ running attempts
+
+    def _heartbeat(self, attempts: list[Any]) -> list[list[Any]]:
+        """Keep the listed attempts alive, and return those that their worker should stop."""
+        unwanted: list[list[Any]] = []
+        room = self.context.environment.bytes_max // 2
+        for revision, serial in attempts:
+            job = self._find(revision)
+            if job is None or job.should_stop(serial):
+                unwanted.append([revision, serial])
+            # Timers that do not fit in this transaction are moved by the next heartbeat.
+            if job is not None and job.phase != "failed" and room > 0:
+                room -= self._keep_alive(revision, job, serial)
+        return unwanted
+
+    def _keep_alive(self, revision: bytes, job: JobState, serial: int) -> int:
+        """Revive an attempt or move its timer, if necessary. Return an upper bound on the bytes written."""
+        if job.can_revive(serial, self._now):
+            job.revive()
+        elif not job.is_current(serial) or store_keys.due_time(job.timer) >= job.alive_until(self._now):
+            return 0
+        key_bytes = JOB_KEY_BYTES_MAX if job.phase == "waiting" else 0
+        self._move(revision, job, "running", job.watch_seconds(self._now))
+        return self._overhead_bytes(key_bytes) + len(pack(job.to_row()))
+
+    def _store_progress(self, values: list[Any]) -> list[list[Any]]:
+        """Store the progress of current attempts.
+
+        Return the lost attempts that a heartbeat could still revive, whose values should be sent again.
+        """
+        to_resend: list[list[Any]] = []
+        for revision, serial, data in values:
+            if len(data) > PROGRESS_BYTES_MAX:
+                raise ValueError(
+                    f"a progress value has {len(data):,} bytes; the limit is {PROGRESS_BYTES_MAX:,}"
+                )
+            outcomes.check_value(self.context, "its progress", data)
+            job = self._find(revision)
+            if job is None or job.phase == "failed":
+                continue
+            if job.is_current(serial):
+                self.context.write(store_keys.progress_key(revision), self.context.view.new_revision() + data)
+            elif job.can_revive(serial, self._now):
+                to_resend.append([revision, serial])
+        return to_resend
 
     def _report(self, revision: bytes, serial: int, outcome: Outcome, data: bytes) -> None:
         """Record the outcome of an attempt. Reports can arrive late or more than once."""
         if outcome in ("done", "rejected"):
-            check_msgpack(data)  # the bytes are embedded in `Done` or `Failed` without being decoded
-            self.context.effects.check_job_size("its result", data)
-            if decoding_cost(data, most := decoding_cost_limit(self.context.environment.bytes_max)) > most:
-                raise too_expensive_error(most)
-        if revision not in self.progress:
+            outcomes.check_value(self.context, "its result", data)
+        job = self._find(revision)
+        if job is None:
             return
-        seen = Progress(*self.progress[revision])
-        text = data[:PROBLEM_MAX].decode(errors="replace")
-        if seen.phase == "failed":
+        if job.phase == "failed":
             if outcome == "done":
-                self._record_late_success(revision, data)
+                outcomes.record_late_success(self.context, self._entry(revision), data)
+                self._leave(revision, job)
+                self._delete(revision)
             return
-        if outcome == "done" and seen.result is None:
-            seen.result = data
+        text = data[:PROBLEM_MAX].decode(errors="replace")
+        if outcome == "done" and job.result is None:
+            job.result = data
         elif outcome == "rejected":
-            seen.error = self._readable(data)
+            job.error = outcomes.readable_error(self.context, data)
         elif outcome == "lost":
-            seen.error = self._error(text)
-        is_current = seen.phase == "running" and serial == seen.serial
-        if is_current:
+            job.error = outcomes.encode_error(self.context, text)
+        if job.is_current(serial):
             self.served = self._now
-            if outcome in ("failed", "unreadable"):
-                seen.problem = text
-            seen.may_have_acted |= outcome in ("failed", "lost")
-            if outcome in ("returned", "unreadable"):
-                seen.attempts -= 1  # the handler never started
-        self._save(revision, seen)
-        if is_current:
-            delay = None
-            if outcome == "returned":
-                delay = 0.0
-            elif outcome == "unreadable":
-                delay = _backoff(*UNREADABLE_MILLIS, seen.serial - seen.attempts)
-            self._continue(revision, delay)
-        elif seen.phase != "running" and (seen.result is not None or seen.error is not None):
-            self._continue(revision)
-
-    def _cancel(self, revision: bytes) -> None:
-        if revision not in self.progress:
+            job.end_attempt(outcome, text)
+            self._continue(revision, job, self._delay_after(outcome, data))
             return
-        progress = Progress(*self.progress[revision])
-        progress.error = progress.error or self._error(CANCELLED)
-        self._save(revision, progress)
-        if progress.phase in ("waiting", "paused"):
-            self._continue(revision)
+        job.forget_lost(serial)
+        if not job.deadline and (job.phase == "running" or job.has_outcome):
+            self._continue(revision, job)
+        else:
+            self._save(revision, job)
+
+    def _cancel(self, revision: bytes, *, interrupt: bool) -> None:
+        job = self._find(revision)
+        if job is None or job.phase == "failed":
+            return
+        job.error = job.error or outcomes.encode_error(self.context, CANCELLED)
+        job.is_interrupted |= interrupt
+        if job.deadline:
+            self._save(revision, job)
+        else:
+            self._continue(revision, job)
 
     def _on_timer(self, revision: bytes) -> None:
-        if revision not in self.progress:  # an operator retried this timer's dead letter
+        job = self._find(revision)
+        if job is None or job.phase == "waiting":  # an operator retried this timer's dead letter
             return
-        progress = Progress(*self.progress[revision])
-        grace = GRACE_SECONDS - (self._now - self.context.view.began) / 1000
-        if progress.phase == "failed":
-            self._leave(revision)
+        grace = job.grace_seconds(self._now, self.context.view.began)
+        if job.phase == "failed":
+            self._leave(revision, job)
             self._delete(revision)
-        elif progress.phase != "running":
-            self._enter(revision, self._leave(revision), "waiting")
+        elif job.phase == "paused":
+            self._move(revision, job, "waiting")
         elif grace > 0:
-            self._enter(revision, self._leave(revision), "running", grace)
+            self._move(revision, job, "running", grace)
         else:
-            progress.problem = "the worker did not report before the deadline"
-            progress.may_have_acted = progress.is_overdue = True
-            self._save(revision, progress)
-            self._continue(revision)
+            if job.deadline:
+                job.lose_attempt(self._now)
+            self._continue(revision, job)
 
     # ------------------------------------------------------------------------------- retrying and finishing
 
-    def _continue(self, revision: bytes, retry_delay: float | None = None) -> None:
-        """Finish a job that has no running attempt, or schedule its next attempt.
+    def _delay_after(self, outcome: Outcome, data: bytes) -> float | None:
+        """Return the seconds until the next attempt, or None for exponential backoff."""
+        if outcome in ("returned", "stopped"):
+            return 0.0
+        if outcome == "retry":
+            return requested_delay(data)
+        if outcome == "unreadable":
+            return _with_jitter(unreadable_delay(self.counts["paused"]))
+        return None
+
+    def _continue(self, revision: bytes, job: JobState, retry_delay: float | None = None) -> None:
+        """Finish a job that has no current attempt, or schedule its next attempt.
 
         The retry uses exponential backoff unless `retry_delay` is given.
         """
-        entry = Entry(*self.entries[revision])
-        progress = self._leave(revision)
-        if progress.error is None and progress.attempts == entry.max_attempts:
-            progress.error = self._error(f"gave up after attempt {progress.attempts}: {progress.problem}")
-        if progress.result is not None:
-            done = _done(entry, progress.result) if entry.takes_done else b""
-            self._notify_actor(entry, done, JobEnd(revision, None, ""))
+        entry = self._entry(revision)
+        self._leave(revision, job)
+        if job.result is not None:
+            self._order.release(entry.effective_key, job)
+            outcomes.send_done(self.context, revision, entry, job.result)
             self._delete(revision)
-        elif progress.error is not None:
-            self._fail(revision, entry, progress, progress.error)
+        elif job.error is not None or job.is_exhausted(entry):
+            self._fail(revision, entry, job)
         elif retry_delay == 0:
-            self._enter(revision, progress, "waiting")
+            self._enter(revision, job, "waiting")
         else:
-            delay = retry_delay or _backoff(entry.retry_delay, entry.max_retry_delay, progress.attempts)
-            self._enter(revision, progress, "paused", delay)
+            self._enter(revision, job, "paused", retry_delay or _with_jitter(job.backoff_seconds(entry)))
 
-    def _fail(self, revision: bytes, entry: Entry, progress: Progress, error: bytes) -> None:
+    def _fail(self, revision: bytes, entry: Entry, job: JobState) -> None:
+        """Send `Failed`, or first wait for the job's lost attempts."""
+        wait = job.seconds_until_failure(self._now)
+        if wait > 0:
+            self._enter(revision, job, "running", wait)
+            return
         self.failures += 1
-        progress.may_have_acted |= progress.cluster != self._cluster
-        fields = {"job": entry.job, "error": error, "may_have_acted": pack(progress.may_have_acted)}
-        failed = record_of_packed(FAILED_TYPE, fields | {"id": pack(ids.text_of(entry.id))})
-        # A job that was canceled before it had any effect needs no dead letter.
-        is_void = error == self._error(CANCELLED) and not progress.may_have_acted
-        retry_message = None if is_void else job_messages.enqueue((revision, entry))
-        end = JobEnd(revision, retry_message, describe_encoded_error(error)[:PROBLEM_MAX])
-        self._notify_actor(entry, failed if entry.takes_failed else b"", end)
-        if progress.is_overdue:
-            self._enter(revision, progress, "failed", LATE_SECONDS)
+        self._order.release(entry.effective_key, job)
+        if job.error is None:
+            text = f"gave up after attempt {job.attempts}: {job.problem}"
+            job.error = outcomes.encode_error(self.context, text)
+        job.may_have_acted |= job.cluster != self._cluster
+        outcomes.send_failed(self.context, revision, entry, job.error, may_have_acted=job.may_have_acted)
+        if job.is_overdue:
+            self._enter(revision, job, "failed", LATE_SECONDS)
         else:
             self._delete(revision)
-
-    def _notify_actor(self, entry: Entry, message: bytes, end: JobEnd) -> None:
-        sent = OutboxMessage(self.context.view.now, message, entry.context, entry.id, end)
-        self.context.send_encoded(entry.actor, sent)
-
-    def _record_late_success(self, revision: bytes, result: bytes) -> None:
-        """Store a dead letter for a job that succeeded after its actor had already been sent `Failed`.
-
-        An operator has to resolve the conflict.
-        """
-        entry = Entry(*self.entries[revision])
-        text = (
-            "the job succeeded after its actor was told that the job had failed; check the job's side effects"
-        )
-        letter = DeadLetterRecord(self.context.view.now, _done(entry, result), entry.context, entry.id, text)
-        self.context.add_dead_letter(entry.actor, letter)
-        self._leave(revision)
-        self._delete(revision)
-
-    def _readable(self, error: bytes) -> bytes:
-        """Return a worker's error in a form that this node can decode, falling back to its text.
-
-        The error may contain types that only the worker has, and those must not delay `Failed` (ACTOR-77).
-        """
-        states = self.context.environment.states
-        with suppress(SerializationError):
-            decoded = states.decode_request(error)
-            if isinstance(decoded, ApplicationError):
-                if ORIGINAL in vars(decoded):
-                    return states.encode(decoded)  # encoding it again marks its class as unknown
-                return error
-        return self._error(describe_encoded_error(error)[:PROBLEM_MAX])
-
-    def _error(self, text: str) -> bytes:
-        return self.context.environment.states.encode(ApplicationError(text))
 
 
 def ready_queue_start_key(queue: str) -> bytes:
@@ -411,11 +479,11 @@ def ready_queue_start_key(queue: str) -> bytes:
     return READY_QUEUE_STARTS + queue.encode()
 
 
-def _done(entry: Entry, result: bytes) -> bytes:
-    return record_of_packed(DONE_TYPE, {"job": entry.job, "result": result, "id": pack(ids.text_of(entry.id))})
+def _all_match(items: list[Any], *types: type) -> bool:
+    """Return whether every item is an array whose fields have exactly these types."""
+    return all(has_form(item, [types]) for item in items)
 
 
-def _backoff(first_millis: int, millis_max: int, attempts: int) -> float:
-    """Return the retry delay in seconds: exponential backoff, with jitter to spread out the retries."""
-    longest = min(first_millis << min(attempts - 1, 64), millis_max) / 1000
-    return longest * platform.current().random.uniform(0.5, 1.0)
+def _with_jitter(seconds: float) -> float:
+    """Shorten a retry delay by up to half, to spread out the retries."""
+    return seconds * platform.current().random.uniform(0.5, 1.0)

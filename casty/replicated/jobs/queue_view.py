@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import astuple
 from itertools import islice
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, Literal, NamedTuple, cast
 
 from casty.base.sorted_map import SortedMap, end_of
 from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import split_row
-from casty.replicated.jobs.queue import Progress, ready_queue_start_key
+from casty.replicated.jobs.fair_queue import COUNT_BYTES, KeyState
+from casty.replicated.jobs.legacy import read_state
+from casty.replicated.jobs.queue import ready_queue_start_key
+from casty.replicated.jobs.rate_limit import TokenBucket
+from casty.replicated.jobs.state import JobState
 from casty.replicated.protocol.job_messages import PREFIX, Entry
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import ACTORS, DEAD
 from casty.replicated.store.pauses import Pauses
-from casty.replicated.store.state_machine import TIME_BYTES, Writes
+from casty.replicated.store.state_machine import REVISION_BYTES, Writes
 from casty.values.packing import pack, unpack
 
 OLDEST_MAX: Final = 100
@@ -27,11 +30,22 @@ The oldest jobs are listed. They run first, so any failing jobs are among them.
 SEARCH_MAX: Final = 1000
 """The maximum number of rows scanned when listing the oldest jobs. Retained failed jobs are skipped."""
 
+type WaitReason = Literal["pause", "key", "rate_limit", "worker", "backoff", "lost_attempt"]
+"""What a job is waiting for. "lost_attempt" means that `Failed` is withheld until such an attempt is over."""
+
 
 class OpenJob(NamedTuple):
     revision: bytes
     entry: Entry
-    progress: Progress
+    state: JobState
+
+
+class KeyBacklog(NamedTuple):
+    key: str
+    waiting: int
+    """The number of jobs waiting for their turn, excluding those that are in backoff or hold a slot."""
+    slots: int
+    """The number of jobs that count towards `concurrency_per_key`."""
 
 
 class StoredQueue:
@@ -60,7 +74,7 @@ class StoredQueue:
 
     def write(self, job: OpenJob, writes: Writes) -> None:
         """Add the writes that replace a job's rows."""
-        for name, row in zip(_TABLES, (job.entry, astuple(job.progress)), strict=True):
+        for name, row in zip(_TABLES, (job.entry, job.state.to_row()), strict=True):
             writes.keys[self._prefix(name) + sort_key(job.revision)] = pack([pack(job.revision), pack(row)])
 
     @property
@@ -78,7 +92,10 @@ class StoredQueue:
         oldest = dict(self._oldest())
         pauses = Pauses.of(self._data)
         since = [store_keys.time_of(ready_key) for ready_key in islice(self._unpaused_ready_keys(pauses), 1)]
-        unattended = [] if counts["running"] else [max(time, self._value("served")) for time in since]
+        bucket = self.bucket()
+        # Time spent waiting for the rate limit does not suggest that workers are missing.
+        served = max(self._value("served"), bucket.opens if bucket else 0)
+        unattended = [] if counts["running"] else [max(time, served) for time in since]
         failing = [(revision, each) for revision, each in oldest.items() if each.problem]
 
         def age(times: Sequence[int]) -> float:
@@ -96,6 +113,60 @@ class StoredQueue:
             ),
         }
 
+    def bucket(self) -> TokenBucket | None:
+        """Return the state of the rate limit, or None if the queue has no rate limit."""
+        fields = self._value("bucket") if "bucket" in self._attributes else None
+        return TokenBucket(*fields) if fields else None
+
+    def is_throttled(self, now: int) -> bool:
+        """Return whether the rate limit currently keeps attempts from starting."""
+        bucket = self.bucket()
+        return bucket is not None and bucket.is_closed(now)
+
+    def progress_of(self, job: OpenJob) -> bytes | None:
+        """Return a job's encoded progress, or None if it has none."""
+        return store_keys.progress_of(self._data, job.revision)
+
+    def wait_reason(self, job: OpenJob, now: int) -> WaitReason | None:
+        """Return what a job is waiting for, or None if it is running."""
+        state = job.state
+        if state.phase == "running":
+            return None if state.deadline else "lost_attempt"
+        if Pauses.of(self._data).is_paused(job.entry.actor):
+            return "pause"
+        if state.phase == "paused":
+            return "backoff"
+        if state.position and not state.has_slot and self._is_blocked_by_key(job):
+            return "key"
+        return "rate_limit" if self.is_throttled(now) else "worker"
+
+    def _is_blocked_by_key(self, job: OpenJob) -> bool:
+        """Return whether a job's key has no slot left for it, or the key's next job is paused."""
+        key = self._key_state(job.entry.effective_key)
+        if key.head.endswith(job.revision):
+            return False
+        if not key.head or 0 < self._value("per_key") <= key.slots + 1:
+            return True
+        return self._is_paused(key.head[-REVISION_BYTES:], Pauses.of(self._data))
+
+    def largest_backlogs(self, count: int) -> list[KeyBacklog]:
+        """Return up to `count` keys with the most waiting jobs, largest first.
+
+        A key is omitted if its only waiting job is ready to start.
+        """
+        if "ranking" not in self._attributes:
+            return []
+        backlogs: list[KeyBacklog] = []
+        for rank, _ in islice(self._rows("ranking"), count):
+            key = rank[COUNT_BYTES:].decode()
+            state = self._key_state(key)
+            backlogs.append(KeyBacklog(key, state.waiting, state.slots))
+        return backlogs
+
+    def _key_state(self, key: str) -> KeyState:
+        row = self._data.get(self._prefix("keys") + sort_key(key))
+        return KeyState() if row is None else KeyState(*_decoded(row)[1])
+
     def _unpaused_ready_keys(self, pauses: Pauses) -> Iterator[bytes]:
         """Iterate over the keys at the front of the ready queue, skipping the jobs of paused actors."""
         prefix = self._prefix("line")
@@ -103,7 +174,9 @@ class StoredQueue:
         first_key = prefix + sort_key(start) if start else prefix
         rows = self._data.items(first_key, end_of(prefix))
         ready_keys = (_decoded(row)[0] for _, row in islice(rows, OLDEST_MAX))
-        return (ready_key for ready_key in ready_keys if not self._is_paused(ready_key[TIME_BYTES:], pauses))
+        return (
+            ready_key for ready_key in ready_keys if not self._is_paused(ready_key[-REVISION_BYTES:], pauses)
+        )
 
     def _is_paused(self, revision: bytes, pauses: Pauses) -> bool:
         if not pauses:
@@ -124,13 +197,13 @@ class StoredQueue:
         entry, progress = (self._data.get(self._prefix(name) + sort_key(revision)) for name in _TABLES)
         if entry is None or progress is None:
             return None
-        job = OpenJob(revision, Entry(*_decoded(entry)[1]), Progress(*_decoded(progress)[1]))
-        if job.progress.phase == "failed" and not include_failed:
+        job = OpenJob(revision, Entry(*_decoded(entry)[1]), read_state(_decoded(progress)[1]))
+        if job.state.phase == "failed" and not include_failed:
             return None
         return job
 
-    def _oldest(self) -> Iterator[tuple[bytes, Progress]]:
-        rows = ((revision, Progress(*row)) for revision, row in islice(self._rows("progress"), SEARCH_MAX))
+    def _oldest(self) -> Iterator[tuple[bytes, JobState]]:
+        rows = ((revision, read_state(row)) for revision, row in islice(self._rows("progress"), SEARCH_MAX))
         return islice(((revision, each) for revision, each in rows if each.phase != "failed"), OLDEST_MAX)
 
     def _value(self, name: str) -> Any:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
+import math
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import nullcontext
 from functools import partial
@@ -31,18 +32,19 @@ from casty.errors import (
 from casty.log.entries import check_size
 from casty.network.endpoint import Endpoint
 from casty.remote.ask_errors import application_error
-from casty.replicated.api.jobs import Handler, Job, JobContext
+from casty.replicated.api.jobs import Handler, Job, JobContext, Retry
 from casty.replicated.client.refs import ActorClient
+from casty.replicated.jobs.heartbeats import Heartbeats, RunningAttempt
 from casty.replicated.protocol import job_messages, job_results
 from casty.replicated.protocol.context import restore_context
 from casty.replicated.protocol.job_messages import (
     MARGIN_SECONDS,
     PREFIX,
-    STATUS,
     Attempt,
     Limits,
     Outcome,
     Status,
+    WorkerLimits,
 )
 from casty.replicated.protocol.requests import TEXT_MAX
 from casty.replicated.store import ids
@@ -124,7 +126,7 @@ class Worker:
         self,
         endpoint: Endpoint,
         client: ActorClient,
-        kind: type,
+        kind: type[Job[Any]],
         queue: Callable[[], str],
         handler: Handler[Any, Any],
         concurrency: int,
@@ -134,6 +136,9 @@ class Worker:
         self._client = client
         self._codec = client.messages
         self._kind = kind
+        self._limits = WorkerLimits.of(kind)
+        self._heartbeats: dict[str, Heartbeats] = {}
+        """By queue address. There is more than one only if the job class was renamed."""
         self._queue = queue
         self._address = queue()
         self._handler = handler
@@ -181,12 +186,14 @@ class Worker:
         """Shut down gracefully: wait for running attempts, cancel slow ones, and wait for the reports."""
         self.retire()
         await _wait(self._handlers, self._stop_timeout)
-        for handler in self._handlers:
-            handler.cancel()
+        for heartbeats in self._heartbeats.values():
+            heartbeats.interrupt_all()
         deadline = asyncio.get_running_loop().time() + REPORT_SECONDS
         # A `take` that is still in flight can add attempts, so waiting once is not enough.
         while self._calls and (seconds := deadline - self._endpoint.loop.time()) > 0:
             await _wait(self._calls, seconds)
+        for handler in self._handlers:
+            handler.cancel()
 
     def _begin[T](self, call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task: asyncio.Task[T] = self._endpoint.create_task(call, eager=True)
@@ -225,10 +232,11 @@ class Worker:
 
     async def _wait_for_jobs(self) -> CastyError | None:
         version: bytes | None = None
+        status = job_messages.status(self._limits)
         self._is_waiting = True
         try:
             while True:
-                version, response = await self._client.next_response(self._address, STATUS, None, version)
+                version, response = await self._client.next_response(self._address, status, None, version)
                 if Status(*self._client.reply_in(response, self._address, "status")).waiting:
                     return None
         except CastyError as error:
@@ -241,8 +249,9 @@ class Worker:
         sent_at = self._endpoint.loop.time()
         room = self._free_slots
         queue = self._address
+        message = job_messages.take(room, self._limits)
         try:
-            response = await self._client.session.call(queue, job_messages.take(room), None, CALL_SECONDS)
+            response = await self._client.session.call(queue, message, None, CALL_SECONDS)
             taken = self._client.reply_in(response, queue, "take")
         except CastyError as error:
             return error
@@ -253,20 +262,36 @@ class Worker:
     # ------------------------------------------------------------------------------------------ one attempt
 
     async def _attempt(self, queue: str, attempt: Attempt, sent_at: float) -> None:
+        """Run an attempt and report its outcome, sending heartbeats until the queue has the report."""
+        if queue not in self._heartbeats:
+            self._heartbeats[queue] = Heartbeats(self._endpoint, self._client, queue, self._warn)
+        heartbeats = self._heartbeats[queue]
+        running = heartbeats.add(attempt)
+        try:
+            report = await self._run_in_slot(attempt, running, sent_at)
+            if report is not None:
+                outcome, data = report
+                if outcome != "done":
+                    await heartbeats.send_progress([running])
+                await self._report(queue, attempt, outcome, data)
+        except asyncio.CancelledError:
+            running.is_cancelled = True  # a thread may outlive its worker
+            raise
+        finally:
+            heartbeats.remove(running)
+
+    async def _run_in_slot(self, attempt: Attempt, running: RunningAttempt, sent_at: float) -> Report | None:
         loop = self._endpoint.loop
         variables = self._variables.copy()
         # A thread cannot be canceled, so the retries of one stuck job could otherwise fill every slot.
         if 2 * self._free_slots <= self._concurrency and attempt.revision in self._handlers.values():
-            await self._report(
-                queue, attempt, "failed", b"an earlier attempt is still running, and the worker is half full"
-            )
-            return
+            return "failed", b"an earlier attempt is still running, and the worker is half full"
         restore_context(variables, self._endpoint.tracing, self._client.replies, attempt.context)
         report = cast("Report | None", ("returned", b""))
 
         async def handle() -> None:
             nonlocal report  # a task loses its result if its handler has cancelled it
-            report = await self._handle(attempt, sent_at)
+            report = await self._handle(attempt, running, sent_at)
 
         handler = asyncio.Task(handle(), loop=loop, context=variables)
         self._handlers[handler] = attempt.revision
@@ -276,10 +301,9 @@ class Worker:
             handler.cancel()
             del self._handlers[handler]
             self._slot_freed.set()
-        if report is not None:
-            await self._report(queue, attempt, *report)
+        return report
 
-    async def _handle(self, attempt: Attempt, sent_at: float) -> Report | None:
+    async def _handle(self, attempt: Attempt, running: RunningAttempt, sent_at: float) -> Report | None:
         """Run the handler and return its outcome, or None if its thread is still running at shutdown."""
         try:
             job = await self._client.name_collisions.decoded(partial(self._decode, attempt.job))
@@ -291,9 +315,10 @@ class Worker:
         now = self._endpoint.loop.time()
         timeout = attempt.timeout / 1000
         deadline = min(now, sent_at + MARGIN_SECONDS / 2) + timeout
-        if self._is_stopping or deadline - now < timeout / 2:  # other handlers may have blocked the loop
+        is_late = deadline - now < timeout / 2  # other handlers may have blocked the loop
+        if self._is_stopping or running.is_cancelled or is_late:
             return "returned", b""
-        ctx = JobContext(ids.text_of(attempt.id), attempt.number, attempt.actor)
+        ctx = JobContext(ids.text_of(attempt.id), attempt.number, attempt.actor, running)
         tracing = self._endpoint.tracing
         scope = asyncio.timeout_at(deadline)
         thread = None
@@ -305,19 +330,22 @@ class Worker:
                     thread = run_in_thread(contextvars.copy_context().run, _call, self._handler, job, ctx)
                     result = await thread
                 if inspect.isawaitable(result):
+                    running.attach_current_task()
                     async with scope:
                         result = await result
         except ApplicationError as error:
             return self._encoded("rejected", error)
+        except Retry as retry:
+            return "retry", math.ceil(1000 * retry.after).to_bytes(8)
         except GeneratorExit:
             raise
         except BaseException as raised:  # including SystemExit, or the job would stop every worker in turn
-            if is_cancelled(raised):
-                if thread and thread.cancelled():
-                    return None
-                return "failed", b"its worker has shut down"
             if isinstance(raised, KeyboardInterrupt) and thread is None:
                 raise
+            if is_cancelled(raised) and thread and thread.cancelled():
+                return None
+            if running.is_cancelled and not scope.expired():
+                return "stopped", b""
             failure = safe_exception(raised)
             text = f"{type(failure).__name__}: {text_of(failure)}"
             if scope.expired():

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from casty.base.sorted_map import KEY_BYTES
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
+from casty.replicated.protocol.job_messages import has_operation
 from casty.replicated.protocol.lease_messages import PREFIX as LEASES
 from casty.replicated.protocol.lease_messages import is_take
 from casty.replicated.store.pending import PendingState
@@ -33,6 +34,8 @@ class Priority(Enum):
 def priority_of(address: str, client_message: bytes | None = None) -> Priority:
     """Return the write priority for a transaction run by the actor at `address`."""
     if address.startswith(QUEUES):
+        if client_message is not None and has_operation(client_message, "progress"):
+            return Priority.ACTOR  # progress does not help a backlog drain
         return Priority.JOB_QUEUE
     if not address.startswith(LEASES):
         return Priority.ACTOR

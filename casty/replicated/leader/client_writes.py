@@ -20,6 +20,7 @@ from casty.replicated.leader.mixed_versions import MixedVersions
 from casty.replicated.leader.pipeline import Pipeline, WriteTooLargeError
 from casty.replicated.leader.sessions import RECORD_BYTES, Session
 from casty.replicated.leader.timers import Timers
+from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.lease_messages import PREFIX, renewal
 from casty.replicated.protocol.requests import (
     DISK_FULL,
@@ -32,6 +33,7 @@ from casty.replicated.protocol.requests import (
     OUTDATED,
     OVERLOADED,
     STORE_FULL,
+    HeartbeatRequest,
     MessageRequest,
     RenewRequest,
     Response,
@@ -98,8 +100,14 @@ class ClientWrites:
             self._refuse(frame.caller, request.id, error)
         return True
 
-    def renew(self, frame: QueuedFrame, request: RenewRequest) -> bool:
-        """Renew a lease (spec LEASE-4). Always returns True, because this takes a single step."""
+    def renew(self, frame: QueuedFrame, request: RenewRequest | HeartbeatRequest) -> bool:
+        """Renew a lease (spec LEASE-4) or a worker's attempts. Always returns True: this takes one step."""
+        if isinstance(request, HeartbeatRequest):
+            try:
+                self._heartbeat(frame.caller, request)
+            except CastyError as error:
+                self._refuse(frame.caller, request.id, error)
+            return True
         number, address, token = request
         pipeline = self._pipeline
         caller = frame.caller
@@ -113,6 +121,24 @@ class ClientWrites:
         pipeline.commit(writes, Priority.RENEWAL)
         pipeline.answer(caller, (number, status, data))
         return True
+
+    def _heartbeat(self, caller: Caller, request: HeartbeatRequest) -> None:
+        number, address, message = request
+        pipeline = self._pipeline
+        if not address.startswith(job_messages.PREFIX) or not store_keys.is_address(address):
+            raise SerializationError(f"{shown(address)} is not the address of a job queue")
+        if not job_messages.has_operation(message, "heartbeat"):
+            raise SerializationError(f"{shown(message)} is not a heartbeat; send it in a session")
+        try:
+            status, data, writes, *_ = self._executor.run(
+                pipeline.pending, address, message, None, caller.owner
+            )
+        except UnreadableError as error:
+            raise SerializationError(str(error)) from None
+        self._telemetry.report_if_failed(address, Response(status, data), None)
+        pipeline.require_space(writes.size(), Priority.ESSENTIAL)
+        pipeline.commit(writes, Priority.RENEWAL)
+        pipeline.answer(caller, (number, status, data))
 
     def _refuse(self, caller: Caller, number: int, error: CastyError) -> None:
         if isinstance(error, DiskFullError):

@@ -121,6 +121,7 @@ class Outbox(Delivery):
         if sent.job is None:
             return self._run(channel.receiver, sent, consume, dead_key, None)
         pending = self._pipeline.pending
+        store_keys.delete_progress(consume, sent.job.revision, pending.data)
         job_key = store_keys.job_key(channel.receiver, sent.job.revision)
         is_awaited = pending.data.get(job_key) is not None
         is_taken = is_awaited and bool(sent.message)

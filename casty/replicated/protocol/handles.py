@@ -10,7 +10,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from casty.base.arguments import checked_flag
 from casty.base.old_names import reject_old_attributes
+from casty.replicated.api.jobs import progress_as
 from casty.replicated.store.keys import TimerRecord
 
 
@@ -20,7 +22,8 @@ class HandleEffects(Protocol):
     def timer(self, handle: bytes) -> TimerRecord | None: ...
     def cancel_timer(self, handle: bytes) -> None: ...
     def queue_of(self, key: bytes) -> str | None: ...
-    def cancel_job(self, key: bytes) -> None: ...
+    def progress_of(self, key: bytes) -> object: ...
+    def cancel_job(self, key: bytes, *, interrupt: bool) -> None: ...
 
 
 class HandleOwner(Protocol):
@@ -73,8 +76,12 @@ class StoredJob:
     key: bytes
     """The store key that exists for as long as the actor is waiting for the job's outcome."""
 
-    def cancel(self) -> None:
-        running("the handle of a job").effects().cancel_job(self.key)
+    def cancel(self, *, interrupt: bool = False) -> None:
+        checked_flag("interrupt", interrupt)
+        running("the handle of a job").effects().cancel_job(self.key, interrupt=interrupt)
+
+    def progress[T](self, kind: type[T]) -> T | None:
+        return progress_as(kind, running("the handle of a job").effects().progress_of(self.key))
 
     @property
     def is_done(self) -> bool:

@@ -7,10 +7,12 @@ its code does not define the job's class.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from itertools import chain
 from typing import Any, Final, Literal, NamedTuple, cast
 
 from casty.base.arguments import checked_count, checked_seconds
+from casty.replicated.api.job_settings import check_max_crashes, check_worker_limits
 from casty.replicated.api.jobs import Job, reject_renamed_settings
 from casty.values.packing import pack, unpack
 
@@ -25,9 +27,18 @@ HANDLE_TYPE: Final = "casty:Job"
 MARGIN_SECONDS: Final = 5.0
 """Added to an attempt's timeout to get its deadline, allowing for the round trip to the worker."""
 
+HEARTBEAT_MAX: Final = 256
+"""The maximum number of attempts in one heartbeat."""
+
+PROGRESS_BYTES_MAX: Final = 64 << 10
+"""The maximum size of an encoded progress value."""
+
+_ARRAY_HEADER_BYTES: Final = {b"\xdc": 3, b"\xdd": 5}
+"""The sizes of the msgpack array headers that are longer than one byte, by their first byte."""
+
 STATUS: Final = pack(["status"])
 
-type Outcome = Literal["done", "rejected", "lost", "failed", "returned", "unreadable"]
+type Outcome = Literal["done", "rejected", "lost", "failed", "returned", "unreadable", "retry", "stopped"]
 """The outcome of an attempt, as reported by its worker.
 
 done         The handler succeeded. The data is its result.
@@ -36,6 +47,8 @@ lost         The handler ran, but its result cannot be sent. Here and below, the
 failed       The handler failed, but a retry may succeed.
 returned     The worker released the job without starting it.
 unreadable   The worker did not start the job, because it cannot decode it.
+stopped      The handler was interrupted, and may have had side effects.
+retry        The handler raised Retry. The data is the delay in milliseconds, as a big-endian integer.
 """
 
 
@@ -46,6 +59,7 @@ class Limits(NamedTuple):
     max_attempts: int | None
     retry_delay: int
     max_retry_delay: int
+    max_crashes: int | None
 
     @classmethod
     def of(cls, kind: type[Job[Any]]) -> Limits:
@@ -58,7 +72,38 @@ class Limits(NamedTuple):
         reject_renamed_settings(kind)  # one may have been assigned after the class was defined
         if kind.max_attempts is not None:
             checked_count(f"{kind.__qualname__}.max_attempts", kind.max_attempts, least=1, most=1 << 31)
-        return cls(millis("timeout"), kind.max_attempts, millis("retry_delay"), millis("max_retry_delay"))
+        check_max_crashes(kind.__qualname__, kind.max_crashes)
+        return cls(
+            millis("timeout"),
+            kind.max_attempts,
+            millis("retry_delay"),
+            millis("max_retry_delay"),
+            kind.max_crashes,
+        )
+
+
+class WorkerLimits(NamedTuple):
+    """The settings that a worker sends with each "take", because the leader may lack the job class."""
+
+    concurrency_per_key: int | None = None
+    rate_limit: float | None = None
+    heartbeat_timeout: float | None = None
+    """In seconds."""
+
+    @classmethod
+    def of(cls, kind: type[Job[Any]]) -> WorkerLimits:
+        """Read the settings of a job class. Raise TypeError or ValueError if one is invalid."""
+        limits = cls(kind.concurrency_per_key, kind.rate_limit, kind.heartbeat_timeout)
+        check_worker_limits(kind.__qualname__, *limits)
+        return limits
+
+    @property
+    def heartbeat_millis(self) -> int:
+        return math.ceil(1000 * (self.heartbeat_timeout or 0))
+
+
+SETTINGS: Final[tuple[str, ...]] = Limits._fields + WorkerLimits._fields
+"""The names of all settings of a job class."""
 
 
 class Entry(NamedTuple):
@@ -74,6 +119,13 @@ class Entry(NamedTuple):
     max_attempts: int | None
     retry_delay: int
     max_retry_delay: int
+    max_crashes: int | None = None
+    key: str | None = None
+
+    @property
+    def effective_key(self) -> str:
+        """The job's key, which defaults to its actor's address."""
+        return self.key or self.actor
 
 
 class Attempt(NamedTuple):
@@ -89,6 +141,8 @@ class Attempt(NamedTuple):
     job: bytes
     context: bytes | None
     timeout: int
+    progress: bytes | None = None
+    """The last progress value that an earlier attempt stored."""
 
 
 class Status(NamedTuple):
@@ -117,16 +171,33 @@ def enqueue_in(receiver: str, message: bytes) -> tuple[bytes, Entry] | None:
     return fields[1], Entry(*fields[2])
 
 
-def cancel(revision: bytes) -> bytes:
-    return pack(["cancel", revision])
+def cancel(revision: bytes, *, interrupt: bool = False) -> bytes:
+    return pack(["interrupt" if interrupt else "cancel", revision])
 
 
 def due(revision: bytes) -> bytes:
     return pack(["due", revision])
 
 
-def take(count: int) -> bytes:
-    return pack(["take", count])
+def status(limits: WorkerLimits) -> bytes:
+    return pack(["status", limits.rate_limit])
+
+
+def take(count: int, limits: WorkerLimits | None = None) -> bytes:
+    return pack(["take", count, *(limits or ())])
+
+
+def heartbeat(attempts: Iterable[tuple[bytes, int]]) -> bytes:
+    return pack(["heartbeat", *attempts])
+
+
+def progress(values: Iterable[tuple[bytes, int, bytes]]) -> bytes:
+    return pack(["progress", *values])
+
+
+def has_operation(message: bytes, operation: str) -> bool:
+    """Return whether an encoded message begins with `operation`, without decoding the rest."""
+    return message.startswith(pack(operation), _ARRAY_HEADER_BYTES.get(message[:1], 1))
 
 
 def report(attempt: Attempt, outcome: Outcome, data: bytes) -> bytes:

@@ -21,6 +21,7 @@ ACTOR: Final = "$replicas"
 OPEN: Final = "open"
 CLOSE: Final = "close"
 MESSAGE: Final = "message"
+HEARTBEAT: Final = "heartbeat"
 RENEW: Final = "renew"
 QUERY: Final = "query"
 FORWARD: Final = "forward"
@@ -153,6 +154,14 @@ class RenewRequest(NamedTuple):
     token: int
 
 
+class HeartbeatRequest(NamedTuple):
+    """A worker's "heartbeat" message for a job queue. It is idempotent, so it needs no session."""
+
+    id: int
+    address: str
+    message: bytes
+
+
 class QueryRequest(NamedTuple):
     """A query, sent by a client or forwarded by a member that cannot decode it."""
 
@@ -186,7 +195,13 @@ class FeedRequest(NamedTuple):
 
 
 type IncomingRequest = (
-    SessionRequest | MessageRequest | RenewRequest | QueryRequest | ObserveRequest | FeedRequest
+    SessionRequest
+    | MessageRequest
+    | RenewRequest
+    | HeartbeatRequest
+    | QueryRequest
+    | ObserveRequest
+    | FeedRequest
 )
 
 REQUEST_TYPES: Final[Mapping[str, type[IncomingRequest]]] = {
@@ -194,6 +209,7 @@ REQUEST_TYPES: Final[Mapping[str, type[IncomingRequest]]] = {
     CLOSE: SessionRequest,
     MESSAGE: MessageRequest,
     RENEW: RenewRequest,
+    HEARTBEAT: HeartbeatRequest,
     QUERY: QueryRequest,
     FORWARD: QueryRequest,
     OBSERVE: ObserveRequest,
@@ -288,6 +304,7 @@ _ITEMS: Final[Mapping[str, tuple[Sequence[tuple[type, ...]], str]]] = {
         "id, serial, after, address, message, context, key and an optional budget",
     ),
     RENEW: ([(int, str, int)], "id, address and token"),
+    HEARTBEAT: ([(int, str, bytes)], "id, address and message"),
     QUERY: ([(*form, int) for form in _QUERY] + _QUERY, "id, address, message, context and an optional budget"),
     FORWARD: (_QUERY, "id, address, message and context"),
     OBSERVE: (

@@ -15,7 +15,17 @@ from casty.network.roles import MEMBER
 from casty.network.x509 import Caller as Certified
 from casty.replicated.leader.client_writes import ClientWrites
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
-from casty.replicated.protocol.requests import FEED, FORWARD, OBSERVE, READS, RENEW, Answer, Owner, RequestFrame
+from casty.replicated.protocol.requests import (
+    FEED,
+    FORWARD,
+    HEARTBEAT,
+    OBSERVE,
+    READS,
+    RENEW,
+    Answer,
+    Owner,
+    RequestFrame,
+)
 from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, QueuedFrame
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.server.reads import Reads
@@ -93,7 +103,7 @@ class Dispatcher(MeshObserver, PipelineObserver):
             frame.refuse(error)
         elif requests.kind in READS:
             self._reads.receive(frame)
-        elif requests.kind == RENEW:
+        elif requests.kind in (RENEW, HEARTBEAT):
             self._writers.add(caller)
             caller.queue(Kind.RENEWALS, self._messages.renew).add(frame)
         else:

@@ -187,7 +187,7 @@ class Reads:
         ):
             self._offer(frame, request, shared)
         elif (result := self._run(frame, query, partial(self._pass_on, frame, request, version))) is not None:
-            keys = tuple(map(store_keys.actor_key, result.read))
+            keys = tuple(store_keys.actor_key(each) if isinstance(each, str) else each for each in result.read)
             shared = self._share(keys, self._version_of(keys), Response(result.status, result.data))
             if self._shared_bytes > SHARED_BYTES_MAX:
                 self._forget_shared()

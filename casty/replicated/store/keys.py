@@ -11,6 +11,7 @@ d time revision actor              empty; indexes all timers by due time
 o receiver 0 sender 0 revision     an outbox message
 x receiver 0 sender 0 revision     a dead letter
 j actor 0 revision                 the queue of a job whose result the actor is waiting for
+h revision                         a job's progress: the revision of its last change, and the value
 y actor 0 key                      the first message with an idempotency key, and its response
 f type                             the state of a change feed
 c type 0 revision                  the key of the actor that changed at this revision
@@ -48,6 +49,7 @@ DUE: Final = b"d"
 OUTBOX: Final = b"o"
 DEAD: Final = b"x"
 JOBS: Final = b"j"
+PROGRESS: Final = b"h"
 IDEMPOTENCY: Final = b"y"
 FEED_STATES: Final = b"f"
 CHANGES: Final = b"c"
@@ -181,6 +183,22 @@ def delete_actor(writes: Writes, address: str, data: SortedMap) -> None:
 
 def job_key(address: str, revision: bytes) -> bytes:
     return prefix_of(JOBS, address) + revision
+
+
+def progress_key(revision: bytes) -> bytes:
+    return PROGRESS + revision
+
+
+def progress_of(data: SortedMap, revision: bytes) -> bytes | None:
+    """Return the encoded progress of a job, or None if it has none."""
+    stored = data.get(progress_key(revision))
+    return None if stored is None else stored[REVISION_BYTES:]
+
+
+def delete_progress(writes: Writes, revision: bytes, data: SortedMap) -> None:
+    key = progress_key(revision)
+    if data.get(key) is not None:
+        writes.keys[key] = None
 
 
 def idempotency_key(address: str, key: str) -> bytes:

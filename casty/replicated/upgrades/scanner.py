@@ -332,14 +332,14 @@ class StoreScanner:
         job = queue.find(queue.revision_in(invocation.data.get(key) or b""))
         assert job is not None, "it is a subject"
         entry = self._entry(invocation, job.revision, job.entry)
-        progress = job.progress
+        state = job.state
         if invocation.name in self._registry.classes and _is_awaited(invocation, job.revision):
             result, error = (
                 outcome and self._reencode(invocation, outcome, self._states.decode)
-                for outcome in (progress.result, progress.error)
+                for outcome in (state.result, state.error)
             )
-            progress = replace(progress, result=result, error=error)
-        changed = job._replace(entry=entry, progress=progress)
+            state = replace(state, result=result, error=error)
+        changed = job._replace(entry=entry, state=state)
         if changed != job:
             queue.write(changed, invocation.writes)
 

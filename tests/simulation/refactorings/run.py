@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
 from casty import ApplicationError, CastyError, Client, DistributedActorSystem, Done, Failed, JobContext
-from casty.replicated.jobs.queue import UNREADABLE_MILLIS
+from casty.replicated.jobs.state import UNREADABLE_SECONDS
 from casty.replicated.store.pending import View
 from casty.replicated.upgrades.scanner import ScanResult
 from casty.testing import Cluster, expect_failure, run
@@ -290,7 +290,7 @@ class World:
         await self.operate("resume")
         await asyncio.sleep(WAIT_SECONDS)
         if any(each.kind == "jobs" for each in self.waiting.values()):
-            await self.cluster.advance(seconds=UNREADABLE_MILLIS[1] / 1000)
+            await self.cluster.advance(seconds=UNREADABLE_SECONDS)
         for program, job, found in self.worked:
             self.judge("jobs", reading := Reading(program), reading.of(job), found)
         self.worked.clear()

@@ -1,0 +1,34 @@
+"""Reads the jobs that Casty 0.3 stored. Pure.
+
+Jobs are converted one at a time as they are used, so a large backlog needs no large transaction.
+
+- The queue's record and a job's `Entry` lack the newer fields, which take their defaults.
+- A running job's deadline was recorded only in its timer.
+- Every waiting job was in the ready queue. It joins its key when it reaches the front.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from casty.replicated.jobs.state import JobState
+from casty.replicated.store.keys import due_time
+from casty.replicated.store.state_machine import TIME_BYTES
+
+_FIELDS_IN_0_3: Final = 12
+
+
+def read_state(row: Sequence[Any]) -> JobState:
+    """Decode a job's state from a row in either format."""
+    state = JobState(*row)
+    if len(row) == _FIELDS_IN_0_3 and state.phase == "running":
+        state.deadline = due_time(state.timer)
+    return state
+
+
+def unkeyed_position(revision: bytes, state: JobState) -> bytes | None:
+    """Return where 0.3 put a waiting job in the ready queue, or None if the job is in the current format."""
+    if state.position:
+        return None
+    return state.since.to_bytes(TIME_BYTES) + revision

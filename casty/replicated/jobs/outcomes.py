@@ -1,0 +1,95 @@
+"""Builds and sends the `Done` and `Failed` messages of a job queue, without decoding the job (spec JOB-5)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from casty.errors import ApplicationError, SerializationError
+from casty.replicated.execution.context import SystemContext
+from casty.replicated.protocol import job_messages
+from casty.replicated.protocol.job_messages import (
+    DONE_TYPE,
+    FAILED_TYPE,
+    Entry,
+)
+from casty.replicated.store import ids
+from casty.replicated.store.keys import DeadLetterRecord, JobEnd, OutboxMessage
+from casty.values.application_errors import ORIGINAL, describe_encoded_error
+from casty.values.packing import (
+    check_msgpack,
+    decoding_cost,
+    decoding_cost_limit,
+    pack,
+    record_of_packed,
+    too_expensive_error,
+)
+
+PROBLEM_MAX: Final = 1000
+"""The maximum length of an error message that is stored for operators."""
+
+CANCELLED: Final = "the job was cancelled"
+
+
+def check_value(context: SystemContext, what: str, data: bytes) -> None:
+    """Raise an error if a value from a worker is malformed or too large. It is stored without being decoded."""
+    check_msgpack(data)
+    context.effects.check_job_size(what, data)
+    most = decoding_cost_limit(context.environment.bytes_max)
+    if decoding_cost(data, most) > most:
+        raise too_expensive_error(most)
+
+
+def send_done(context: SystemContext, revision: bytes, entry: Entry, result: bytes) -> None:
+    done = _done(entry, result) if entry.takes_done else b""
+    _notify_actor(context, entry, done, JobEnd(revision, None, ""))
+
+
+def send_failed(
+    context: SystemContext, revision: bytes, entry: Entry, error: bytes, *, may_have_acted: bool
+) -> None:
+    fields = {"job": entry.job, "error": error, "may_have_acted": pack(may_have_acted)}
+    failed = record_of_packed(FAILED_TYPE, fields | {"id": pack(ids.text_of(entry.id))})
+    # A job that was canceled before it had any effect needs no dead letter.
+    is_void = error == encode_error(context, CANCELLED) and not may_have_acted
+    retry_message = None if is_void else job_messages.enqueue((revision, entry))
+    end = JobEnd(revision, retry_message, describe_encoded_error(error)[:PROBLEM_MAX])
+    _notify_actor(context, entry, failed if entry.takes_failed else b"", end)
+
+
+def record_late_success(context: SystemContext, entry: Entry, result: bytes) -> None:
+    """Store a dead letter for a job that succeeded after its actor had already been sent `Failed`.
+
+    An operator has to resolve the conflict.
+    """
+    text = "the job succeeded after its actor was told that the job had failed; check the job's side effects"
+    letter = DeadLetterRecord(context.view.now, _done(entry, result), entry.context, entry.id, text)
+    context.add_dead_letter(entry.actor, letter)
+
+
+def readable_error(context: SystemContext, error: bytes) -> bytes:
+    """Return a worker's error in a form that this node can decode, falling back to its text.
+
+    The error may contain types that only the worker has, and those must not delay `Failed` (ACTOR-77).
+    """
+    states = context.environment.states
+    with suppress(SerializationError):
+        decoded = states.decode_request(error)
+        if isinstance(decoded, ApplicationError):
+            if ORIGINAL in vars(decoded):
+                return states.encode(decoded)  # encoding it again marks its class as unknown
+            return error
+    return encode_error(context, describe_encoded_error(error)[:PROBLEM_MAX])
+
+
+def encode_error(context: SystemContext, text: str) -> bytes:
+    return context.environment.states.encode(ApplicationError(text))
+
+
+def _notify_actor(context: SystemContext, entry: Entry, message: bytes, end: JobEnd) -> None:
+    sent = OutboxMessage(context.view.now, message, entry.context, entry.id, end)
+    context.send_encoded(entry.actor, sent)
+
+
+def _done(entry: Entry, result: bytes) -> bytes:
+    return record_of_packed(DONE_TYPE, {"job": entry.job, "result": result, "id": pack(ids.text_of(entry.id))})
