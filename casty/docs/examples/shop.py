@@ -125,6 +125,7 @@ class Recall(Call[bool]):
     """Recall the parcel booked by a `Ship` job, if any. Return False if it was already delivered."""
 
     shipment: str
+    max_crashes = None  # The order waits for the result.
 
 
 @dataclass(frozen=True)
@@ -132,6 +133,7 @@ class Refund(Call[None]):
     """Refund the payment made by a `Charge` job, if any."""
 
     payment: str
+    max_crashes = None  # Never give up, however many workers die.
 
 
 type Outcome = Done[Charge | Ship | Recall | Refund] | Failed[Charge | Ship]
