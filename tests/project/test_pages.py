@@ -14,9 +14,11 @@ from pathlib import Path
 import pytest
 
 from casty.base import _protocol as p
+from casty.replicated.api.job_settings import JOB_KEY_BYTES_MAX
 from casty.replicated.execution.transaction import DEPTH_MAX
 from casty.replicated.leader.client_writes import OUTBOX_MAX
 from casty.replicated.leader.sessions import SESSIONS_MAX
+from casty.replicated.protocol.job_messages import PROGRESS_BYTES_MAX
 from casty.replicated.protocol.lease_messages import MILLIS_MAX
 from casty.replicated.store.change_index import TOMBSTONE_MILLIS
 from casty.replicated.store.keys import KEY_BYTES_MAX
@@ -90,5 +92,6 @@ def test_the_fixed_limits_match_the_code() -> None:
     table = (DOCS / "reference" / "limits.md").read_text().partition("## Fixed limits")[2]
     stated = [int(number.replace(",", "")) for number in re.findall(r"\| (\d[\d,]*\d)", table)]
     wire = [p.MEMBERS_MAX, p.FRAME_BYTES_MAX, p.NAME_BYTES_MAX, p.DEPTH_MAX, p.WEIGHT_MAX]
-    replicated = [SESSIONS_MAX, OUTBOX_MAX, DEPTH_MAX, KEY_BYTES_MAX, TOMBSTONE_MILLIS // 3_600_000]
+    jobs = [PROGRESS_BYTES_MAX // 1024, JOB_KEY_BYTES_MAX]
+    replicated = [SESSIONS_MAX, OUTBOX_MAX, DEPTH_MAX, *jobs, KEY_BYTES_MAX, TOMBSTONE_MILLIS // 3_600_000]
     assert stated == [*wire, *replicated, MILLIS_MAX // 1000, p.GROUP_MEMBERS_MAX]
