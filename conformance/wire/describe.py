@@ -201,6 +201,8 @@ def _item(kind: str, fields: list[Any]) -> str:
             return f"serial={said(serial)}{order} {call}" + ("" if key is None else f" key={said(key)}")
         case "renew", [address, token]:
             return f"{escaped(address)} token={said(token)}"
+        case "heartbeat", [address, data]:
+            return _call(address, data, None)
         case "query" | "forward", [address, data, context]:
             return _call(address, data, context)
         case "observe", [address, data, context, known]:
@@ -222,6 +224,16 @@ def _call(address: str, data: bytes, context: bytes | None) -> str:
 def queue_message_text(data: bytes) -> str:
     """``report job 2.7 serial=1 done shop:Receipt(number=5)`` (JOB-1, JOB-3)."""
     match _value_or_bytes(data):
+        case ["take", count, per_key, rate, timeout]:
+            return (
+                f"take {said(count)} concurrency_per_key={said(per_key)} rate_limit={said(rate)} "
+                f"heartbeat_timeout={said(timeout)}"
+            )
+        case ["heartbeat" | "progress" as operation, *attempts]:
+            return f"{operation} [{_listed(map(_attempt_text, attempts), len(attempts))}]"
+        case ["report", bytes(stamp), serial, "retry", bytes(delay)] if len(delay) <= 8:
+            millis = int.from_bytes(delay)
+            return f"report job {revision_text(stamp)} serial={said(serial)} retry after {millis:,} ms"
         case ["report", bytes(stamp), serial, str(outcome), bytes(result)]:
             is_value = outcome in ("done", "rejected")
             text = encoded_text(result) if is_value else said(result.decode(errors="replace"))
@@ -268,7 +280,7 @@ def response_text(status: str, data: bytes) -> str:
                 f"{escaped(status)} changes [{page}] after={_cursor_text(cursor)}"
                 + " up_to_date" * is_up_to_date
             )
-        case [[bytes(), int(), int(), bytes(), str(), bytes(), _, int()], *_]:  # for a take
+        case [[bytes(), int(), int(), bytes(), str(), bytes(), _, int(), *_], *_]:  # for a take
             return f"{escaped(status)} [{_listed(map(_attempt_text, value), len(value))}]"
         case _ if not data:
             return escaped(status)
@@ -290,9 +302,16 @@ def _change_text(item: Any) -> str:
 
 def _attempt_text(attempt: Any) -> str:
     match attempt:
-        case [bytes(stamp), serial, number, bytes(id), str(actor), bytes(job), _, _] if len(id) == 16:
+        case [bytes(stamp), serial, number, bytes(id), str(actor), bytes(job), _, _, *rest] if len(id) == 16:
             name = f"job {revision_text(stamp)} serial={said(serial)} attempt={said(number)}"
-            return f"{name} {job_text(id, actor, job)}"
+            text = f"{name} {job_text(id, actor, job)}"
+            if rest and isinstance(rest[0], bytes):
+                text += f" progress={encoded_text(rest[0])}"
+            return text
+        case [bytes(stamp), serial]:  # JOB-9
+            return f"job {revision_text(stamp)} serial={said(serial)}"
+        case [bytes(stamp), serial, bytes(progress)]:  # JOB-10
+            return f"job {revision_text(stamp)} serial={said(serial)} {encoded_text(progress)}"
         case _:
             return said(attempt)
 

@@ -85,6 +85,8 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
                 yield f"{_key(key)} at {time}: outcome of job {revision_text(detail[0])}: {text}"
             else:
                 yield f"{_key(key)} at {time}: {_message(key, message, context)}{error}"
+        case b"h":
+            yield f"{_key(key)} = {encoded_text(value[STAMP_BYTES:])}"
         case b"j":
             yield f"{_key(key)} in {_text(value)}"
         case b"y":
@@ -122,19 +124,51 @@ def _message(key: bytes, message: bytes, context: bytes | None) -> str:
 
 
 def _queue_row(row: Any) -> str:
-    """A row of the tables entries, progress or line (JOB-3)."""
+    """Format a row of a job queue's tables (JOB-3, JOB-7). Rows written by Casty 0.3 have fewer fields."""
     match row:
-        case [id, actor, job, _, _, _, timeout, max_attempts, _, _]:
-            return f": {job_text(id, actor, job)}, timeout {timeout:,} ms, max_attempts {said(max_attempts)}"
-        case [_, _, phase, _, serial, attempts, _, _, problem, result, error, _]:
+        case [bytes(id), actor, job, _, _, _, timeout, max_attempts, _, _, *rest]:
+            text = f": {job_text(id, actor, job)}, timeout {timeout:,} ms, max_attempts {said(max_attempts)}"
+            if rest:
+                max_crashes, job_key = rest
+                text += f", max_crashes {said(max_crashes)}, key {said(job_key or actor)}"
+            return text
+        case [slots, bytes(head), backlog, _]:
+            return (
+                f": slots {said(slots)}, next job {revision_text(head[-STAMP_BYTES:])}, backlog {said(backlog)}"
+            )
+        case [_, _, phase, _, serial, attempts, _, _, problem, result, error, _, *rest]:
             text = f": {escaped(phase)}, serial {said(serial)}, attempts {said(attempts)}"
+            if rest:
+                _, has_slot, _, _, _, lost, is_interrupted = rest
+                text += ", holds a slot" if has_slot else ""
+                text += f", lost attempts {len(lost)}" if lost else ""
+                text += ", interrupted" if is_interrupted else ""
             text += f", problem {said(problem)}" if problem else ""
             text += "" if result is None else f", result {encoded_text(result)}"
             return text + ("" if error is None else f", error {encoded_text(error)}")
         case None:
-            return ": in line"
+            return ": waiting"
         case _:
             raise ValueError(row)
+
+
+def _queue_row_key(row: bytes) -> str:
+    """Format the key of a row in a job queue (JOB-3, JOB-7).
+
+    Table numbers are not fixed, so the content decides: revisions and positions begin with a zero byte, and
+    ranks with 0xff. A job key begins with neither.
+    """
+    key = _unescaped(row[1:])
+    if row.startswith(b"s"):
+        return f"key {said(key.decode())}"
+    if key.startswith(b"\xff"):
+        waiting = 2**32 - 1 - int.from_bytes(key[:4])
+        return f"key {said(key[4:].decode())}, count {waiting:,}"
+    job = f"job {revision_text(key[-STAMP_BYTES:])}"
+    if key.startswith(b"\0"):
+        return job
+    job_key, _, _ = key.partition(b"\xff")
+    return f"key {said(job_key.decode())}, {job}"
 
 
 def _key(key: bytes) -> str:
@@ -144,7 +178,7 @@ def _key(key: bytes) -> str:
             return f"actor {_text(rest)}"
         case b"r" if key.startswith(_QUEUE, 1):
             table, row = _table(key)
-            return f"{table}[job {revision_text(_unescaped(row[1:])[-STAMP_BYTES:])}]"
+            return f"{table}[{_queue_row_key(row)}]"
         case b"r":
             table, row = _table(key)
             return f"{table}[{_table_key(row)}]"
@@ -159,6 +193,8 @@ def _key(key: bytes) -> str:
         case b"j" | b"c":
             name, stamp = rest.split(b"\0", 1)
             return f"{'job' if key.startswith(b'j') else 'change'} {revision_text(stamp)} of {_text(name)}"
+        case b"h":
+            return f"progress of job {revision_text(rest)}"
         case b"y":
             address, name = rest.split(b"\0", 1)
             return f"idempotency key {said(name.decode())} of {_text(address)}"

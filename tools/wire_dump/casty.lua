@@ -441,7 +441,7 @@ local KEYS = {
   a = "actor", r = "row", t = "timer", i = "time of timer", d = "due timer", o = "message", x = "dead letter",
   s = "session", p = "replies of session", k = "last token", j = "job of", y = "idempotency key of",
   f = "index of", c = "change of", l = "last change of", e = "expiry of", m = "migration of",
-  n = "name collisions of", u = "pause of", v = "line of", w = "last erasure",
+  n = "name collisions of", u = "pause of", v = "line of", w = "last erasure", h = "progress of job",
 }
 
 local function key_text(key)
@@ -449,6 +449,7 @@ local function key_text(key)
   if not KEYS[letter] then return printable(key) end
   if rest == "" then return KEYS[letter] end
   if (letter == "s" or letter == "p") and #rest >= 16 then return KEYS[letter] .. " " .. id_text(rest) end
+  if letter == "h" and #rest == 16 then return KEYS.h .. " " .. stamp_text(rest) end
   if letter == "d" then return KEYS.d .. " " .. printable(rest:sub(25)) end
   if letter == "e" then return KEYS.e .. " " .. key_text(rest:sub(9)) end
   return KEYS[letter] .. " " .. printable(rest:match("^[^\0]*"))
@@ -477,6 +478,7 @@ local ITEMS = {
   close = { "id" },
   message = { "id", "serial", "after", "address", "message", "context", "key", "budget" },
   renew = { "id", "address", "token" },
+  heartbeat = { "id", "address", "message" },
   query = { "id", "address", "message", "context", "budget" },
   forward = { "id", "address", "message", "context" },
   observe = { "id", "address", "message", "context", "known" },

@@ -41,6 +41,7 @@ async def send_mail(job: Mail, ctx: JobContext) -> int:
     if job.to != "ann":
         raise ApplicationError("no such user")
     if ctx.attempt == 1:
+        ctx.report_progress("connecting")
         raise OSError("busy")
     return 1
 
@@ -84,9 +85,15 @@ WRITES = {
     "change STAMP of it: 'a' deleted",
     "delete change STAMP of it",
     "job STAMP of it/a in $jobs/Mail",
-    "$jobs/Mail table 0[job STAMP]: Mail(to='ann') of it/a id=UUID, timeout 60,000 ms, max_attempts nil",
+    "$jobs/Mail table 0[job STAMP]: Mail(to='ann') of it/a id=UUID, timeout 60,000 ms, max_attempts nil, "
+    "max_crashes 5, key 'it/a'",
+    "$jobs/Mail table 3[key 'it/a']: slots 0, next job STAMP, backlog 1",
+    "$jobs/Mail table 4[key 'it/a', job STAMP]: waiting",
+    "$jobs/Mail table 5[key 'it/a', count 2]: waiting",
+    "progress of job STAMP = 'connecting'",
+    "delete progress of job STAMP",
     "$jobs/Mail table 1[job STAMP]: paused, serial 1, attempts 1, problem 'OSError: busy'",
-    "$jobs/Mail table 2[job STAMP]: in line",
+    "$jobs/Mail table 2[job STAMP]: waiting",
     "delete $jobs/Mail table 2[job STAMP]",
     "timer STAMP of $jobs/Mail at TIME: due job STAMP",
     "dead letter STAMP from it/a to $jobs/Mail at TIME: enqueue job STAMP Mail(to='bob') of it/a id=UUID, "
@@ -176,6 +183,10 @@ def requests(kind: str, *item: object, session: bytes = b"") -> Message:
     return message("REQUESTS", "", requests=pack([kind, session, 3, [[5, *item]]]))
 
 
+def queue_request(*fields: object) -> Message:
+    return requests("message", 1, 0, "$jobs/shop:Pay", pack([*fields]), None, None, session=bytes(16))
+
+
 def responses(data: bytes, status: str = "ok") -> Message:
     return message("RESPONSES", "", responses=pack([[5, status, data]]))
 
@@ -206,6 +217,13 @@ FRAMES = {
     "$jobs/shop:Pay ← report job 2.6 serial=1 done PAY": requests(
         "message", 1, 0, "$jobs/shop:Pay", REPORT, None, None, session=bytes(16)
     ),
+    "← progress [job 2.6 serial=1 PAY]": queue_request("progress", [VERSION, 1, PAY]),
+    "← heartbeat [job 2.6 serial=1]": requests(
+        "heartbeat", "$jobs/shop:Pay", pack(["heartbeat", [VERSION, 1]])
+    ),
+    "← take 9 concurrency_per_key=1 rate_limit=nil heartbeat_timeout=15": queue_request("take", 9, 1, None, 15),
+    "serial=1 retry after 2,500 ms": queue_request("report", VERSION, 1, "retry", (2500).to_bytes(8)),
+    "progress=PAY]": responses(pack([[VERSION, 2, 1, bytes(16), "it/a", PAY, None, 1000, PAY]])),
     "id=5 ok [job 2.6 serial=2 attempt=1 PAY of it/a id=00000000-0000-8000-8000-000000000000]": responses(
         pack([[VERSION, 2, 1, bytes(16), "it/a", PAY, None, 1000]])
     ),
