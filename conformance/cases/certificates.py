@@ -276,9 +276,9 @@ async def client_does_not_work_on_jobs(env: CaseEnv) -> None:
     """A peer with the client role can neither claim jobs nor report their results.
 
     given: n1 leads a single-node cluster
-    when: the member n3 and the client n3 each send take and report in a session. The client also asks n1 to
-        send take in n1's own session
-    expect: no job and nil for the member; $NotPermittedError twice, and NOT_PERMITTED for the client
+    when: the member n3 and the client n3 each send take, report, heartbeat and progress in a session. The
+        client also sends a heartbeat without one, and asks n1 to send take in n1's own session
+    expect: ok for the member; $NotPermittedError each time, and NOT_PERMITTED for the client
     why: a client could read pending payments, or mark them as paid
     """
     member, client = await _clients_of_one(env, "n3", "client")
@@ -286,8 +286,12 @@ async def client_does_not_work_on_jobs(env: CaseEnv) -> None:
     steps: tuple[tuple[list[object], object], ...] = (
         (["take", 1], []),
         (["report", STAMP, 1, "done", pack(None)], None),
+        (["heartbeat", [STAMP, 1]], [[STAMP, 1]]),
+        (["progress", [STAMP, 1, pack(1)]], []),
     )
     for serial, (sent, reply) in enumerate(steps, 1):
         await own.expect(ok(reply), item(serial, sent, to=QUEUE))
         await other.expect(failed("$NotPermittedError"), item(serial, sent, to=QUEUE))
+    response = await client.request("heartbeat", QUEUE, pack(["heartbeat", [STAMP, 1]]))
+    expect_response(response, failed("$NotPermittedError"), "heartbeat")
     (await client.ask(QUEUE, ["take", 1])).expect(code="NOT_PERMITTED")

@@ -6,12 +6,13 @@ The suite acts as the previous leader to write a queue, and then as a worker.
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from itertools import count
 from typing import Any, Final
 
 from conformance.case import Level, case
 from conformance.cases.replicas import counter, observe, stored, succeed, timer
-from conformance.cases.sessions import CAPS, COUNTER, Session, item, ok, open_session
+from conformance.cases.sessions import CAPS, COUNTER, Session, expect_response, item, ok, open_session
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.outcome import ExpectationFailed
@@ -25,45 +26,85 @@ JOB: Final = (b"i" * 16, COUNTER, pack(Dataclass("shop:Charge", {"cents": 250}))
 """Its id, its actor, the job and its context. The node does not know this type."""
 TIMEOUT_MS: Final = 3_600_000
 SINCE: Final = 1000
+GRACE_SECONDS: Final = 10
+"""How long a new leader waits before it considers any attempt lost (JOB-9)."""
 
 
-def _row(table: int, key: bytes, value: object) -> dict[bytes, bytes]:
+def _row(table: int, key: bytes | str, value: object) -> dict[bytes, bytes]:
     """REPLICA-6, REPLICA-7."""
-    place = b"b" + key.replace(b"\0", b"\0\xff") + b"\0\0"
+    tagged = b"s" + key.encode() if isinstance(key, str) else b"b" + key
+    place = tagged.replace(b"\0", b"\0\xff") + b"\0\0"
     return {f"r{QUEUE}\0".encode() + table.to_bytes(2) + place: pack([pack(key), pack(value)])}
 
 
-def _queue(max_attempts: int | None) -> dict[bytes, bytes]:
-    """The keys of a queue with one waiting job, whose actor takes no outcome (JOB-3). A pause is 1 ms."""
-    counts = pack({"waiting": 1, "running": 0, "paused": 0, "failed": 0})
-    figures = dict.fromkeys(("attempts", "failures", "served"), pack(0))
-    attributes = {"entries": 0, "progress": 1, "line": 2, "counts": counts, **figures}
-    return {
-        f"a{QUEUE}".encode(): stamp(1, 3) + pack(attributes),
-        f"j{COUNTER}\0".encode() + STAMP: QUEUE.encode(),
-        **_row(0, STAMP, [*JOB, False, False, TIMEOUT_MS, max_attempts, 1, 1]),
-        **_row(1, STAMP, [SINCE, SINCE, "waiting", b"", 0, 0, False, False, "", None, None]),
-        **_row(2, SINCE.to_bytes(8) + STAMP, None),
-    }
+def _revision(job: int) -> bytes:
+    """Return the revision of the job with this position in `_queue`. That of job 0 is `STAMP`."""
+    return stamp(1, 2 + job)
+
+
+def _queue(max_attempts: int | None, job_keys: str = "a") -> dict[bytes, bytes]:
+    """Return the store keys of a queue with one waiting job for each letter of `job_keys` (JOB-3, JOB-7).
+
+    The jobs' actor takes no outcome, and their retry delay is 1 ms.
+    """
+    counts = pack({"waiting": len(job_keys), "running": 0, "paused": 0, "failed": 0})
+    figures = dict.fromkeys(("attempts", "failures", "served", "per_key"), pack(0))
+    tables = {"entries": 0, "progress": 1, "line": 2, "keys": 3, "backlog": 4, "ranking": 5}
+    attributes = {**tables, "counts": counts, "bucket": pack([]), **figures}
+    keys = {f"a{QUEUE}".encode(): _revision(len(job_keys)) + pack(attributes)}
+    for job, job_key in enumerate(job_keys):
+        revision = _revision(job)
+        position = SINCE.to_bytes(8) + revision
+        size = job_keys.count(job_key)
+        waiting = [SINCE, SINCE, "waiting", b"", 0, 0, False, False, "", None, None, bytes(4)]
+        keys[f"j{COUNTER}\0".encode() + revision] = QUEUE.encode()
+        keys |= _row(0, revision, [*JOB, False, False, TIMEOUT_MS, max_attempts, 1, 1, None, job_key])
+        keys |= _row(1, revision, [*waiting, position, False, 0, 0, 0, [], False])
+        if job == job_keys.index(job_key):
+            keys |= _row(2, position, None)
+            keys |= _row(3, job_key, [0, position, size - 1, b""])
+        else:
+            keys |= _row(4, job_key.encode() + b"\xff" + position, None)
+            keys |= _row(5, (2**32 - 1 - size).to_bytes(4) + job_key.encode(), None)
+    return keys
 
 
 class _Worker:
     """A session with the queue."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(
+        self,
+        session: Session,
+        *,
+        per_key: int | None = None,
+        rate: float | None = None,
+        heartbeat_timeout: int | None = None,
+    ) -> None:
+        self._limits = (per_key, rate, heartbeat_timeout)
         self._session = session
         self._serials = count(1)
 
     def item(self, *message: object) -> list[Any]:
         return item(next(self._serials), message, to=QUEUE)
 
-    async def take(self, serial: int, number: int) -> None:
-        """Waits for the job. Raises `ExpectationFailed` unless its attempt has this serial and number."""
+    async def expect(self, reply: object, *message: object) -> None:
+        await self._session.expect(ok(reply), self.item(*message))
+
+    async def heartbeat(self, *attempts: object, stops: Sequence[object] = ()) -> None:
+        response = await self._session.client.request("heartbeat", QUEUE, pack(["heartbeat", *attempts]))
+        expect_response(response, ok([*stops]), "heartbeat")
+
+    async def take_nothing(self) -> None:
+        await self.expect([], "take", 10, *self._limits)
+
+    async def take(self, serial: int, number: int, *, job: int = 0, progress: bytes | None = None) -> None:
+        """Wait for a job and claim it. Raise `ExpectationFailed` unless the attempt has these fields."""
         client = self._session.client
         end = time.monotonic() + client.peer.timeout
         while (await _status(client))[0] == 0 and time.monotonic() < end:
             await client.value("$sleep", 0.01)
-        await self._session.expect(ok([[STAMP, serial, number, *JOB, TIMEOUT_MS]]), self.item("take", 10))
+        attempt = [_revision(job), serial, number, *JOB, TIMEOUT_MS, progress]
+        await self.expect([attempt], "take", 1, *self._limits)
 
     async def report(self, serial: int, outcome: str, data: bytes = b"") -> None:
         await self._session.expect(ok(None), self.item("report", STAMP, serial, outcome, data))
@@ -177,3 +218,86 @@ async def new_leader_holds_paused_work(env: CaseEnv) -> None:
     version, value = await observe(client, None)
     while value < 111:
         version, value = await observe(client, version)
+
+
+@case("Q-96", "JOB-7", capabilities=CAPS)
+async def job_keys_take_turns_within_their_limit(env: CaseEnv) -> None:
+    """Job keys are served round-robin, and a job keeps its key's slot until it ends.
+
+    given: n2 has written a queue with three jobs of the key a, and then one of b. Then n1 is elected
+    when: a client claims jobs with a limit of 2 per key. The first job fails once, and then succeeds
+    expect: jobs of a, b and a, and no more; the retry, and no more; then the last job of a
+    why: one tenant's backlog would block the others, or a job would overtake an earlier one
+    """
+    _, client = await succeed(env, _queue(None, "aaab"))
+    worker = _Worker(await open_session(client), per_key=2)
+    for job in (0, 3, 1):
+        await worker.take(1, 1, job=job)
+    await worker.take_nothing()
+    await _expect_status(client, 0, 3, 0, None, 3)
+    await worker.report(1, "failed", b"no answer")
+    await worker.take(2, 2)
+    await worker.take_nothing()
+    await worker.report(2, "done", pack("receipt"))
+    await worker.take(1, 1, job=2)
+
+
+@case("Q-97", "JOB-8", capabilities=CAPS)
+async def workers_share_the_rate_limit(env: CaseEnv) -> None:
+    """All workers draw from one token bucket, and an empty bucket hides the waiting jobs.
+
+    given: n2 has written a queue with two jobs of different keys. Then n1 is elected
+    when: two sessions claim jobs with a limit of one attempt in 1,000 seconds
+    expect: one job for the first, none for the second, and a status without waiting jobs
+    why: each new worker would raise the load on the provider, and throttled workers would poll
+    """
+    _, client = await succeed(env, _queue(None, "ab"))
+    await _Worker(await open_session(client), rate=0.001).take(1, 1)
+    await _Worker(await open_session(client), rate=0.001).take_nothing()
+    await _expect_status(client, 0, 1, 0, None, 1)
+
+
+@case("Q-98", "JOB-9", capabilities=CAPS)
+async def attempt_without_heartbeats_is_lost(env: CaseEnv) -> None:
+    """An attempt without heartbeats is retried before its deadline, and its late success stops the retry.
+
+    given: n2 has written a queue with two jobs that may run for an hour. Then n1 is elected
+    when: a client claims both with a heartbeat timeout of 8 s, but sends heartbeats only for one. It claims
+        the other again, and reports a result for the lost attempt
+    expect: only the silent attempt is retried; after the result, a heartbeat's reply names the retry
+    why: the job of a dead worker would wait for its whole timeout
+    """
+    _, client = await succeed(env, _queue(None, "ab"))
+    worker = _Worker(await open_session(client), heartbeat_timeout=8)
+    await worker.take(1, 1)
+    await worker.take(1, 1, job=1)
+    healthy = [_revision(1), 1]
+    end = time.monotonic() + GRACE_SECONDS + client.peer.timeout
+    while (await _status(client))[0] == 0 and time.monotonic() < end:
+        await worker.heartbeat(healthy)
+        await client.value("$sleep", 0.25)
+    await worker.take(2, 2)
+    await _expect_status(client, 0, 2, 0, None, 3)
+    await worker.heartbeat(healthy, [STAMP, 2])
+    await worker.report(1, "done", pack("receipt"))
+    await worker.heartbeat(healthy, [STAMP, 2], stops=[[STAMP, 2]])
+
+
+@case("Q-99", "JOB-10", "JOB-4", capabilities=CAPS)
+async def next_attempt_gets_the_progress(env: CaseEnv) -> None:
+    """A stopped or postponed job uses up no attempt, and resumes with the progress of its last attempt.
+
+    given: n2 has written a queue with one job, limited to one attempt, and its progress. Then n1 is elected
+    when: a client claims the job and reports stopped. It claims it again, sends progress for the current
+        attempt and then for the earlier one, and reports retry. It claims it once more
+    expect: the stored progress twice, and then that of the second attempt
+    why: a restart would fail healthy jobs, and a stale worker would overwrite newer progress
+    """
+    _, client = await succeed(env, _queue(1) | {b"h" + STAMP: stamp(1, 4) + pack("stored")})
+    worker = _Worker(await open_session(client))
+    await worker.take(1, 1, progress=pack("stored"))
+    await worker.report(1, "stopped")
+    await worker.take(2, 2, progress=pack("stored"))
+    await worker.expect([], "progress", [STAMP, 2, pack("current")], [STAMP, 1, pack("stale")])
+    await worker.report(2, "retry", (100).to_bytes(8))
+    await worker.take(3, 3, progress=pack("current"))

@@ -215,8 +215,8 @@ async def only_the_leader_takes_requests(env: CaseEnv) -> None:
     """A non-leader answers not_executed to every request that requires a batch.
 
     given: n1 follows n2
-    when: a client opens a session, sends a message, closes a session, and renews a lease
-    expect: not_executed four times; n1's log has no new entry
+    when: a client opens a session, sends a message, closes a session, renews a lease, and sends a heartbeat
+    expect: not_executed five times; n1's log has no new entry
     why: the client then asks the leader, and knows that nothing has happened
     """
     scripted, n2, _ = await follow_n2(env)
@@ -226,6 +226,7 @@ async def only_the_leader_takes_requests(env: CaseEnv) -> None:
         ("message", NO_SESSION, item(1, ["add", 1])),
         ("close", NO_SESSION, []),
         ("renew", b"", ["$lease/job", 7]),
+        ("heartbeat", b"", ["$jobs/shop:Charge", pack(["heartbeat"])]),
     )
     for kind, session, fields in requests:
         expect_response(await client.request(kind, *fields, session=session), "not_executed", kind)

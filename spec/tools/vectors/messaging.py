@@ -49,7 +49,7 @@ GET = ("$counter/a", packed(extension(1, ["counter:Get", fields()])), None)
 CURSOR = bytes.fromhex("feed") * 4 + stamp(6)
 """Without its position."""
 REJECTED = packed(["SoldOut", "tea", packed(SOLD_OUT)])
-TAKE: Plain = ["take", 100]
+TAKE: Plain = ["take", 100, 1, 20, 15]
 REPORT: Plain = ["report", stamp(2), 1, "done", packed(record("shop:Receipt", number=5))]
 CHANGES: Plain = [
     [CURSOR + stamp(7), "a", "ok", packed(5)],
@@ -182,6 +182,20 @@ ASKS = Group(
             session=SESSION,
             first_open=2,
         ),
+        requests(
+            "heartbeat",
+            "A worker lists two attempts, without a session",
+            "JOB-9",
+            [7, QUEUE, packed(["heartbeat", [stamp(1), 3], [stamp(2), 1]])],
+        ),
+        requests(
+            "message-progress",
+            "A worker reports progress",
+            "JOB-10",
+            [7, 2, 1, QUEUE, packed(["progress", [stamp(2), 1, packed("authorizing")]]), None, None],
+            session=SESSION,
+            first_open=2,
+        ),
         requests("renew", "A renewal has no session", "LEASE-4", [7, "$lease/job", 41]),
         requests(
             "query",
@@ -246,8 +260,9 @@ ASKS = Group(
             "The replies to a report and to a take",
             "JOB-1",
             ("ok", packed(None)),
-            ("ok", packed([[stamp(2), 1, 1, *JOB, 60_000]])),
+            ("ok", packed([[stamp(2), 1, 1, *JOB, 60_000, None]])),
         ),
+        responses("HEARTBEAT", "The worker should stop one attempt", "JOB-9", ("ok", packed([[stamp(2), 1]]))),
         responses(
             "CHANGES",
             "The last page, with an answer, a deletion and a failure; and a cursor that has expired",

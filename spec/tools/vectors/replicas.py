@@ -136,31 +136,44 @@ CHARGE = record("shop:Charge", cents=250)
 SOLD_OUT = record("casty:Error", value=["shop:SoldOut", "tea", ["tea"], fields(left=0)])
 JOB = (JOB_ID, "order/7", packed(CHARGE), None)
 """The id, the actor, the job and its context."""
-ENTRY: Plain = [*JOB, True, True, 60_000, None, 1000, 300_000]
+ENTRY: Plain = [*JOB, True, True, 60_000, None, 1000, 300_000, 5, "acme"]
+POSITION = SENT + stamp(2)
+SCHEDULING: tuple[Plain, ...] = (POSITION, False, 0, 0, 0, [], False)
+"""The fields of a progress row from `position` on."""
 WAITING = (1000, 1000, "waiting", b"", 0, 0)
-PROGRESS: Plain = [*WAITING, False, False, "", None, None, bytes(range(4))]
+PROGRESS: Plain = [*WAITING, False, False, "", None, None, bytes(range(4)), *SCHEDULING]
 COUNTS = fields(waiting=1, running=0, paused=0, failed=0)
 FAILED = record("casty:Failed", job=CHARGE, error=SOLD_OUT, may_have_acted=False, id=JOB_TEXT)
 END: Plain = [stamp(1), packed(["enqueue", stamp(1), ENTRY]), "SoldOut: tea"]
-TABLES = {"entries": 0, "progress": 1, "line": 2}
-FIGURES: dict[str, Plain] = {"counts": COUNTS, "attempts": 1, "failures": 1, "served": 1000}
+TABLES = {"entries": 0, "progress": 1, "line": 2, "keys": 3, "backlog": 4, "ranking": 5}
+FIGURES: dict[str, Plain] = {
+    "counts": COUNTS,
+    "attempts": 1,
+    "failures": 1,
+    "served": 1000,
+    "per_key": 1,
+    "bucket": [20, 19.0, 1000, 0, b""],
+}
 
 
-def queue_row(table: int, key: bytes, value: Plain) -> dict[bytes, bytes]:
+def queue_row(table: int, key: bytes | str, value: Plain) -> dict[bytes, bytes]:
     """REPLICA-6, REPLICA-7."""
-    place = b"b" + key.replace(b"\0", b"\0\xff") + b"\0\0"
+    tagged = b"s" + key.encode() if isinstance(key, str) else b"b" + key
+    place = tagged.replace(b"\0", b"\0\xff") + b"\0\0"
     return {f"r{QUEUE}\0".encode() + table.to_bytes(2) + place: packed([packed(key), packed(value)])}
 
 
 JOBS: dict[bytes, bytes] = {
     f"a{QUEUE}".encode(): stamp(8)
     + packed(fields(**TABLES, **{name: packed(each) for name, each in FIGURES.items()})),
+    b"h" + stamp(1): stamp(6) + packed("authorizing"),
     b"jorder/7\0" + stamp(1): QUEUE.encode(),
     b"jorder/7\0" + stamp(2): QUEUE.encode(),
     f"oorder/7\0{QUEUE}\0".encode() + stamp(7): SENT + packed([packed(FAILED), None, JOB_ID, END]),
     **queue_row(0, stamp(2), ENTRY),
     **queue_row(1, stamp(2), PROGRESS),
-    **queue_row(2, SENT + stamp(2), None),
+    **queue_row(2, POSITION, None),
+    **queue_row(3, "acme", [0, POSITION, 0, b""]),
 }
 
 SEAT = record("shop:Seat", row="row", **{"$loose": ["row"]})
@@ -241,10 +254,10 @@ REPLICAS = Group(
         ),
         log(
             "JOBS",
-            "A queue with a job that waits, and the outcome of another job on its way to the actor",
+            "A queue with a job that waits, and the undelivered outcome and progress of another job",
             batch(b"", stamp(9), {**JOBS}),
             after=snapshot(state_with(stamp(9), JOBS)),
-            rules=("JOB-3", "JOB-5"),
+            rules=("JOB-3", "JOB-5", "JOB-7", "JOB-8", "JOB-10"),
         ),
         log(
             "NOTES",
@@ -315,6 +328,7 @@ REPLICAS = Group(
         bad_requests("KIND", "There is no such kind", "swap", b"", 1),
         bad_requests("SESSION", "A message has no session", "message", b"", 1, 1, 0, *KEYED),
         bad_requests("ITEM", "A query has no context", "query", b"", 1, *CALL[:2]),
+        bad_requests("HEARTBEAT", "A heartbeat has no message", "heartbeat", b"", 1, QUEUE),
         bad_requests("ID", "The id is negative", "open", b"", -1),
         bad_requests("SERIAL", "The serial is 2^63", "message", SESSION, 1, 2**63, 0, *KEYED),
         bad_requests("AFTER", "after is true", "message", SESSION, 1, 1, True, *KEYED),
