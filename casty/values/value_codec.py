@@ -98,6 +98,10 @@ class ValueCodec:
         make_ref: Callable[[str, str], object] | None = None,
         relocations: Relocations | None = None,
     ) -> None:
+        self.clone: Callable[[], ValueCodec] = partial(
+            ValueCodec, registry, mode, ref_parts=ref_parts, make_ref=make_ref, relocations=relocations
+        )
+        """Creates an equivalent codec for use in another thread."""
         self._registry = registry
         self._ref_parts = ref_parts
         self._is_command = mode is CodecMode.COMMAND

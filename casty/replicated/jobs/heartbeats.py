@@ -7,6 +7,7 @@ messages. Progress uses the session, which keeps its values in order.
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterable
 from itertools import batched
 from typing import Any, Final
@@ -30,25 +31,32 @@ CALL_SECONDS: Final = 5.0
 _PROGRESS_OVERHEAD_BYTES: Final = 64
 
 
+class ThreadCodec(threading.local):
+    """Gives each thread its own codec, because a codec is not thread-safe."""
+
+    def __init__(self, original: ValueCodec) -> None:
+        self.codec = original.clone()
+
+
 class RunningAttempt(AttemptLink):
     """An attempt from its arrival at the worker until its outcome has been reported.
 
     A handler's thread only replaces `progress`, which the event loop only reads, so no lock is needed.
     """
 
-    def __init__(self, attempt: Attempt, codec: ValueCodec, progress_bytes_max: int) -> None:
+    def __init__(self, attempt: Attempt, per_thread: ThreadCodec, progress_bytes_max: int) -> None:
         super().__init__()
         self.id = (attempt.revision, attempt.serial)
         self.progress = attempt.progress
         self.stored_progress = attempt.progress
         """The progress that the queue is known to have."""
-        self._codec = codec
+        self._per_thread = per_thread
         self._progress_bytes_max = progress_bytes_max
         self._task: asyncio.Task[Any] | None = None
 
     def set_progress(self, value: object) -> None:
         try:
-            data = self._codec.encode(value)
+            data = self._per_thread.codec.encode(value)
         except SerializationError as error:
             raise SerializationError(f"the progress value cannot be sent: {error}") from None
         if len(data) > self._progress_bytes_max:
@@ -62,7 +70,7 @@ class RunningAttempt(AttemptLink):
         if self.progress is None:
             return None
         try:
-            return self._codec.decode(self.progress)
+            return self._per_thread.codec.decode(self.progress)
         except SerializationError:  # another version of the application reported it
             return None
 
@@ -90,6 +98,7 @@ class Heartbeats:
         self._client = client
         self._queue = queue
         self._warn = warn
+        self._per_thread = ThreadCodec(client.messages)
         self._progress_bytes_max = min(PROGRESS_BYTES_MAX, endpoint.wire.frame_bytes_max // 16)
         self._attempts: dict[RunningAttempt, None] = {}
         """The attempts, beginning with the one whose progress was sent longest ago."""
@@ -97,7 +106,7 @@ class Heartbeats:
         self._progress_task: asyncio.Task[None] | None = None
 
     def add(self, attempt: Attempt) -> RunningAttempt:
-        running = RunningAttempt(attempt, self._client.messages, self._progress_bytes_max)
+        running = RunningAttempt(attempt, self._per_thread, self._progress_bytes_max)
         self._attempts[running] = None
         if self._heartbeat_task is None or self._heartbeat_task.done():
             self._heartbeat_task = self._endpoint.create_task(self._keep_sending_heartbeats())
