@@ -344,7 +344,7 @@ class Worker:
                 raise
             if is_cancelled(raised) and thread and thread.cancelled():
                 return None
-            if running.is_cancelled and not scope.expired():
+            if ctx.is_cancelled and not scope.expired():
                 return "stopped", b""
             failure = safe_exception(raised)
             text = f"{type(failure).__name__}: {text_of(failure)}"
