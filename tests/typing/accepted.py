@@ -31,6 +31,7 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
     ReplicatedRef,
+    Retry,
     Stop,
     Table,
     Timer,
@@ -212,6 +213,7 @@ class Order(ReplicatedActor[OrderMessage]):
         match msg:
             case Increment():
                 assert_type(ctx.enqueue(Charge(5)), JobHandle)
+                assert_type(ctx.enqueue(Charge(5), key="tenant"), JobHandle)
                 assert_type(ctx.enqueue(Mail()).id, str)
             case Done(done):  # checkers do not see that nested patterns are exhaustive
                 match done:
@@ -258,6 +260,22 @@ class Provider:
 
 async def with_provider(provider: Provider, job: Charge, ctx: JobContext) -> int:
     return await provider(job, ctx)
+
+
+class Limited(Job[None]):
+    concurrency_per_key = 5
+    rate_limit = 0.5
+    heartbeat_timeout = None
+    max_crashes = None
+
+
+def progress(handle: JobHandle, ctx: JobContext) -> None:
+    assert_type(handle.progress(str), str | None)
+    assert_type(ctx.last_progress(list[int]), list[int] | None)
+    assert_type(ctx.is_cancelled, bool)
+    ctx.report_progress([1])
+    handle.cancel(interrupt=True)
+    raise Retry(after=1.5)
 
 
 class Maybe(Job[int | None]):

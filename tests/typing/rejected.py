@@ -21,9 +21,11 @@ from casty import (
     Done,
     Job,
     JobContext,
+    JobHandle,
     Mailbox,
     ReplicatedActor,
     ReplicatedContext,
+    Retry,
     Table,
     UpToDate,
     connect,
@@ -128,6 +130,7 @@ class Waiting(ReplicatedActor[GetCount]):
         len(await ctx.ref("tally", Tally).ask(ReadCount()))  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         ctx.ref("counter", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
         ctx.enqueue(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        ctx.enqueue(Charge(1), key=7)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         ctx.enqueue(Charge)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         ctx.send_at(datetime.now(UTC), Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         ctx.send_at(date(2027, 1, 1), msg)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
@@ -144,6 +147,16 @@ class Waiting(ReplicatedActor[GetCount]):
 class Slow(Job[None]):
     timeout: float = 600  # type: ignore[misc]  # pyright: ignore[reportIncompatibleVariableOverride]
     max_attempts: ClassVar[str] = "8"  # type: ignore[assignment]  # pyright: ignore[reportIncompatibleVariableOverride]
+
+
+class Limited(Job[None]):
+    concurrency_per_key = 1.5  # type: ignore[assignment]  # pyright: ignore[reportAssignmentType]
+
+
+def progress(handle: JobHandle, ctx: JobContext) -> None:
+    len(handle.progress(str))  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    len(ctx.last_progress(str))  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    raise Retry(after="5")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
 
 async def async_with_text(job: Charge, ctx: JobContext) -> str:

@@ -1,0 +1,145 @@
+"""Heartbeats, lost attempts and interruption."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from casty import (
+    DistributedActorSystem,
+    JobContext,
+)
+from casty.base import platform
+from casty.replicated.client import session
+from casty.testing import Cluster
+from tests.replicated.inside import cut, until
+from tests.replicated.jobs.tasks import (
+    Cancel,
+    Failure,
+    Outcomes,
+    Task,
+    queue_in,
+    start,
+    wait_reasons,
+)
+
+pytestmark = pytest.mark.extended
+
+
+@pytest.fixture(autouse=True)
+def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Task, "heartbeat_timeout", 3)
+
+
+async def sleep_in_task(job: Task, ctx: JobContext) -> int:
+    await asyncio.sleep(50)
+    return ctx.attempt
+
+
+def poll_in_thread(job: Task, ctx: JobContext) -> int:
+    never = platform.current().event()
+    while not ctx.is_cancelled:
+        never.wait(0.1)
+    raise InterruptedError
+
+
+async def lose_the_attempt(cluster: Cluster) -> None:
+    await asyncio.sleep(1)
+    cut(cluster, "test", "n1")
+    await asyncio.sleep(12)
+
+
+@pytest.mark.parametrize("handler", [sleep_in_task, poll_in_thread])
+async def test_an_interrupted_handler_stops(cluster: Cluster, handler: Any) -> None:
+    """[ACTOR-102]."""
+    system, board = await start(cluster, "a")
+    system.worker(Task, handler)
+    await asyncio.sleep(1)
+    await board.ask(Cancel("a", interrupt=True))
+    await asyncio.sleep(1.5)
+    assert await board.ask(Outcomes()) == {"a": Failure("the job was cancelled", may_have_acted=True)}
+
+
+async def test_a_handler_is_interrupted_once_and_may_still_succeed(cluster: Cluster) -> None:
+    """[ACTOR-102]."""
+
+    async def run(job: Task, ctx: JobContext) -> bool:
+        try:
+            await asyncio.sleep(50)
+        except asyncio.CancelledError:
+            await asyncio.sleep(3)
+        return ctx.is_cancelled
+
+    system, board = await start(cluster, "a")
+    system.worker(Task, run)
+    await asyncio.sleep(1)
+    await board.ask(Cancel("a", interrupt=True))
+    await asyncio.sleep(5)
+    assert await board.ask(Outcomes()) == {"a": True}
+
+
+@pytest.mark.parametrize("handler", [sleep_in_task, poll_in_thread])
+async def test_a_shutdown_uses_up_no_attempt(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, handler: Any
+) -> None:
+    """[ACTOR-80]."""
+    monkeypatch.setattr(Task, "max_attempts", 1)
+    system, board = await start(cluster, "a")
+    async with cluster.connect() as client:
+        client.worker(Task, handler, stop_timeout=0)
+        await asyncio.sleep(1)
+    system.worker(Task, lambda job, ctx: ctx.attempt)
+    await asyncio.sleep(0.4)
+    assert await board.ask(Outcomes()) == {"a": 2}
+
+
+async def test_the_first_success_stops_a_lost_attempt(cluster: Cluster) -> None:
+    """[ACTOR-102]."""
+    contexts: list[JobContext] = []
+
+    async def run(job: Task, ctx: JobContext) -> int:
+        contexts.append(ctx)
+        return await sleep_in_task(job, ctx)
+
+    async def add_worker(member: DistributedActorSystem) -> None:
+        member.worker(Task, lambda job, ctx: ctx.attempt)
+
+    system, board = await start(cluster, "a")
+    system.worker(Task, run)
+    await lose_the_attempt(cluster)
+    await cluster.run_on("n1", add_worker)
+    await asyncio.sleep(1)
+    assert not contexts[0].is_cancelled
+    cluster.heal()
+    await until(lambda: contexts[0].is_cancelled, 30)
+    assert await board.ask(Outcomes()) == {"a": 2}
+
+
+@pytest.mark.parametrize("limit", ["max_attempts", "max_crashes"])
+async def test_failed_waits_for_a_lost_attempt_which_can_revive(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    """[ACTOR-81], [ACTOR-102]."""
+    monkeypatch.setattr(Task, limit, 1)
+    system, board = await start(cluster, "a")
+    system.worker(Task, sleep_in_task)
+    await lose_the_attempt(cluster)
+    assert wait_reasons(cluster) == ["lost_attempt"]
+    cluster.heal()
+    await until(lambda: wait_reasons(cluster) == [None], 30)
+    await asyncio.sleep(40)
+    assert await board.ask(Outcomes()) == {"a": 1}
+
+
+async def test_heartbeats_bypass_a_blocked_session(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-102]: the session's send window stays full, as in an overloaded client."""
+    system, _ = await start(cluster, "a")
+    system.worker(Task, sleep_in_task, stop_timeout=0)
+    await asyncio.sleep(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(session._Session, "assign_sequence", lambda self, call: False)
+        await asyncio.sleep(15)
+    [job] = queue_in(cluster).jobs()
+    assert not job.state.is_overdue

@@ -1,0 +1,167 @@
+"""Job keys, their concurrency limit, and the rate limit."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from casty import (
+    ActorFailedError,
+    Job,
+    JobContext,
+    Retry,
+)
+from casty.replicated.jobs.fair_queue import FairQueue
+from casty.replicated.jobs.queue import JobQueue
+from casty.replicated.jobs.state import JobState
+from casty.replicated.store.pending import PendingState
+from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES, Store
+from casty.testing import Cluster
+from tests.replicated.inside import now, stored, until
+from tests.replicated.jobs.tasks import (
+    Cancel,
+    Outcomes,
+    Start,
+    Task,
+    log_time,
+    queue_in,
+    start,
+    wait_reasons,
+)
+
+
+@pytest.mark.parametrize("concurrency", [1, 10])
+async def test_keys_take_turns(cluster: Cluster, concurrency: int) -> None:
+    """[ACTOR-100]: also within one take. Canceled jobs and empty keys leave nothing behind."""
+    started: list[str] = []
+
+    async def run(job: Task, ctx: JobContext) -> None:
+        started.append(job.name)
+
+    system, board = await start(cluster, "a1 a2 a3 a4 b1 b2 c1 c2")
+    await board.ask(Cancel("a2"))
+    await board.ask(Cancel("c1"))
+    assert queue_in(cluster).largest_backlogs(5) == [("a", 3, 0), ("b", 2, 0)]
+    system.worker(Task, run, concurrency=concurrency)
+    await asyncio.sleep(1)
+    assert started == ["a1", "b1", "c2", "a3", "b2", "a4"]
+    assert stored(cluster.systems["n1"], b"r$") == {}
+
+
+async def test_a_retrying_job_blocks_only_its_key(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-100]: and `Retry` does not use up an attempt."""
+    monkeypatch.setattr(Task, "concurrency_per_key", 1)
+    monkeypatch.setattr(Task, "max_attempts", 1)
+    started: list[str] = []
+
+    async def run(job: Task, ctx: JobContext) -> None:
+        started.append(job.name)
+        if job.name == "a1" and ctx.attempt == 1:
+            raise Retry(after=3)
+
+    system, _ = await start(cluster, "a1 a2 b1 b2")
+    system.worker(Task, run)
+    await asyncio.sleep(2.9)
+    assert wait_reasons(cluster) == ["backoff", "key"]
+    await asyncio.sleep(1)
+    assert started == ["a1", "b1", "b2", "a1", "a2"]
+    assert stored(cluster.systems["n1"], b"r$") == {}
+
+
+async def test_a_lowered_limit_applies_to_the_next_job(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-100]: even though that job was already in the ready queue."""
+    started: list[str] = []
+
+    async def run(job: Task, ctx: JobContext) -> None:
+        started.append(job.name)
+        await asyncio.sleep(3)
+
+    system, _ = await start(cluster, "a1 a2 a3")
+    monkeypatch.setattr(Task, "concurrency_per_key", 3)
+    async with cluster.connect() as old:
+        old.worker(Task, run, concurrency=1)
+        await until(lambda: started)
+        monkeypatch.setattr(Task, "concurrency_per_key", 1)
+        system.worker(Task, run)
+        await asyncio.sleep(1)
+        assert started == ["a1"]
+    await asyncio.sleep(1)
+    assert started == ["a1", "a2"]
+
+
+def test_jobs_from_0_3_join_their_keys_in_order() -> None:
+    """[ACTOR-100]: they stay ahead of newer jobs with the same key, and respect its limit."""
+    revisions = (number.to_bytes(REVISION_BYTES) for number in range(100))
+    tables = JobQueue()
+    tables.per_key = 1
+    order = FairQueue(tables, PendingState(Store(), revisions))
+    jobs = {next(revisions): JobState(0, 0) for _ in range(4)}
+    *old, new = jobs
+    for revision in old:
+        tables.line[bytes(TIME_BYTES) + revision] = None
+    order.add("key", new, jobs[new])
+    for expected, job in jobs.items():
+        ready = (position[-REVISION_BYTES:] for position in order.ready(None, 10))
+        assert [revision for revision in ready if order.claim("key", revision, jobs[revision])] == [expected]
+        order.release("key", job)
+    assert not tables.keys
+
+
+async def test_workers_share_the_rate_limit(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-101]: after a burst of one second's worth."""
+    monkeypatch.setattr(Task, "rate_limit", 2)
+    times: list[float] = []
+
+    async def run(job: Task, ctx: JobContext) -> None:
+        times.append(now())
+
+    system, _ = await start(cluster, "a b c d e f")
+    async with cluster.connect() as client:
+        system.worker(Task, run)
+        client.worker(Task, run)
+        await asyncio.sleep(3)
+    assert [time - times[0] for time in times] == pytest.approx([0, 0, 0.5, 1, 1.5, 2], abs=0.1)
+
+
+async def test_a_throttled_queue_waits_for_its_timer_or_a_higher_limit(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-101]: and does not look unattended meanwhile."""
+    monkeypatch.setattr(Task, "rate_limit", 1 / 600)
+    system, board = await start(cluster, "a b c")
+    system.worker(Task, lambda job, ctx: "slow")
+    await cluster.advance(seconds=700)
+    assert wait_reasons(cluster) == ["rate_limit"]
+    assert queue_in(cluster).statistics(log_time(cluster))["unattended"] == 0
+    monkeypatch.setattr(Task, "rate_limit", 10)
+    async with cluster.connect() as client:
+        client.worker(Task, lambda job, ctx: "fast")
+        await asyncio.sleep(1)
+    assert await board.ask(Outcomes()) == {"a": "slow", "b": "slow", "c": "fast"}
+
+
+async def test_an_invalid_key_fails_the_transaction(cluster: Cluster) -> None:
+    _, board = await start(cluster, "")
+    for key in ("", "é" * 128, "a\n", 7):
+        with pytest.raises(ActorFailedError, match="key must be"):
+            await board.ask(Start("a", key))
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("concurrency_per_key", 0),
+        ("concurrency_per_key", 1.5),
+        ("rate_limit", 0),
+        ("rate_limit", float("nan")),
+        ("rate_limit", "5/s"),
+        ("heartbeat_timeout", 1),
+        ("max_crashes", 101),
+    ],
+)
+def test_an_invalid_limit_fails_the_class_definition(name: str, value: object) -> None:
+    with pytest.raises((TypeError, ValueError), match=f"Bad.{name} must be"):
+        type("Bad", (Job,), {name: value})

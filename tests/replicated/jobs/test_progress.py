@@ -1,0 +1,112 @@
+"""The progress that job handlers report."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+
+import pytest
+
+from casty import (
+    ApplicationError,
+    JobContext,
+    MessageTooLargeError,
+    QueryFailed,
+    Retry,
+    SerializationError,
+)
+from casty.testing import Cluster
+from tests.replicated.inside import stored
+from tests.replicated.jobs.tasks import (
+    Failure,
+    GetStep,
+    Outcomes,
+    Step,
+    Task,
+    start,
+)
+
+
+async def test_observers_follow_progress_without_changing_the_actor(cluster: Cluster) -> None:
+    """[ACTOR-103]."""
+
+    async def run(job: Task, ctx: JobContext) -> None:
+        for number in range(3):
+            ctx.report_progress(Step(number))
+            await asyncio.sleep(1)
+
+    system, board = await start(cluster, "a")
+    record = stored(cluster.systems["n1"], b"aboard")
+    async with aclosing(board.observe(GetStep("a"))) as steps, asyncio.timeout(5):
+        assert await anext(steps) is None
+        system.worker(Task, run)
+        assert [await anext(steps) for _ in range(3)] == [Step(0), Step(1), Step(2)]
+        assert stored(cluster.systems["n1"], b"aboard") == record
+        assert await anext(steps) is None
+
+
+async def test_retries_and_the_outcome_see_the_last_progress(cluster: Cluster) -> None:
+    """[ACTOR-103]: the handler runs in a thread."""
+
+    def run(job: Task, ctx: JobContext) -> None:
+        assert ctx.last_progress(str) is None
+        step = ctx.last_progress(Step) or Step(0)
+        ctx.report_progress(Step(step.number + 1))
+        if ctx.attempt < 3:
+            raise Retry(after=0)
+        raise ApplicationError("no")
+
+    system, board = await start(cluster, "a")
+    system.worker(Task, run)
+    await asyncio.sleep(1)
+    assert await board.ask(Outcomes()) == {"a": Failure("no", may_have_acted=False, step=Step(3))}
+    assert stored(cluster.systems["n1"], b"h") == {}
+
+
+async def test_invalid_progress_raises_in_the_handler(cluster: Cluster) -> None:
+    """[ACTOR-103]: and the previous value stays."""
+
+    async def run(job: Task, ctx: JobContext) -> float | None:
+        ctx.report_progress(1)
+        with pytest.raises(SerializationError, match="progress value cannot be sent"):
+            ctx.report_progress(object())
+        with pytest.raises(MessageTooLargeError, match="the limit is 65,536"):
+            ctx.report_progress(bytes(1 << 16))
+        return ctx.last_progress(float)
+
+    system, board = await start(cluster, "a")
+    system.worker(Task, run)
+    await asyncio.sleep(1)
+    assert await board.ask(Outcomes()) == {"a": 1}
+
+
+async def test_a_full_store_refuses_progress_but_not_heartbeats(cluster: Cluster) -> None:
+    """[ACTOR-102], [ACTOR-103]: progress may not use the reserve that lets queues drain."""
+
+    async def run(job: Task, ctx: JobContext) -> int:
+        await asyncio.sleep(int(job.name))
+        ctx.report_progress(bytes(50_000))
+        await asyncio.sleep(25)
+        return ctx.attempt
+
+    system, board = await start(cluster, "1 2 3 4 5", max_store_size=200_000)
+    system.worker(Task, run)
+    await asyncio.sleep(24)
+    assert len(stored(cluster.systems["n1"], b"h")) == 4
+    await asyncio.sleep(7)
+    assert await board.ask(Outcomes()) == dict.fromkeys("12345", 1)
+
+
+async def test_a_change_feed_cannot_read_progress(cluster: Cluster) -> None:
+    """[ACTOR-103]."""
+    system, _ = await start(cluster, "a")
+    async with aclosing(system.changes("board", GetStep("a"))) as changes:
+        change = await anext(changes)
+    assert isinstance(change, QueryFailed)
+    assert "cannot read a job's progress" in str(change.error)
+
+
+def test_a_context_made_by_hand_remembers_its_progress() -> None:
+    ctx = JobContext("id", 1, "board")
+    ctx.report_progress([1])
+    assert ctx.last_progress(list[int]) == [1]
