@@ -7,6 +7,8 @@ and incidents, and `health` checks the cluster after each one. `run` ties these 
 - Replicated actors: `accounts` has them, `tellers` their users, `books` the truth about them, and `bank` their
   events and final checks. `engine` tells the books what the leader of a node has run. `jobs` has their workers
   and the truth about their jobs, and `readers` reads their changes.
+- Job keys, limits, heartbeats and progress: `deliveries` has the workload and its reference model, and
+  `delivery_events` has the scenarios.
 - Progress: `load` has floods, full disks and leases whose holder is gone. `hostile` is an actor that loops or
   ends the process, and `hostile_actors` has its events. `hostile_clients` attacks the admission layer.
 - `application` has the apply callback, a singleton and ordinary actors.

@@ -102,6 +102,7 @@ class Charge(Job[float]):
 @dataclass(frozen=True)
 class Shipment(Charge):
     max_attempts: ClassVar[int | None] = None
+    max_crashes: ClassVar[int | None] = None
 
 
 @dataclass(frozen=True)

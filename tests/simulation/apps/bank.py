@@ -261,6 +261,7 @@ def _work_in(store: Store) -> list[object]:
     ]
     failed = sum(each.pop("failed") for each in counts)
     expected = {store_keys.OUTBOX: 0, store_keys.JOBS: 0, store_keys.TIMERS: failed, store_keys.DUE: failed}
+    expected[store_keys.PROGRESS] = 0
     left = [(space, data.count(space)) for space, count in expected.items() if data.count(space) != count]
     return [*left, *(each for each in counts if any(each.values()))]
 

@@ -16,12 +16,12 @@ from casty.replicated.client.route import Route
 from casty.replicated.client.transport import OutgoingRequest
 from casty.replicated.leader.pipeline import MAX_BATCHES_IN_FLIGHT, PipelineObserver
 from casty.replicated.leader.sessions import SESSIONS_MAX, Session
-from casty.replicated.protocol.job_messages import take
 from casty.replicated.protocol.requests import EXPIRED, MESSAGE, OutcomeCallback, Response
 from casty.replicated.store.keys import CHANGES, EXPIRY, SESSIONS, TOMBSTONES, address_in
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import TIME_BYTES, Batch, Writes
 from casty.testing.recorder import wrap
+from casty.values.packing import pack
 from tests.simulation.apps.accounts import Run
 
 if TYPE_CHECKING:
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 FUTILE_MAX = 100
 """No faults explain more batches in a row without an effect."""
 
-TAKE = take(0)[:-1]
-"""So begins the message by which a worker takes jobs."""
+TAKE = pack("take")
+"""What follows the array header in a worker's request for jobs."""
 
 REFUSAL_SECONDS = 0.0004
 """Until the leader learns that the core has refused a batch. It is less than any commit takes."""
@@ -68,6 +68,8 @@ class Engine(PipelineObserver):
     def _note_batch(self, writes: Writes | None) -> None:
         self._futile = 0
         if writes is not None and not self._node.is_stranger:
+            if self._store.revision > self._world.books.revisions[-1]:
+                self._world.deliveries.check_turns(self._store)
             self._world.books.note_batch(self._store.revision, writes, self._node.name)
             if any(key.startswith(CHANGES) for key in writes.keys):
                 self._check_feeds()
@@ -203,7 +205,7 @@ def watch_requests(node: Node, route: Route) -> None:
             and homes.setdefault(request.session, route.bound_cluster_id) != route.bound_cluster_id
         ):
             world.violate("a session ends with its cluster", f"{node.name} uses {request.session.hex()} again")
-        if any(isinstance(each, bytes) and each.startswith(TAKE) for each in request.fields):
+        if any(isinstance(each, bytes) and each.startswith(TAKE, 1) for each in request.fields):
             world.takers.add(node.host)
         if request.kind == MESSAGE and world.loses_answers and node.process.random.random() < 0.3:
             world.counts["answers lost"] += 1

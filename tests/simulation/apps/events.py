@@ -17,7 +17,15 @@ from random import Random
 from casty import ActorNotFoundError, CastyError, NotExecutedError
 from casty.testing.sim.network import End
 from casty.testing.sim.process import Host
-from tests.simulation.apps import bank, health, hostile_actors, hostile_clients, load, new_clusters
+from tests.simulation.apps import (
+    bank,
+    delivery_events,
+    health,
+    hostile_actors,
+    hostile_clients,
+    load,
+    new_clusters,
+)
 from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.application import LEASE_SECONDS, POISON
 from tests.simulation.apps.health import require_service
@@ -470,6 +478,8 @@ EVENTS: dict[str, Callable[[World], None]] = {
         *(cut_off, silent_leader, load.flood, load.full_disks, load.orphan, overload),
         *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.stranger),
         *(bank.conflicts, bank.rush, bank.upgrade, bank.lost_workers, hostile_clients.intruder),
+        *(delivery_events.backlog, delivery_events.interruptions),
+        *(delivery_events.new_limits, delivery_events.held_slots),
         *(
             hostile_actors.loops,
             hostile_actors.crashes,

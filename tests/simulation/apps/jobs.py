@@ -48,7 +48,7 @@ class Record:
     """Whether its queue knows all attempts, and their deadlines hold. A restore ends that, and so does a jump
     of most clocks."""
     attempts_max: float = math.inf
-    """A cancellation lowers it."""
+    """A cancellation lowers it, and each attempt that a shutdown stops raises it."""
     is_cancelled: bool = False
     result: Done[Charge] | Failed[Charge] | None = None
     is_orphan: bool = False
@@ -147,6 +147,12 @@ class Jobs:
                     node.require_unhealthy("repeats no job that has ended", evidence, now - earlier.began)
         return attempt
 
+    def note_stopped(self, job: Charge) -> None:
+        """An attempt that its worker stops does not count toward `max_attempts`."""
+        record = self.records.get(job.run)
+        if record is not None and not record.is_cancelled:
+            record.attempts_max += 1
+
     def act(self, node: Node, job: Charge) -> None:
         """A handler acts on the outside."""
         record = self.records.get(job.run)
@@ -203,7 +209,12 @@ async def _work(node: Node, job: Charge, ctx: JobContext) -> float:
     jobs.act(node, job)
     steps = math.inf if outcome == "no end" else random.choice((0, 0, 1, 2))
     while steps > 0:
-        await asyncio.sleep(STEP_SECONDS)
+        try:
+            await asyncio.sleep(STEP_SECONDS)
+        except asyncio.CancelledError:
+            if ctx.is_cancelled:  # rather than timed out
+                jobs.note_stopped(job)
+            raise
         jobs.act(node, job)
         steps -= 1
     attempt.outcome = outcome

@@ -39,6 +39,7 @@ def restore(world: World) -> None:
         backup = world.operate(_back_up)
     if backup is None:
         world.fail("a healed cluster can be backed up", world.trace[-1])
+    world.deliveries.note_backup()
     snapshot, data = backup
     revision = _revision_in(data)
     world.commands.read(needed, snapshot.last_included_index, "the backup")
@@ -51,10 +52,11 @@ def restore(world: World) -> None:
         world.wait(world.rng.uniform(0, 3))
         _lose_all_members(world)
         world.go_back(snapshot.last_included_index, revision)
+        world.deliveries.note_restore()
         _begin_again(world, world.rng.choice(world.members), (snapshot.last_included_term, snapshot, data, log))
         if is_paused:
             world.wait(world.rng.uniform(0, 2))
-            world.on_leader("a restored cluster can be resumed", _resume)
+            world.on_leader("a restored cluster can be resumed", resume)
         for client in world.clients if is_sibling else ():
             world.wait(1.0)
             world.restart(client)  # the new cluster does not descend from the one that it knows
@@ -62,7 +64,7 @@ def restore(world: World) -> None:
     repeat_orders()
 
 
-async def _resume(node: Node) -> None:
+async def resume(node: Node) -> None:
     """As `casty actors resume`."""
     await ask(node.started, {"op": "resume", "name": ""}, 5.0)
 

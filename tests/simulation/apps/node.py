@@ -19,6 +19,7 @@ from tests.simulation.apps import tellers, work
 from tests.simulation.apps.accounts import MAIN, Order, add_accounts
 from tests.simulation.apps.application import Echo, Ledger, NewPut, Put, Tag
 from tests.simulation.apps.crowd import add_crowd
+from tests.simulation.apps.deliveries import add_deliveries, add_delivery_worker
 from tests.simulation.apps.engine import Engine, watch_requests
 from tests.simulation.apps.hostile import add_hostile
 from tests.simulation.apps.jobs import add_workers
@@ -75,7 +76,9 @@ class Node(Program):
     # ---------------------------------------------------------------------------------------------- the program
 
     async def run(self) -> None:
-        async with self._new_client() if self.is_light else self._new_system() as started:
+        caller = self._new_client() if self.is_light else self._new_system()
+        delivery_class = add_deliveries(caller, self) if self.world.plan.has_deliveries else None
+        async with caller as started:
             if isinstance(started, Client):
                 self.client = started
             else:
@@ -83,6 +86,8 @@ class Node(Program):
                 self.system = started
             if self.host in self.world.worker_hosts and not self.is_stranger:
                 add_workers(started, self)
+            if delivery_class and self.host in self.world.deliveries.hosts and not self.is_stranger:
+                add_delivery_worker(self, delivery_class)
             if self.world.is_working:
                 self.start_users()
             try:

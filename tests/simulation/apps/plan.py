@@ -27,7 +27,7 @@ HARMLESS = (
     *HOSTILE,
 )
 """Events during which a cluster without faults keeps its leases. Each event is a function in `events`."""
-CALM = ("flood", "overload", "full disks", "orphan", "quiet", *HOSTILE, *HOSTILE_WITH_DISKS)
+CALM = ("flood", "overload", "full disks", "orphan", "quiet", "interruptions", *HOSTILE, *HOSTILE_WITH_DISKS)
 """They check what holds only without faults."""
 ANY_CLUSTER = (
     "clock",
@@ -49,6 +49,9 @@ OF_ENGINE_WITH_DISKS = ("upgrade", "upgrade", "full disks")
 """Each seed has two events of these two lists."""
 OF_LIGHTS = ("cut off", "silent leader")
 """The events for light clients."""
+OF_DELIVERIES = ("backlog", "interruptions")
+OF_DELIVERIES_WITH_DISKS = ("new limits", "held slots")
+"""Some seeds have one event of these two lists."""
 
 KEEP_MEMORY = ("pause", "pause the leader", "split", "isolate the leader", "one way", "reset", "half open")
 """The faults that end no process. Others could take the data of a cluster without disks."""
@@ -60,6 +63,8 @@ EVENTS = (
     *OF_ENGINE,
     *OF_ENGINE_WITH_DISKS,
     *OF_LIGHTS,
+    *OF_DELIVERIES,
+    *OF_DELIVERIES_WITH_DISKS,
     "lost workers",
     "overload",
     *HOSTILE,
@@ -101,6 +106,14 @@ class Plan:
     rounds: tuple[Round, ...]
     lights: tuple[float, ...] = ()
     """The rate of the clock of each light client. The clocks of the nodes are exact."""
+    job_limits: tuple[tuple[int | None, float], ...] = ()
+    """The `concurrency_per_key` and `rate_limit` of deliveries, before and after the event "new limits"."""
+    has_threads_on_member: bool = False
+    """Whether the threaded delivery worker is the one on a member, rather than the one on a client."""
+
+    @property
+    def has_deliveries(self) -> bool:
+        return any(each.event in OF_DELIVERIES + OF_DELIVERIES_WITH_DISKS for each in self.rounds)
 
     @property
     def latency(self) -> tuple[float, float]:
@@ -162,8 +175,13 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
     place, lost_workers = rng.randint(0, len(rounds)), draw_round(("lost workers",))
     if rng.random() < 0.4 and "jobs" in plan.work:
         rounds.insert(place, lost_workers)
+    after_restores = len(rounds)  # the model of deliveries follows only the restore in "held slots"
     if rng.random() < 0.5:
         rounds.append(draw_round((*HOSTILE, *HOSTILE_WITH_DISKS * has_disks)))
     if rng.random() < 0.2:
         rounds.append(draw_round(("overload",)))
+    if rng.random() < 0.4:
+        rounds.insert(after_restores, draw_round((*OF_DELIVERIES, *OF_DELIVERIES_WITH_DISKS * has_disks)))
+    job_limits = zip(rng.sample((1, 2, None), 2), rng.sample((2.5, 4.0, 50.0), 2), strict=True)
+    plan = replace(plan, job_limits=tuple(job_limits), has_threads_on_member=rng.random() < 0.5)
     return replace(plan, rounds=tuple(each for each in rounds if each.event not in without))

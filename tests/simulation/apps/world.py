@@ -25,6 +25,7 @@ from casty.testing.sim.process import Host, Process
 from casty.types import Lease, LogPosition
 from tests.simulation.apps.accounts import Order
 from tests.simulation.apps.books import Books
+from tests.simulation.apps.deliveries import Deliveries
 from tests.simulation.apps.node import PORT, Node
 from tests.simulation.apps.plan import Plan
 from tests.simulation.apps.readers import Copy
@@ -119,6 +120,7 @@ class World(Computers[Node]):
         """Of the orders to accounts."""
         self.commands = History()
         self.books = Books(self.history)
+        self.deliveries = Deliveries(self)
         self.positions: dict[int, tuple[LogPosition, int]] = {}
         """By log index: where each command was applied, and how many commands its ledger had then."""
         self.holders: dict[str, tuple[Node, Lease]] = {}
