@@ -84,7 +84,7 @@ async def system(cluster: Cluster, session: Session) -> DistributedActorSystem:
     def setup_with_workers(node: DistributedActorSystem) -> None:
         setup(node)
         handlers = Handlers(cast("aiohttp.ClientSession", session))
-        node.worker(CallModel, handlers.call_model)
+        node.worker(CallModel, handlers.call_model, concurrency=50)
         node.worker(SendWebhook, handlers.send_webhook)
 
     return await cluster.start(1, setup_with_workers)
@@ -146,6 +146,16 @@ async def test_backlog_delays_only_its_own_tenant(system: DistributedActorSystem
     await chat.ask(Prompt("g"))
     await wait_for_outcome(chat)
     assert [call.body["prompt"] for call in session.exchanges["/completions"]] == ["acme", "acme", "g"]
+
+
+async def test_tenants_share_the_rate_limit(system: DistributedActorSystem, session: Session) -> None:
+    """[ACTOR-101] After a burst of ten calls, the other five start at ten per second."""
+    chats = [system.ref(f"conversation/{tenant}/chat", Conversation) for tenant in range(15)]
+    await asyncio.gather(*(chat.ask(Prompt("abc")) for chat in chats))
+    await asyncio.sleep(1)
+    calls = session.exchanges["/completions"]
+    assert len(calls) == 15
+    assert calls[-1].time - calls[0].time == pytest.approx(0.5, abs=0.1)
 
 
 async def test_rejected_webhook_is_not_overtaken(system: DistributedActorSystem, session: Session) -> None:
