@@ -59,7 +59,8 @@ def _queue(max_attempts: int | None, job_keys: str = "a") -> dict[bytes, bytes]:
         waiting = [SINCE, SINCE, "waiting", b"", 0, 0, False, False, "", None, None, bytes(4)]
         keys[f"j{COUNTER}\0".encode() + revision] = QUEUE.encode()
         keys |= _row(0, revision, [*JOB, False, False, TIMEOUT_MS, max_attempts, 1, 1, None, job_key])
-        keys |= _row(1, revision, [*waiting, position, False, 0, 0, 0, [], False])
+        state: list[object] = [*waiting, position, False, 0, 0, 0, [], False]
+        keys |= _row(1, revision, state)
         if job == job_keys.index(job_key):
             keys |= _row(2, position, None)
             keys |= _row(3, job_key, [0, position, size - 1, b""])
