@@ -192,7 +192,7 @@ def _add_actors(actors: argparse.ArgumentParser) -> None:
     change.add_argument("--drop-all", action="store_true", help="delete all dead letters")
     outbox.add_argument("--name", help="limit --retry-all or --drop-all to this receiving actor type")
     outbox.add_argument("--prefix", help="with --name, only match actor keys with this prefix")
-    jobs = actions.add_parser("jobs", help="count the jobs of each class, or print the oldest of one class")
+    jobs = actions.add_parser("jobs", help="count the jobs of each class, or show why one class's jobs wait")
     choice = jobs.add_mutually_exclusive_group()
     choice.add_argument("name", nargs="?", metavar="CLASS", help="job class, such as shop:Charge")
     choice.add_argument("--cancel", metavar="ID", help="prevent further attempts; the actor gets Failed")

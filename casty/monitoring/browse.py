@@ -15,8 +15,8 @@ from urllib.parse import parse_qsl, urlencode
 
 from casty.base.sorted_map import SortedMap
 from casty.base.text import printable, shown
-from casty.monitoring.report import counted, duration, job_rows
-from casty.monitoring.values import OUTSIDE_QUEUE, time_text, value_text
+from casty.monitoring.report import backlog_rows, counted, duration, job_rows
+from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_text
 from casty.raft.types import Millis
 from casty.replicated.admin import inspection
 from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX, Item, Listing
@@ -28,10 +28,12 @@ from casty.replicated.store import keys as store_keys
 
 PAGE_ROWS: Final = 25
 CELL_CHARACTERS_MAX: Final = 4000
+PREVIEW_CHARACTERS_MAX: Final = 40
+"""How much of a job's progress is shown in a list. The job's own view shows more."""
 SLICE_SECONDS: Final = 0.005
 """Rendering yields to the event loop after the first row that exceeds this time."""
 
-_PHASES: Final = {"paused": "waiting to retry", **OUTSIDE_QUEUE}
+_JOB_HEADER: Final = ("id", "actor", "key", "job", "status", "attempts", "age", "progress", "last error")
 
 
 class BadQueryError(Exception):
@@ -206,7 +208,14 @@ class _View:
 
     def _job_class(self, queue: StoredQueue) -> Iterator[Section]:
         yield self._statistics("Statistics", [queue])
-        yield self._jobs(inspection.queued_jobs(self._data, queue, self._now))
+        header, *backlogs = backlog_rows(inspection.backlogs(queue))
+        yield Section("Largest backlogs", header, backlogs)
+        jobs = inspection.queued_jobs(self._data, queue, self._now)
+        if jobs.count() > PAGE_ROWS:
+            # Keys take turns, so the jobs that have started could be on any page.
+            started = (inspection.job_item(queue, job, self._now) for job in queue.started(PAGE_ROWS))
+            yield Section(f"Running or retrying (up to {PAGE_ROWS})", _JOB_HEADER, map(_job_row, started))
+        yield self._jobs(jobs)
         yield self._dead_letters(inspection.dead_letters(self._data, queue.address))
 
     def _statistics(self, title: str, queues: Iterable[StoredQueue]) -> Section:
@@ -228,9 +237,11 @@ class _View:
             item = letter
             rows = [["status", f"dead letter {item['id']}"], ["failed", time_text(item["time"])]]
         elif job is not None:
-            item = inspection.job_item(job, self._now)
+            item = inspection.job_item(queue, job, self._now)
             rows = [
-                ["status", _status(item)],
+                ["status", job_status(item)],
+                ["key", item["key"]],
+                ["progress", _progress_text(item)],
                 ["enqueued", time_text(item["time"])],
                 ["attempts", f"{item['attempts']:,}"],
             ]
@@ -245,8 +256,7 @@ class _View:
         yield Section("Job", ("field", "value"), rows)
 
     def _jobs(self, listing: Listing[Item]) -> Section:
-        header = ("id", "actor", "job", "status", "attempts", "age", "last error")
-        return self._paginated("Jobs", header, listing, _job_row)
+        return self._paginated("Jobs", _JOB_HEADER, listing, _job_row)
 
     def _dead_letters(self, listing: Listing[Item]) -> Section:
         header = ("id", "from", "to", "failed", "message", "error")
@@ -285,9 +295,10 @@ def _job_link(item: Item, job_class: str) -> Link:
     return _link(item["id"], view="job", name=job_class, id=job_id, actor=item["sender"])
 
 
-def _status(job: Item) -> str:
-    phase: str = job["phase"]
-    return _PHASES.get(phase, phase)
+def _progress_text(job: Item) -> str:
+    if job["progress"] is None:
+        return "-"
+    return value_text(job["progress"])
 
 
 def _table_row(row: list[bytes | int]) -> Row:
@@ -305,9 +316,12 @@ def _timer_row(timer: Item) -> Row:
 def _job_row(job: Item) -> Row:
     links = [_job_link(job, job["class"]), _actor_link(job["sender"])]
     if job["phase"] in OUTSIDE_QUEUE:
-        return [*links, job["class"], _status(job), "-", "-", ""]
-    progress = [_status(job), f"{job['attempts']:,}", duration(job["age"])]
-    return [*links, value_text(job["message"]), *progress, job["error"]]
+        return [*links, "-", job["class"], job_status(job), "-", "-", "-", ""]
+    progress = _progress_text(job)
+    if len(progress) > PREVIEW_CHARACTERS_MAX:
+        progress = f"{progress[:PREVIEW_CHARACTERS_MAX]}…"
+    state = [job_status(job), f"{job['attempts']:,}", duration(job["age"]), progress]
+    return [*links, job["key"], value_text(job["message"]), *state, job["error"]]
 
 
 def _letter_row(letter: Item) -> Row:

@@ -70,7 +70,10 @@ METRICS: Final = {
     "paused": Metric("gauge", "1 for each paused actor type; * stands for all types.", ("name",)),
     "jobs": Metric("gauge", "Jobs by state: waiting, running, retrying or dead.", (*_JOB, "state")),
     "job_age_seconds": Metric("gauge", "Age of the oldest unfinished job.", _JOB),
-    "job_unattended_seconds": Metric("gauge", "How long jobs have been waiting with none running.", _JOB),
+    "job_unattended_seconds": Metric(
+        "gauge", "How long jobs have been ready to start with none running.", _JOB
+    ),
+    "job_throttled": Metric("gauge", "1 if jobs are waiting for the class's rate limit.", _JOB),
     "job_failing_seconds": Metric("gauge", "Age of the oldest job whose last attempt failed.", _JOB),
     "job_attempts_total": Metric("counter", "Job attempts over the lifetime of the whole cluster.", _JOB),
     "job_failures_total": Metric("counter", "Unsuccessful jobs over the lifetime of the whole cluster.", _JOB),

@@ -363,6 +363,7 @@ class Report:
 
 NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "SNAPSHOT")
 HEADER = ("NODE", "ROLE", "STATE", *NUMBERS, "DISK", "VERSION", "ADDRESS")
+BACKLOG_NUMBERS = ("WAITING", "SLOTS IN USE")
 JOB_NUMBERS = {
     "WAITING": "waiting",
     "RUNNING": "running",
@@ -443,7 +444,9 @@ def aligned(cells: Sequence[Sequence[str]]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     for row in cells:
         yield "  ".join(
-            cell.rjust(width) if name in (*NUMBERS, *JOB_NUMBERS, *TOP_NUMBERS) else cell.ljust(width)
+            cell.rjust(width)
+            if name in (*NUMBERS, *JOB_NUMBERS, *BACKLOG_NUMBERS, *TOP_NUMBERS)
+            else cell.ljust(width)
             for name, cell, width in zip(cells[0], row, widths, strict=True)
         ).rstrip()
 
@@ -460,6 +463,12 @@ def job_rows(classes: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
 
     lines = [(name, *(cell(of, key) for key in JOB_NUMBERS.values())) for name, of in classes.items()]
     return [("CLASS", *JOB_NUMBERS), *lines]
+
+
+def backlog_rows(backlogs: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
+    """Return the table of a job class's largest backlogs: a header row, then one row per key."""
+    lines = [(printable(each["key"]), _number(each["waiting"]), _number(each["slots"])) for each in backlogs]
+    return [("KEY", *BACKLOG_NUMBERS), *lines]
 
 
 def top_rows(top: Mapping[str, Any]) -> dict[str, list[tuple[str, ...]]]:

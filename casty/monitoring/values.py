@@ -5,6 +5,7 @@ Stored text is untrusted: any key or name may contain terminal escape sequences.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, cast
 
@@ -23,6 +24,24 @@ LAST_MILLIS: Final = 253_402_300_799_000
 
 OUTSIDE_QUEUE: Final = {"dead": "failed, see its dead letter", "outbox": "waiting in the outbox"}
 """Descriptions of the phases in which an actor's job is not in its queue (spec REPLICA-12)."""
+
+WAIT_REASONS: Final = {
+    "worker": "waiting for a worker",
+    "key": "waiting for its key",
+    "rate_limit": "waiting for the rate limit",
+    "backoff": "waiting to retry",
+    "pause": "waiting for a paused actor",
+    "lost_attempt": "waiting for a lost attempt",
+}
+"""Descriptions of the reasons why a queued job is not running (spec REPLICA-12)."""
+
+
+def job_status(job: Mapping[str, Any]) -> str:
+    """Describe what a job is doing, or what it is waiting for."""
+    if job.get("reason") in WAIT_REASONS:
+        return WAIT_REASONS[job["reason"]]
+    phase: str = job["phase"]
+    return OUTSIDE_QUEUE.get(phase, phase)
 
 
 def time_text(millis: int) -> str:

@@ -60,11 +60,30 @@ class Ship(Job[None]):
     timeout: ClassVar[float] = 600
 
 
+@dataclass(frozen=True)
+class Export(Job[None]):
+    year: int
+    concurrency_per_key = 1
+    timeout = 900
+    retry_delay = 300
+
+
+@dataclass(frozen=True)
+class Poll(Job[None]):
+    rate_limit = 1 / 300
+    concurrency_per_key = 1
+
+
+@dataclass(frozen=True)
+class WithKeys:
+    jobs: dict[str, list[Job[None]]]
+
+
 class RefusedError(ApplicationError):
     pass
 
 
-type Message = list[Job[None]] | Failed[Charge] | str
+type Message = list[Job[None]] | WithKeys | Failed[Charge] | str
 
 
 class Order(ReplicatedActor[Message]):
@@ -78,13 +97,17 @@ class Order(ReplicatedActor[Message]):
                 self.error = msg.error
             case str():
                 raise RefusedError(msg)
+            case WithKeys():
+                for key, batch in msg.jobs.items():
+                    for job in batch:
+                        ctx.enqueue(job, key=key)
             case _:
                 for job in msg:
                     self.last = ctx.enqueue(job)
 
 
 def name_jobs(process: DistributedActorSystem | Client) -> None:
-    for kind in (Charge, Mail, Ship):
+    for kind in (Charge, Export, Mail, Poll, Ship):
         process.register_type(kind, f"shop:{kind.__name__}")
 
 
@@ -106,6 +129,17 @@ async def ship(job: Ship, ctx: JobContext) -> None:
     await asyncio.sleep(job.seconds)
 
 
+async def export(job: Export, ctx: JobContext) -> None:
+    ctx.report_progress({"rows": 1200})
+    if job.year < 2000:
+        raise ConnectionError("the archive is offline")
+    await asyncio.Event().wait()
+
+
+async def enqueue_with_keys(system: DistributedActorSystem, batches: dict[str, list[Job[None]]]) -> None:
+    await system.ref("order/19", Order).ask(WithKeys(batches))
+
+
 async def enqueue(system: DistributedActorSystem, key: object, *jobs: Job[None]) -> None:
     await system.ref(f"order/{key}", Order).ask(list(jobs))
 
@@ -113,6 +147,10 @@ async def enqueue(system: DistributedActorSystem, key: object, *jobs: Job[None])
 async def jobs(system: DistributedActorSystem, name: str) -> Any:
     answer = json.loads(await casty(system, f"casty actors jobs shop:{name} --json"))
     return answer | answer["classes"][f"shop:{name}"]
+
+
+async def reasons(system: DistributedActorSystem, name: str) -> list[str | None]:
+    return [job["reason"] for job in (await jobs(system, name))["jobs"]]
 
 
 async def findings(system: DistributedActorSystem) -> list[str]:
@@ -138,10 +176,13 @@ async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
     await enqueue(system, 17, Charge(2500), Charge(900), Mail("ann@example"))
     await asyncio.sleep(660)
     await enqueue(system, 18, Ship(), Ship())
-    await asyncio.sleep(310)
+    await asyncio.sleep(305)
+    system.worker(Export, export)
+    await enqueue_with_keys(system, {"acme": [Export(2024), Export(2025), Export(2026)]})
+    await asyncio.sleep(5.5)
     page = (DOCS / "operations" / "jobs.md").read_text()
     commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
-    assert len(commands) == 5
+    assert len(commands) == 6
     last = ""
     for _, line, expected in commands:
         output = await casty(system, re.sub(r"d?\d+\.\d+", "".join(re.findall(r"d?\d+\.\d+", last)[:1]), line))
@@ -150,7 +191,9 @@ async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
     await asyncio.sleep(1)
     order = await casty(system, "casty actors show order/17")
     assert re.search(r"last = <job \d+\.\d+>\n  error = ApplicationError\('the job was cancelled'\)", order)
-    with pytest.raises(ActorNotFoundError, match="job classes are: shop:Charge, shop:Mail, shop:Ship"):
+    with pytest.raises(
+        ActorNotFoundError, match="job classes are: shop:Charge, shop:Export, shop:Mail, shop:Ship"
+    ):
         await casty(system, "casty actors jobs Charge")
 
 
@@ -166,7 +209,7 @@ async def test_show_lists_only_the_jobs_and_dead_letters_of_its_actor(cluster: C
     await asyncio.sleep(5)
     jobs, letters = (await casty(system, "casty actors show order/1")).split("Dead letters:")
     assert "103 jobs:" in jobs
-    assert re.search(r"Charge\(cents=2500\)\n.*the provider answers 503", jobs)
+    assert re.search(r"Charge\(cents=2500\)\n +key: order/1\n.*the provider answers 503", jobs)
     assert "shop:Mail, failed, see its dead letter" in jobs
     assert "… and 3 more" in jobs
     assert re.findall(r"Mail\(.*", letters) == ["Mail(to='ann')"]
@@ -198,6 +241,77 @@ async def test_a_backlog_needs_attention_only_without_a_worker(
     assert (await jobs(system, "Ship"))["age"] > 2 * UNATTENDED_SECONDS
     await asyncio.sleep(UNATTENDED_SECONDS + 1)
     assert "no worker has taken one" in "".join(await findings(system))
+
+
+async def test_throttled_queue_needs_attention_only_without_a_worker(cluster: Cluster) -> None:
+    """REPLICA-12."""
+
+    async def poll(job: Poll, ctx: JobContext) -> None:
+        pass
+
+    system = await cluster.start(1, setup)
+    await enqueue(system, 1, Poll(), Poll(), Poll())
+    async with cluster.connect() as client:
+        name_jobs(client)
+        client.worker(Poll, poll)
+        await cluster.advance(seconds=2 * UNATTENDED_SECONDS)
+        assert await reasons(system, "Poll") == ["rate_limit", "rate_limit"]
+        assert "shop:Poll is at its rate limit." in await casty(system, "casty actors jobs")
+        assert await findings(system) == []
+    await cluster.advance(seconds=300.5 - (await jobs(system, "Poll"))["age"])
+    assert await reasons(system, "Poll") == ["rate_limit", "rate_limit"], "workers get a moment to react"
+    await cluster.advance(seconds=UNATTENDED_SECONDS)
+    assert await reasons(system, "Poll") == ["worker", "worker"]
+    assert (await jobs(system, "Poll"))["throttled"] == 0
+    assert "no worker has taken one" in "".join(await findings(system))
+
+
+async def test_key_blocked_by_a_retry_is_not_a_missing_worker(cluster: Cluster) -> None:
+    """REPLICA-12."""
+    system = await cluster.start(1, setup)
+    name_jobs(system)
+    system.worker(Export, export)
+    await enqueue_with_keys(system, {"\u202e": [Export(1999), Export(2000)]})
+    await cluster.advance(seconds=2 * UNATTENDED_SECONDS)
+    assert await reasons(system, "Export") == ["backoff", "key"]
+    assert await findings(system) == []
+    assert (await casty(system, "casty actors jobs shop:Export")).replace("\n", "").isprintable()
+
+
+async def test_paused_job_blocks_only_its_own_key(cluster: Cluster) -> None:
+    """REPLICA-12."""
+
+    def with_carts(system: DistributedActorSystem) -> None:
+        setup(system)
+        system.replicate("cart", Order)
+
+    system = await cluster.start(1, with_carts)
+    await system.ref("cart/1", Order).ask(WithKeys({"shared": [Ship()]}))
+    await enqueue_with_keys(system, {"shared": [Ship()], "other": [Ship()]})
+    await casty(system, "casty actors pause cart")
+    assert await reasons(system, "Ship") == ["pause", "key", "worker"]
+
+
+async def test_failing_job_is_found_behind_another_keys_backlog(cluster: Cluster) -> None:
+    """REPLICA-12."""
+    system = await cluster.start(1, setup)
+    name_jobs(system)
+    system.worker(Export, export)
+    await enqueue_with_keys(system, {"large": [Export(2024)] * (OLDEST_MAX + 1), "small": [Export(1999)]})
+    await asyncio.sleep(10)
+    answer = await jobs(system, "Export")
+    assert round(answer["failing"]) == 10
+    assert (answer["jobs"][-1]["key"], answer["jobs"][-1]["reason"]) == ("small", "backoff")
+
+
+async def test_ten_largest_backlogs_are_listed(cluster: Cluster) -> None:
+    """REPLICA-12."""
+    system = await cluster.start(1, setup)
+    await enqueue_with_keys(system, {f"t{number}": [Ship(), Ship()] for number in range(20)})
+    await enqueue_with_keys(system, {"t5": [Ship()] * 10, "zürich": [Ship()] * 30})
+    backlogs = (await jobs(system, "Ship"))["backlogs"]
+    assert [each["key"] for each in backlogs[:2]] == ["zürich", "t5"]
+    assert [each["waiting"] for each in backlogs] == [30, 12, *[2] * 8]
 
 
 async def test_a_job_that_no_worker_can_read_needs_attention(
@@ -274,6 +388,8 @@ async def test_a_job_without_a_report_ends_at_its_deadline(cluster: Cluster) -> 
     ):
         with pytest.raises(ChangeRefusedError, match=why):
             await casty(system, f"casty actors {command}")
+    await asyncio.sleep(25)
+    assert await reasons(system, "Mail") == ["lost_attempt"]
     await cluster.advance(minutes=2)
     after = await jobs(system, "Mail")
     assert [after[key] for key in ("jobs", "age", "failing", "dead")] == [[], 0, 0, 1]
@@ -315,7 +431,9 @@ async def test_each_member_has_the_metrics_of_jobs(cluster: Cluster) -> None:
     name_jobs(system)
     system.worker(Charge, charge)
     system.worker(Mail, mail)
+    system.worker(Poll, lambda job, ctx: None)
     await enqueue(system, 1, Charge(2500), Charge(1), Mail("ann"), Ship(), Ship())
+    await enqueue_with_keys(system, {"acme": [Poll(), Poll()]})
     with pytest.raises(RefusedError):
         await system.ref("order/1", Order).ask("no")
     await asyncio.sleep(20)
@@ -329,6 +447,9 @@ async def test_each_member_has_the_metrics_of_jobs(cluster: Cluster) -> None:
         "job_age_seconds Mail": 0,
         "job_unattended_seconds Ship": 20,
         "job_unattended_seconds Charge": 0,
+        "job_unattended_seconds Poll": 0,
+        "job_throttled Poll": 1,
+        "job_throttled Ship": 0,
         "job_failing_seconds Ship": 0,
         "job_failing_seconds Charge": 20,
         "job_attempts_total Charge": 2,
@@ -338,6 +459,7 @@ async def test_each_member_has_the_metrics_of_jobs(cluster: Cluster) -> None:
     samples = {name: await cluster.run_on(name, scrape_here) for name in cluster.systems}
     for sample in samples.values():
         assert {key: round(sample[key]) for key in expected} == expected
+        assert "acme" not in "".join(sample), "job keys must not become labels"
     leader = samples[await cluster.leader()]
     assert leader[f"actor_application_errors_total {__name__}.Order"] == 1
     assert leader[f"actor_failures_total {__name__}.Order"] == 1, "only the dead letter of Mail is a failure"

@@ -101,6 +101,23 @@ async def test_large_values_are_truncated_and_invisible_characters_escaped() -> 
         assert holds["2"][browse.CELL_CHARACTERS_MAX :] == "… (10,021 characters)"
 
 
+@pytest.mark.extended
+async def test_job_views_show_backlogs_keys_and_progress() -> None:
+    async with running_shop() as system:
+        system.worker(shop.Export, shop.export, stop_timeout=0.01)
+        await shop.enqueue_with_keys(system, {"large": [shop.Export(2024)] * 30, "small": [shop.Export(2025)]})
+        port = await system.serve_http(0, browse=True)
+        query = "view=class&name=shop:Export"
+        await wait_for_text(port, f"/browse?{query}", "Export(year=2025)")
+        sections = await view(port, query)
+        assert sections["Largest backlogs"]["rows"] == [["large", "29", "1"]]
+        assert sections["Jobs"]["rows"][1][2:5] == ["large", "Export(year=2024)", "waiting for its key"]
+        started = sections["Running or retrying (up to 25)"]["rows"]
+        assert [row[2] for row in started] == ["large", "small"]
+        _, job_query = started[1][0]
+        await wait_for_text(port, f"/browse?{job_query}", "{'rows': 1200}")
+
+
 async def test_event_list_omits_cli_connections() -> None:
     async with running_shop() as system:
         port = await system.serve_http(0)

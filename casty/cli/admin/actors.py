@@ -12,8 +12,17 @@ from casty.cli.admin.repairs import ask, change_one, repair_for
 from casty.cli.console import complain
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorNotFoundError, ChangeRefusedError
-from casty.monitoring.report import aligned, counted, duration, job_rows, job_warnings, outbox_summary, top_rows
-from casty.monitoring.values import OUTSIDE_QUEUE, time_text, value_text
+from casty.monitoring.report import (
+    aligned,
+    backlog_rows,
+    counted,
+    duration,
+    job_rows,
+    job_warnings,
+    outbox_summary,
+    top_rows,
+)
+from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_text
 from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX
 from casty.replicated.protocol.replies import display_error
 from casty.replicated.server.admin_service import Message
@@ -81,7 +90,7 @@ async def _jobs(system: DistributedActorSystem, arguments: argparse.Namespace) -
         _print({"classes": classes}, lambda _: _class_lines(classes, options), arguments)
     elif name in classes:
         lists = {key: list(map(_decoded, answer[key])) for key in ("jobs", "letters")}
-        one = {"classes": {name: classes[name]}, **lists}
+        one = {"classes": {name: classes[name]}, "backlogs": answer.get("backlogs", []), **lists}
         _print(one, lambda _: _job_lines(one, name, options), arguments)
     else:
         known = printable(", ".join(classes)) or "none"
@@ -115,8 +124,11 @@ async def _list(system: DistributedActorSystem, arguments: argparse.Namespace) -
 
 
 def _decoded(item: Message) -> Message:
-    """Render the payload and timestamp of a message, timer or dead letter as text."""
-    return item | {"message": value_text(item["message"]), "time": time_text(item["time"])}
+    """Render the payload and timestamp of a message, timer, job or dead letter as text."""
+    decoded = item | {"message": value_text(item["message"]), "time": time_text(item["time"])}
+    if item.get("progress") is not None:
+        decoded["progress"] = value_text(item["progress"])
+    return decoded
 
 
 def _decoded_actor(actor: Message) -> Message:
@@ -231,12 +243,17 @@ def _class_lines(classes: Message, options: str) -> Iterator[str]:
         yield "No jobs have been enqueued yet."
         return
     yield from _statistics_lines(classes)
-    yield from ("", "To list a class's oldest jobs and their errors:", f"  casty actors jobs CLASS{options}")
+    yield from (
+        "",
+        "To list a class's jobs and see why they are waiting:",
+        f"  casty actors jobs CLASS{options}",
+    )
 
 
 def _statistics_lines(classes: Message) -> Iterator[str]:
     yield from aligned(job_rows(classes))
     findings = [text for name, stats in classes.items() for text in job_warnings(name, stats)]
+    findings += [f"{name} is at its rate limit." for name, stats in classes.items() if stats.get("throttled")]
     if findings:
         yield from ("", *findings)
 
@@ -245,6 +262,9 @@ def _job_lines(answer: Message, name: str, options: str) -> Iterator[str]:
     stats = answer["classes"][name]
     jobs = answer["jobs"]
     yield from _statistics_lines(answer["classes"])
+    if answer["backlogs"]:
+        yield from ("", "Largest backlogs:")
+        yield from (f"  {line}" for line in aligned(backlog_rows(answer["backlogs"])))
     if jobs:
         yield from ("", "Unfinished jobs, oldest first:")
     for item in jobs:
@@ -257,11 +277,12 @@ def _job_lines(answer: Message, name: str, options: str) -> Iterator[str]:
 
 
 def _open_job_lines(job: Message) -> Iterator[str]:
-    # On the wire, a job that is backing off between attempts has the phase "paused".
-    phase = "waiting to retry" if job["phase"] == "paused" else job["phase"]
-    progress = f"{phase}, {counted(job['attempts'], 'attempt')}, {duration(job['age'])} old"
-    yield f"  {job['id']}  {_route(job)}, {progress}"
+    state = f"{job_status(job)}, {counted(job['attempts'], 'attempt')}, {duration(job['age'])} old"
+    yield f"  {job['id']}  {_route(job)}, {state}"
     yield f"    {clipped(job['message'])}"
+    for field in ("key", "progress"):
+        if job.get(field) is not None:
+            yield f"    {field}: {clipped(job[field])}"
     if job["error"]:
         yield f"    {job['error']}"
 

@@ -204,7 +204,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No worker is running {{ $labels.job_class }} jobs"
-          reason: Jobs of this class are waiting and none is running. A backlog alone does not trigger this alert.
+          reason: >-
+            Jobs of this class are ready to start and none is running. A backlog alone does not trigger this
+            alert, nor do jobs that wait for their key or the rate limit.
           remedy: Start a worker for the class. If one is already running, check its log or restart it.
 
       - alert: CastyJobKeepsFailing

@@ -45,6 +45,9 @@ PAGE_SIZE = 1000
 ITEMS_MAX: Final = 100
 """The maximum length of each list in a report."""
 
+BACKLOGS_MAX: Final = 10
+"""The maximum number of job keys whose backlog is listed."""
+
 CHANNELS_MAX: Final = 10_000
 """The maximum number of channels that are searched for the oldest messages."""
 
@@ -155,11 +158,11 @@ def actor_jobs(data: SortedMap, address: str, now: Millis) -> Listing[Item]:
             "sender": address,
         }
         record = data.get(store_keys.actor_key(queue))
-        job = None
         if record:
-            job = StoredQueue(data, queue, record).find(revision)
-        if job is not None:
-            return item | job_item(job, now)
+            stored = StoredQueue(data, queue, record)
+            job = stored.find(revision)
+            if job is not None:
+                return job_item(stored, job, now)
         if failed_job(data, queue, address, revision) is not None:
             return item | {"phase": "dead"}
         return item | {"phase": "outbox"}
@@ -176,7 +179,7 @@ def queued_jobs(data: SortedMap, queue: StoredQueue, now: Millis) -> Listing[Ite
     def decode(_: bytes, row: bytes) -> Item:
         job = queue.find(queue.revision_in(row), include_failed=True)
         assert job is not None, "every entry has a progress row"
-        return job_item(job, now) | {"class": queue.name}
+        return job_item(queue, job, now)
 
     return Listing(data, _ranges(queue.entries_prefix), decode)
 
@@ -196,14 +199,24 @@ def message_item(key: bytes, stored: OutboxMessage | DeadLetterRecord) -> Item:
     return fields | channel._asdict()
 
 
-def job_item(job: OpenJob, now: Millis) -> Item:
+def backlogs(queue: StoredQueue) -> list[Item]:
+    """List the keys that have the most waiting jobs, largest backlog first."""
+    return [backlog._asdict() for backlog in queue.largest_backlogs(BACKLOGS_MAX)]
+
+
+def job_item(queue: StoredQueue, job: OpenJob, now: Millis) -> Item:
     revision, entry, progress = job
+    reported = queue.progress_of(job)
     return {
         "id": store_keys.id_of(revision),
         "time": progress.enqueued,
         "message": value_or_size(entry.job),
         "job_id": ids.text_of(entry.id),
         "sender": entry.actor,
+        "class": queue.name,
+        "key": entry.effective_key,
+        "reason": queue.wait_reason(job, now),
+        "progress": None if reported is None else value_or_size(reported),
         "phase": progress.phase,
         "attempts": progress.attempts,
         "age": max(0, now - progress.enqueued) / 1000,
@@ -319,11 +332,12 @@ def outbox_report(
 
 
 def job_report(data: SortedMap, name: str | None, now: Millis) -> Report:
-    """Return the statistics of every job class, and the oldest jobs of the class called `name`."""
-    answer: Report = {"classes": job_statistics(data, now), "jobs": [], "letters": []}
+    """Return the statistics of every job class, and the jobs and backlogs of the class called `name`."""
+    answer: Report = {"classes": job_statistics(data, now), "jobs": [], "backlogs": [], "letters": []}
     for queue in StoredQueue.all_in(data):
         if queue.name == name:
-            answer["jobs"] = [job_item(job, now) for job in queue.oldest()]
+            answer["jobs"] = [job_item(queue, job, now) for job in queue.oldest_and_started()]
+            answer["backlogs"] = backlogs(queue)
             answer["letters"] = list(dead_letters(data, queue.address).page(ITEMS_MAX))
     return answer
 

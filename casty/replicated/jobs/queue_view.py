@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, cast
 
@@ -16,19 +16,22 @@ from casty.replicated.jobs.rate_limit import TokenBucket
 from casty.replicated.jobs.state import JobState
 from casty.replicated.protocol.job_messages import PREFIX, Entry
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.keys import ACTORS, DEAD
+from casty.replicated.store.keys import ACTORS, DEAD, TIMERS, TimerRecord
 from casty.replicated.store.pauses import Pauses
 from casty.replicated.store.state_machine import REVISION_BYTES, Writes
 from casty.values.packing import pack, unpack
 
 OLDEST_MAX: Final = 100
-"""The maximum number of jobs listed per class.
-
-The oldest jobs are listed. They run first, so any failing jobs are among them.
-"""
+"""The maximum number of oldest jobs listed per class, and also of running or retrying jobs."""
 
 SEARCH_MAX: Final = 1000
-"""The maximum number of rows scanned when listing the oldest jobs. Retained failed jobs are skipped."""
+"""The maximum number of rows scanned when listing jobs. Retained failed jobs are skipped."""
+
+REACTION_MILLIS: Final = 1000
+"""How long a queue still counts as throttled after its rate limit allows another attempt.
+
+Workers need a round trip to react. Without this margin, a throttled queue would often seem to lack workers.
+"""
 
 type WaitReason = Literal["pause", "key", "rate_limit", "worker", "backoff", "lost_attempt"]
 """What a job is waiting for. "lost_attempt" means that `Failed` is withheld until such an attempt is over."""
@@ -89,14 +92,14 @@ class StoredQueue:
     def statistics(self, now: int) -> dict[str, Any]:
         """Return the queue's statistics (spec REPLICA-12). `now` is the log's time in milliseconds."""
         counts = self._value("counts")
-        oldest = dict(self._oldest())
+        states = self._oldest_and_started()
         pauses = Pauses.of(self._data)
         since = [store_keys.time_of(ready_key) for ready_key in islice(self._unpaused_ready_keys(pauses), 1)]
         bucket = self.bucket()
         # Time spent waiting for the rate limit does not suggest that workers are missing.
         served = max(self._value("served"), bucket.opens if bucket else 0)
         unattended = [] if counts["running"] else [max(time, served) for time in since]
-        failing = [(revision, each) for revision, each in oldest.items() if each.problem]
+        failing = [(revision, each) for revision, each in states.items() if each.problem]
 
         def age(times: Sequence[int]) -> float:
             return max(0, now - min(times, default=now)) / 1000
@@ -106,8 +109,9 @@ class StoredQueue:
             "dead": self._data.count(store_keys.prefix_of(DEAD, self.address)),
             "attempts": self._value("attempts"),
             "failures": self._value("failures"),
-            "age": age([*since, *(each.enqueued for each in oldest.values())]),
+            "age": age([*since, *(each.enqueued for each in states.values())]),
             "unattended": age(unattended),
+            "throttled": int(bool(since) and self.is_throttled(now)),
             "failing": age(
                 [each.enqueued for revision, each in failing if not self._is_paused(revision, pauses)]
             ),
@@ -119,17 +123,19 @@ class StoredQueue:
         return TokenBucket(*fields) if fields else None
 
     def is_throttled(self, now: int) -> bool:
-        """Return whether the rate limit currently keeps attempts from starting."""
+        """Return whether the rate limit keeps attempts from starting, or did a moment ago."""
         bucket = self.bucket()
-        return bucket is not None and bucket.is_closed(now)
+        return bucket is not None and now < bucket.opens + REACTION_MILLIS
 
     def progress_of(self, job: OpenJob) -> bytes | None:
         """Return a job's encoded progress, or None if it has none."""
         return store_keys.progress_of(self._data, job.revision)
 
     def wait_reason(self, job: OpenJob, now: int) -> WaitReason | None:
-        """Return what a job is waiting for, or None if it is running."""
+        """Return what a job is waiting for, or None if it is running or has failed."""
         state = job.state
+        if state.phase == "failed":
+            return None
         if state.phase == "running":
             return None if state.deadline else "lost_attempt"
         if Pauses.of(self._data).is_paused(job.entry.actor):
@@ -141,11 +147,9 @@ class StoredQueue:
         return "rate_limit" if self.is_throttled(now) else "worker"
 
     def _is_blocked_by_key(self, job: OpenJob) -> bool:
-        """Return whether a job's key has no slot left for it, or the key's next job is paused."""
+        """Return whether a job's key has no free slot, or the key's next job is paused."""
         key = self._key_state(job.entry.effective_key)
-        if key.head.endswith(job.revision):
-            return False
-        if not key.head or 0 < self._value("per_key") <= key.slots + 1:
+        if not key.head or 0 < self._value("per_key") <= key.slots:
             return True
         return self._is_paused(key.head[-REVISION_BYTES:], Pauses.of(self._data))
 
@@ -184,9 +188,16 @@ class StoredQueue:
         job = self.find(revision)
         return job is not None and pauses.is_paused(job.entry.actor)
 
-    def oldest(self) -> list[OpenJob]:
-        """Return the oldest unfinished jobs, in the order in which they were enqueued."""
-        return [job for revision, _ in self._oldest() if (job := self.find(revision))]
+    def oldest_and_started(self) -> list[OpenJob]:
+        """Return the oldest unfinished jobs and those that are running or retrying, oldest first."""
+        return self._find_all(self._oldest_and_started())
+
+    def started(self, count: int) -> list[OpenJob]:
+        """Return up to `count` jobs that are running or retrying, oldest first."""
+        return self._find_all(revision for revision, _ in islice(self._started(), count))
+
+    def _find_all(self, revisions: Iterable[bytes]) -> list[OpenJob]:
+        return [job for job in map(self.find, sorted(revisions)) if job is not None]
 
     def jobs(self) -> Iterator[OpenJob]:
         """Iterate over all unfinished jobs."""
@@ -205,6 +216,29 @@ class StoredQueue:
     def _oldest(self) -> Iterator[tuple[bytes, JobState]]:
         rows = ((revision, read_state(row)) for revision, row in islice(self._rows("progress"), SEARCH_MAX))
         return islice(((revision, each) for revision, each in rows if each.phase != "failed"), OLDEST_MAX)
+
+    def _started(self) -> Iterator[tuple[bytes, JobState]]:
+        """Iterate over running and retrying jobs, which are found through their timers.
+
+        The latest timer comes first, because the jobs that have failed most often back off the longest.
+        """
+        prefix = store_keys.prefix_of(TIMERS, self.address)
+        states = self._prefix("progress")
+        for key, value in islice(self._data.items(prefix, end_of(prefix), reverse=True), SEARCH_MAX):
+            message = cast("list[Any]", unpack(TimerRecord.decode(key, value).message))
+            if message[0] != "due":  # the rate limit's timer
+                continue
+            row = self._data.get(states + sort_key(message[1]))
+            if row is None:
+                continue
+            revision, fields = _decoded(row)
+            state = read_state(fields)
+            if state.phase != "failed":
+                yield revision, state
+
+    def _oldest_and_started(self) -> dict[bytes, JobState]:
+        # Keys take turns, so a failing job can be much younger than another key's backlog.
+        return dict(self._oldest()) | dict(islice(self._started(), OLDEST_MAX))
 
     def _value(self, name: str) -> Any:
         return unpack(cast("bytes", self._attributes[name]))
