@@ -123,7 +123,8 @@ async def test_delete_and_stop_leave_the_same_data_behind(
             assert await anext(counts) == 0
     leader = await leader_of(cluster)
     for space in (b"a", b"r", b"t", b"i", b"j", b"d"):
-        keys = [key for key in stored(leader, space) if b"it/" in key]
+        # Jobs outlive their actor, and their queue uses its address as their default key.
+        keys = [key for key in stored(leader, space) if b"it/" in key and not key.startswith(b"r$jobs/")]
         assert keys
         assert all(b"it/deleted-not" in key for key in keys)
     assert list(stored(leader, b"cit\0").values()) == [b"+deleted-not", b"-stopped", b"-deleted"]
