@@ -113,6 +113,8 @@ class Cart(casty.ReplicatedActor[Message]):
                     timer.cancel()
                 if self.job is not None:
                     self.job.cancel()
+            case ["interrupt"] if self.job is not None:
+                self.job.cancel(interrupt=True)
             case ["send", address, text]:
                 await ctx.ref(address).send(text)
             case ["charge"]:

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, asynccontextmanager
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,17 @@ from tests.compatibility.shop import BACKUP_TIME, TEA, Cart, Charge, Get, Ship, 
 from tests.replicated.inside import store_of
 
 BACKUP = Path(__file__).with_name("v0_3.backup")
+
+CHARGE_IDS = {
+    "paused/held": "3a352708-a14c-8b6e-977e-71563e8373dc",
+    "cart/backoff": "21650ed4-2c3e-88fc-80ab-d6eebc3f712e",
+    "cart/running": "c5bbe33b-9479-8ec0-a975-3239df8d4e24",
+    "cart/waiting": "7c26fb6a-e9bd-884c-bf21-2d3e0b724f8b",
+    "cart/unwanted": "b4db360e-b33d-8752-a71a-e8a8a5133208",
+}
+"""The ids that 0.3 gave to the open jobs, by actor."""
+
+OVERDUE_ID = "1cbb15c7-e3f0-82b1-a368-61b821340fb3"
 
 
 @asynccontextmanager
@@ -150,9 +162,67 @@ async def test_open_jobs_finish_and_can_be_cancelled(virtual_time: None) -> None
         assert await events(system, "cart/running") == ["done: running, attempt 2"]
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("downtime", "retried_later"), [(1, {"cart/running", "cart/backoff"}), (1000, {"cart/running"})]
+)
+async def test_open_jobs_keep_their_ids_and_obey_new_limits(
+    virtual_time: None, monkeypatch: pytest.MonkeyPatch, downtime: float, retried_later: set[str]
+) -> None:
+    """[ACTOR-82] [ACTOR-100] [ACTOR-101]: each old job shares its key with a new one."""
+    monkeypatch.setattr(Charge, "concurrency_per_key", 1)
+    monkeypatch.setattr(Charge, "rate_limit", 0.5)
+    duration = 90
+    starts: dict[str, list[float]] = {actor: [] for actor in CHARGE_IDS}
+
+    async def charge(job: Charge, ctx: casty.JobContext) -> str:
+        starts[ctx.actor].append(asyncio.get_running_loop().time())
+        await asyncio.sleep(duration)
+        return "old" if ctx.id == CHARGE_IDS[ctx.actor] else "new"
+
+    async with restored(after=downtime) as system:
+        for actor in CHARGE_IDS:
+            await system.ref(actor).ask("charge")
+        await cli(system, "actors", "resume")
+        await cli(system, "actors", "resume", "paused")
+        system.worker(Charge, charge, concurrency=10)
+        await asyncio.sleep(400)
+        for actor in CHARGE_IDS.keys() - retried_later:
+            assert await events(system, actor) == ["done: old", "done: new"]
+        # These started without a limit, so they hold no slot, and their retries go to the back of their keys.
+        for actor in retried_later:
+            assert await events(system, actor) == ["done: new", "done: old"]
+    for first, second in starts.values():
+        assert second - first >= duration
+    for earlier, later in pairwise(sorted(time for times in starts.values() for time in times)):
+        assert later - earlier > 1.9
+
+
+async def test_a_stored_handle_interrupts_its_job(virtual_time: None) -> None:
+    """[ACTOR-102]"""
+    running: set[str] = set()
+
+    async def charge(job: Charge, ctx: casty.JobContext) -> str:
+        running.add(ctx.actor)
+        try:
+            return await asyncio.Future[str]()
+        finally:
+            running.remove(ctx.actor)
+
+    async with restored() as system:
+        await cli(system, "actors", "resume")
+        system.worker(Charge, charge, stop_timeout=0)
+        await asyncio.sleep(1)
+        assert running == {"cart/waiting", "cart/unwanted"}
+        await system.ref("cart/unwanted").ask("interrupt")
+        await asyncio.sleep(2)
+        assert running == {"cart/waiting"}
+        assert await events(system, "cart/unwanted") == ["failed: the job was cancelled"]
+
+
 async def test_dead_letters_can_be_retried(virtual_time: None) -> None:
     async with restored() as system:
-        system.worker(Ship, report_attempt)
+        system.worker(Ship, lambda job, ctx: f"{report_attempt(job, ctx)}, id {ctx.id}")
         await system.ref("cart/dead").ask("add")
         await cli(system, "actors", "resume")
         outbox = json.loads(await cli(system, "actors", "outbox", "--json"))
@@ -160,7 +230,7 @@ async def test_dead_letters_can_be_retried(virtual_time: None) -> None:
             await cli(system, "actors", "outbox", "--retry", letter["id"])
         await asyncio.sleep(2)
         assert await events(system, "cart/dead") == ["checkout"]
-        assert await events(system, "cart/overdue") == ["done: overdue, attempt 1"]
+        assert await events(system, "cart/overdue") == [f"done: overdue, attempt 1, id {OVERDUE_ID}"]
 
 
 async def test_idempotency_keys_return_the_original_outcome(virtual_time: None) -> None:
