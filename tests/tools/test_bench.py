@@ -128,12 +128,13 @@ def test_a_target_is_met_missed_or_not_measured() -> None:
     counted = Result("client", "transfer", 64, {"Casty": [sample(400)], "PostgreSQL": [sample(100)]})
     queried = Result("client", "audit", 64, {"Casty": [sample(1, leader=1)], "baseline": [sample(2, leader=1)]})
     figures = list(targets.ratios_of([counted, queried]))
-    assert [figure.value for figure in figures] == [None, 4, None, None, 2]
+    assert [figure.value for figure in figures] == [None, 4, None, None, 2, None]
     assert [str(figure).rpartition(": ")[2] for figure in figures[1:]] == [
         "met",
         "not measured",
         "not measured",
         "MISSED",
+        "not measured",
     ]
 
 
@@ -269,7 +270,7 @@ def test_a_short_run_measures_everything(
             {"client": 3, "local": 1, "remote": 2, "log": 2}[each["group"]] if sys.platform == "linux" else 1
         )
         assert all(len(one["cpu_seconds"]) == roles for one in each["systems"].values())
-    assert [each["value"] for each in told["targets"]] == 5 * [None]
+    assert [each["value"] for each in told["targets"]] == 6 * [None]
     assert [each["value"] is not None for each in told["figures"]] == [sys.platform == "linux"]
 
 
@@ -295,6 +296,8 @@ def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> N
         "s",
         "×",
         "×",
+        "×",
+        "job",
         *2 * ["s", "s", "ms", "ms"],
         "s",
         "s",

@@ -48,7 +48,7 @@ The other groups run only if you name them, and take some minutes. They compare 
   failover     the time to a client's next reply after the leader crashes or hangs; also of the --baseline
   check        how long a deploy waits for the check of a large store, also with the --baseline (alone:
                --only=deploy); and how the complete pass delays messages
-  jobs         the time of many jobs, and the cost of a backlog
+  jobs         the time of many jobs, the cost of a backlog, and fairness between keys
   overload     goodput and latency under open-loop load of up to three times capacity (one second a round)
 
 All systems take turns, so that other programs on the machine slow all of them. The figures are medians of the

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from child import Child, read_line, start
 
-from bench.internals import engine_of
+from bench.internals import ask_job_queue, engine_of
 from bench.results import Figure
 from bench.systems import CASTY, System, variables_of
 from casty import (
@@ -51,6 +51,14 @@ MESSAGES: Final = 200
 JOBS: Final = 1000
 JOB_SECONDS: Final = 0.3
 CONCURRENCY: Final = 100
+
+JOBS_PER_MESSAGE: Final = 100
+"""Few enough to stay within the transaction timeout on a busy machine."""
+
+LONG_BACKLOG: Final = 20_000
+SHORT_BACKLOG: Final = 100
+TAKES: Final = 50
+"""The number of single jobs that are taken from a backlog in one round."""
 
 TIMEOUT_SECONDS: Final = 120.0
 
@@ -137,6 +145,11 @@ class Cluster(NamedTuple):
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 while await self._count(f"{key}-") < len(batch):
                     await asyncio.sleep(0.02)
+
+    async def enqueue(self, caller: str, count: int) -> None:
+        """Enqueue jobs that all have the caller's address as their key."""
+        for batch in batched(range(count), JOBS_PER_MESSAGE):
+            await self.ask(caller, (len(batch), 0.0))
 
     async def _count(self, prefix: str) -> int:
         return len([key async for key in self.client.keys("device", prefix=prefix, timeout=TIMEOUT_SECONDS)])
@@ -302,7 +315,7 @@ async def many_jobs(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
 async def waiting_jobs(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
     """Two clusters take turns. Neither has a worker, and one has the backlog."""
     for number, batch in enumerate(batched(range(count), BATCH_SIZE)):
-        await cluster.ask(f"caller/{number}", (len(batch), 0.0))
+        await cluster.enqueue(f"caller/{number}", len(batch))
 
     async def cost(which: Cluster, name: str, message: object) -> float:
         before = await which.cpu_seconds()
@@ -321,6 +334,50 @@ async def waiting_jobs(cluster: Cluster, count: int, rounds: int) -> list[Figure
     return figures
 
 
+async def busy_key(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
+    """Measure how the backlog of one key affects the cost of `take` and a job with another key."""
+    await cluster.enqueue("caller/busy", count)
+    async with cluster_of(len(cluster.members)) as short:
+        await short.enqueue("caller/busy", SHORT_BACKLOG)
+        ratios = [await take_cpu_seconds(cluster) / await take_cpu_seconds(short) for _ in range(rounds)]
+    position = await start_position(cluster, "caller/quiet")
+    title = f"{count:,} jobs with one key"
+    return [
+        Figure(f"{title}: CPU time of take, against {SHORT_BACKLOG}", statistics.median(ratios), 1.2, "×"),
+        Figure(f"{title}: a new key's job starts after", position, 1, "job"),
+    ]
+
+
+async def take_cpu_seconds(cluster: Cluster) -> float:
+    """Return the CPU time that the members spend on TAKES requests. The jobs then rejoin the backlog."""
+    attempts: list[list[Any]] = []
+    before = await cluster.cpu_seconds()
+    for _ in range(TAKES):
+        attempts += await ask_job_queue(cluster.client, Call, ["take", 1])
+    seconds = await cluster.cpu_seconds() - before
+    if len(attempts) != TAKES:
+        raise RuntimeError(f"the queue handed out {len(attempts)} jobs; expected {TAKES}")
+    for revision, serial, *_ in attempts:
+        await ask_job_queue(cluster.client, Call, ["report", revision, serial, "returned", b""])
+    return seconds
+
+
+async def start_position(cluster: Cluster, caller: str) -> int:
+    """Enqueue one job, start a worker, and return how many other jobs it starts first."""
+    started = asyncio.Queue[str]()
+
+    async def call(job: Call, ctx: JobContext) -> None:
+        started.put_nowait(ctx.actor)
+
+    await cluster.enqueue(caller, 1)
+    async with connect([each.listen for each in cluster.members]) as client, asyncio.timeout(TIMEOUT_SECONDS):
+        client.worker(Call, call, concurrency=CONCURRENCY)
+        position = 0
+        while await started.get() != caller:
+            position += 1
+    return position
+
+
 type Part = Callable[[Cluster, int, int], Awaitable[list[Figure]]]
 """A measurement. It gets the number of actors, and the rounds."""
 
@@ -331,7 +388,13 @@ GROUPS: Final[dict[str, list[Part]]] = {
         lambda cluster, actors, rounds: waiting_timers(cluster, max(1, actors // 10), rounds),
     ],
     "check": [lambda cluster, actors, rounds: checks(cluster, actors)],
-    "jobs": [lambda cluster, actors, rounds: many_jobs(cluster, min(JOBS, actors), rounds), waiting_jobs],
+    "jobs": [
+        lambda cluster, actors, rounds: many_jobs(cluster, min(JOBS, actors), rounds),
+        waiting_jobs,
+        lambda cluster, actors, rounds: busy_key(
+            cluster, max(SHORT_BACKLOG, min(LONG_BACKLOG, actors)), rounds
+        ),
+    ],
 }
 
 

@@ -19,8 +19,11 @@ RATIOS: Final = (
 )
 """A group, a work, the calls in flight, another system, and the lowest ratio of Casty's rate to its rate."""
 
-MAX_QUERY_CPU_RATIO: Final = 0.5
-"""The leader's CPU time for a query of an account, relative to version 0.3 as the baseline."""
+CPU_RATIOS: Final = (("audit", "query of an account", 0.5), ("checkout", "checkout", 1.15))
+"""A workload, its title, and the highest acceptable ratio of the leader's CPU time to the baseline's.
+
+The checkout's ratio is the budget for job keys and heartbeats, so it applies to any baseline without them.
+"""
 
 IDLE_CLIENTS: Final = 200
 IDLE_PERCENT: Final = 2
@@ -34,15 +37,13 @@ def ratios_of(results: Sequence[Result]) -> Iterator[Figure]:
         has_both = CASTY.name in result.samples and other.name in result.samples
         ratio = result.ratio(CASTY.name, other.name).median if has_both else None
         yield Figure(f"{title_of(result)}, against {other.name}", ratio, target, "×", is_minimum=True)
-    result = measured.get(("client", "audit", 64), Result("client", "audit", 64, {}))
-    ours, old = (
-        result.cpu(each.name).get("leader") if each.name in result.samples else None
-        for each in (CASTY, BASELINE)
-    )
-    share = ours / old if ours and old else None
-    yield Figure(
-        "query of an account: CPU time of the leader, against the baseline", share, MAX_QUERY_CPU_RATIO, "×"
-    )
+    for work, title, target in CPU_RATIOS:
+        result = measured.get(("client", work, 64), Result("client", work, 64, {}))
+        cpu = {name: result.cpu(name).get("leader") for name in result.samples}
+        ours = cpu.get(CASTY.name)
+        baseline = cpu.get(BASELINE.name)
+        ratio = ours / baseline if ours and baseline else None
+        yield Figure(f"{title}: CPU time of the leader, against the baseline", ratio, target, "×")
 
 
 async def idle_clients(options: Options, seconds: float) -> Figure:
