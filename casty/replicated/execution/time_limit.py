@@ -24,8 +24,6 @@ import sys
 import sysconfig
 import threading
 import time
-import traceback
-from itertools import takewhile
 from types import CodeType, FrameType
 from typing import Final
 
@@ -335,8 +333,12 @@ def _is_python(file: str) -> bool:
 
 def place_of(frame: FrameType) -> str:
     """Format the innermost source location in user code, preferring the application over its libraries."""
-    stack = takewhile(lambda each: each[0].f_code.co_name != "_run_turn", traceback.walk_stack(frame))
-    frames = [each for each, _ in stack]
+    # Only this file is exempt from monitoring, so `traceback.walk_stack` could itself be interrupted.
+    frames: list[FrameType] = []
+    caller: FrameType | None = frame
+    while caller is not None and caller.f_code.co_name != "_run_turn":
+        frames.append(caller)
+        caller = caller.f_back
     files = {each: each.f_code.co_filename for each in frames}
     foreign = [each for each in frames if not _is_casty(files[each]) and not _is_python(files[each])]
     own = [each for each in foreign if "site-packages" not in files[each] and files[each][0] != "<"]
