@@ -31,6 +31,13 @@ import casty, os, shop, sys
 with casty.connect_blocking(os.environ["CASTY_SEEDS"].split(",")) as client:
     sys.exit(6 + client.ref("cart/ann", shop.Cart).ask("tea", timeout=60))
 """
+ASYNC_SETUP = """
+import asyncio
+register_actors = setup
+async def setup(system):
+    await asyncio.sleep(0)
+    register_actors(system)
+"""
 DEV = [sys.executable, "-m", "casty", "dev", "shop:setup", "--port=0", "--http=0"]
 STAY = """
 import os, signal, time
@@ -188,6 +195,8 @@ def test_the_commands_stop_start_and_deploy_nodes(shop: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_last_command_or_a_failed_one_ends_the_run_with_its_status(shop: Path) -> None:
+    """The cart replies only if the nodes have awaited the async `setup`."""
+    shop.write_text(SHOP + ASYNC_SETUP)
     shop.with_name("ask.py").write_text(ASK)
     with dev("--run", "sh -c 'sleep 600 &'", "--run", "sleep 600", "--run", "python ask.py") as run:
         assert "dev | run3 exited with status 7" in run.process.communicate()[0]
