@@ -103,6 +103,8 @@ class FairQueue:
         """Take a job out of the ready queue. Return False if it must wait in its key instead of starting."""
         if job.has_slot:
             self.remove(key, revision, job)
+            # A deploy may have raised the limit, and a job that keeps failing never releases its slot.
+            self._close(key, self._open(key))
             return True
         state = self._open(key)
         unkeyed = legacy.unkeyed_position(revision, job)

@@ -92,6 +92,26 @@ async def test_a_lowered_limit_applies_to_the_next_job(
     assert started == ["a1", "a2"]
 
 
+async def test_a_raised_limit_unblocks_a_key_at_the_next_retry(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-100]: even though none of the key's jobs is enqueued or finishes."""
+
+    async def run(job: Task, ctx: JobContext) -> None:
+        if job.name == "a1":
+            raise Retry(after=3)
+
+    system, board = await start(cluster, "a1 a2 a3")
+    monkeypatch.setattr(Task, "concurrency_per_key", 1)
+    async with cluster.connect() as old:
+        old.worker(Task, run)
+        await until(lambda: wait_reasons(cluster) == ["backoff", "key", "key"])
+    monkeypatch.setattr(Task, "concurrency_per_key", 2)
+    system.worker(Task, run)
+    await asyncio.sleep(4)
+    assert await board.ask(Outcomes()) == {"a2": None, "a3": None}
+
+
 def test_jobs_from_0_3_join_their_keys_in_order() -> None:
     """[ACTOR-100]: they stay ahead of newer jobs with the same key, and respect its limit."""
     revisions = (number.to_bytes(REVISION_BYTES) for number in range(100))
