@@ -121,6 +121,8 @@ def test_wrong_arguments_of_dev_start_nothing(words: list[str], capsys: pytest.C
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
+    # The example of the same name must be back in place for the tests that have imported it.
+    monkeypatch.delitem(sys.modules, "shop", raising=False)
     (tmp_path / "shop.py").write_text(SHOP)
     yield tmp_path / "shop.py"
     sys.modules.pop("shop", None)
