@@ -156,6 +156,8 @@ def test_no_part_assigns_to_an_attribute_of_another() -> None:
     found: list[str] = []
     for module in (name for name in MODULES if name.startswith(PARTS)):
         own = _own_attributes(module) | {"__cause__"}
+        if module.startswith("casty.replicated.jobs."):
+            own |= _own_attributes("casty.replicated.jobs.state")  # a job's stored row is a plain record
         for node in ast.walk(_tree(module)):
             if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr not in own:
                 owner = ast.unparse(node.value).rpartition(".")[2].lstrip("_")

@@ -80,6 +80,10 @@ class RunningAttempt(AttemptLink):
         if self.is_cancelled and self._task is not None:
             self._task.cancel()
 
+    def abandon(self) -> None:
+        """Tell a handler thread that outlives its attempt to stop, without cancelling any task."""
+        self.is_cancelled = True
+
     def interrupt(self) -> None:
         """Ask the handler to stop. Only the first call has an effect, so the handler can clean up."""
         if not self.is_cancelled:

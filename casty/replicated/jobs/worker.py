@@ -275,7 +275,7 @@ class Worker:
                     await heartbeats.send_progress([running])
                 await self._report(queue, attempt, outcome, data)
         except asyncio.CancelledError:
-            running.is_cancelled = True  # a thread may outlive its worker
+            running.abandon()
             raise
         finally:
             heartbeats.remove(running)
