@@ -107,6 +107,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         accept_unreadable: Report this member as ready even if its application version cannot read all
             replicated actors (ACTOR-96). Intended for urgent rollbacks.
         scrub_rate: Bytes per second at which stored data is verified in the background; `None` disables this.
+            Above 1 GiB of data, the rate grows in proportion.
         skip_entries: Log entries to skip because no member can decode them. Copy each name, such as
             `"4711:3:9a0b1c2d"`, from the entry's `StorageError`. Use the same list on all members.
         **local_options: The keyword arguments of `ActorSystem`.

@@ -24,6 +24,9 @@ logger = logger_of("casty.storage")
 PAUSE_SECONDS: Final = 3600.0
 """The delay before each scrubbing pass."""
 
+SCALE_BYTES = 1 << 30
+"""Above this snapshot size, the rate grows in proportion, so that a pass takes no longer."""
+
 
 class Scrubber:
     """Periodically verifies the closed segments and the snapshot, reading at `bytes_per_second`.
@@ -106,7 +109,11 @@ class Scrubber:
 
     def _pieces(self, name: str) -> Iterator[bytes]:
         """Yield a file's contents from disk, throttled to the configured rate."""
+        snapshot = self._snapshot()
+        rate = self._rate
+        if snapshot is not None:
+            rate = max(rate, rate * snapshot.size // SCALE_BYTES)
         for piece in self._directory.read_uncached(name):
             yield piece
-            if self._ended.wait(len(piece) / self._rate):
+            if self._ended.wait(len(piece) / rate):
                 return

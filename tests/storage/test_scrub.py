@@ -10,7 +10,7 @@ from queue import Queue
 
 import pytest
 
-from casty.base.disk import Sizes
+from casty.base.disk import Disk, Sizes
 from casty.raft.types import Snapshot
 from casty.storage.files import FileStorage
 from casty.storage.segments import closed_names
@@ -81,6 +81,28 @@ def test_a_damaged_snapshot_is_reported(store: FileStorage, tmp_path: Path) -> N
     for _ in range(2):
         snapshot, why = reports.get(timeout=20)
         assert (snapshot.last_included_index, "corrupt: 5000 bytes with checksum" in why) == (3, True)
+
+
+def test_the_rate_grows_with_the_snapshot(
+    store: FileStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """STORE-17: at the configured rate, this pass would take a quarter of an hour."""
+    monkeypatch.setattr("casty.storage.scrub.SCALE_BYTES", 1)
+    flip(next((tmp_path / "store").glob("*.snap")), 1500)
+    reported = threading.Event()
+    store.scrub(20, lambda snapshot, why: reported.set(), pause_seconds=0.001)
+    assert reported.wait(20)
+
+
+def test_scrubbing_does_not_keep_a_deleted_file_open(tmp_path: Path) -> None:
+    """STORE-29."""
+    path = tmp_path / "file"
+    path.write_bytes(b"abcdef")
+    pieces = Disk().read_uncached(path, 2)
+    assert [next(pieces), next(pieces)] == [b"ab", b"cd"]
+    path.unlink()
+    with pytest.raises(FileNotFoundError):
+        next(pieces)
 
 
 def unexpected(snapshot: Snapshot, why: str) -> None:
