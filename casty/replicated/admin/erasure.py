@@ -2,9 +2,10 @@
 
 Deleting an actor leaves traces in stored replies, idempotency records and tombstones. To remove them:
 
-1. The leader copies the applied store, then waits briefly so that clients can receive their replies and
-   change feeds their tombstones.
-2. It erases the traces found in the copy, a few keys at a time. Anything written since is kept.
+1. The leader reads the keys that may hold traces, then waits briefly so that clients can receive their replies
+   and change feeds their tombstones.
+2. It erases the traces that it has read, a few keys at a time. Anything written since is kept. In a large
+   store, these two steps are repeated for one window of keys after another.
 3. It writes an `ErasureWatermark` with the log index from which the store is clean.
 4. Each member sees the watermark and deletes its older files (`file_erasure.py`).
 
@@ -15,15 +16,15 @@ keys keep an emptied record.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
 from casty.base.addresses import is_reserved
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import KEY_BYTES, SortedMap
 from casty.errors import CastyError, NotExecutedError
 from casty.network.node import Node
 from casty.raft.types import Index, Millis
@@ -33,7 +34,7 @@ from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.protocol import job_messages
-from casty.replicated.store import change_index
+from casty.replicated.store import change_index, cursor
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import (
     CHANGES,
@@ -54,6 +55,9 @@ logger = logger_of(__name__)
 
 GRACE_SECONDS: Final = 2.0
 """The delay before an erasure, which lets connected clients receive pending replies and deletions."""
+
+WINDOW_BYTES = 16 << 20
+"""The memory used for keys and values that have been read and are waiting to be erased."""
 
 
 class ErasureWatermark(NamedTuple):
@@ -117,35 +121,47 @@ class Erasure:
         """
         async with self._running:
             began = await self._pipeline.change(lambda pending: pending.now)
-            before = self._store.data.copy()
             self._retained = Counter(dict.fromkeys(("letters", "messages", "jobs", "keys"), 0))
-            await asyncio.sleep(GRACE_SECONDS)
-            await self._sweep(before, REPLIES, self._erase_replies)
-            await self._sweep(before, IDEMPOTENCY, self._erase_record)
-            await self._sweep(before, EXPIRY, self._erase_expiry)
-            # A leader running 0.3 removes tombstones without their pointers, which contain the actors' keys.
-            await self._sweep(before, store_keys.TOMBSTONES, lambda key, _: _deletion(key))
-            await self._sweep(before, DUE, self._erase_due_key)
-            for queue in StoredQueue.all_in(before):
-                await self._sweep(before, queue.entries_prefix, partial(self._erase_job, queue.address))
+            candidates = self._candidates()
+            while window := await _read_window(candidates):
+                await asyncio.sleep(GRACE_SECONDS)
+                while window:
+                    await self._sweep(*window.popleft())
             # Meanwhile a job may have become a message, and a message a dead letter.
-            await self._sweep(self._store.data.copy(), OUTBOX, partial(self._count_message, began))
-            await self._sweep(self._store.data.copy(), DEAD, self._count_letter)
+            for page in cursor.pages(self._store, OUTBOX):
+                await self._sweep(partial(self._count_message, began), page)
+            for page in cursor.pages(self._store, DEAD):
+                await self._sweep(self._count_letter, page)
             return {"index": await self._pipeline.change(partial(_write_watermark, began)), **self._retained}
 
-    async def _sweep(self, data: SortedMap, prefix: bytes, erase: Erase) -> None:
-        """Apply `erase` to each key under `prefix` that has not changed since `data` was copied."""
-        for keys, values in data.parts(prefix, end_of(prefix)):
-            reason = await self._pipeline.change(partial(self._erase_all, erase, keys, values))
-            if reason is not None:
-                raise NotExecutedError(reason)
+    def _candidates(self) -> Iterator[tuple[Erase, cursor.Page]]:
+        """Yield each page of keys that may hold traces of deleted data, with the function that erases them."""
+        erasers: dict[bytes, Erase] = {
+            REPLIES: self._erase_replies,
+            IDEMPOTENCY: self._erase_record,
+            EXPIRY: self._erase_expiry,
+            # A leader running 0.3 removes tombstones without their pointers, which contain the actors' keys.
+            store_keys.TOMBSTONES: lambda key, _: _deletion(key),
+            DUE: self._erase_due_key,
+        }
+        erasers |= {
+            queue.entries_prefix: partial(self._erase_job, queue.address)
+            for queue in StoredQueue.all_in(self._store.data)
+        }
+        for prefix, erase in erasers.items():
+            for page in cursor.pages(self._store, prefix):
+                yield erase, page
 
-    def _erase_all(
-        self, erase: Erase, keys: list[bytes], values: list[bytes], pending: PendingState
-    ) -> str | None:
+    async def _sweep(self, erase: Erase, page: cursor.Page) -> None:
+        """Apply `erase` to each key that has not changed since the page was read."""
+        reason = await self._pipeline.change(partial(self._erase_all, erase, page))
+        if reason is not None:
+            raise NotExecutedError(reason)
+
+    def _erase_all(self, erase: Erase, page: cursor.Page, pending: PendingState) -> str | None:
         """Erase a group of keys. Return None on success, or the reason why the writes were refused."""
         pipeline = self._pipeline
-        for key, value in zip(keys, values, strict=True):
+        for key, value in page:
             if pending.data.get(key) == value and (writes := erase(key, value)):
                 try:
                     pipeline.commit(writes, Priority.CLEANUP)
@@ -216,6 +232,19 @@ class Erasure:
 
     def _count_letter(self, key: bytes, value: bytes) -> None:
         self._retained["letters"] += any(map(self._is_deleted, Channel.of(key)))
+
+
+async def _read_window(candidates: Iterator[tuple[Erase, cursor.Page]]) -> deque[tuple[Erase, cursor.Page]]:
+    """Take the next `WINDOW_BYTES` of pages, letting other tasks run in between."""
+    window = deque[tuple[Erase, cursor.Page]]()
+    size = 0
+    for erase, page in candidates:
+        window.append((erase, page))
+        size += sum(len(key) + len(value) + KEY_BYTES for key, value in page)
+        if size >= WINDOW_BYTES:
+            break
+        await asyncio.sleep(0)
+    return window
 
 
 def _deletion(*keys: bytes) -> Writes:

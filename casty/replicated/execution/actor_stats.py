@@ -10,9 +10,9 @@ from itertools import islice
 from operator import itemgetter
 from typing import Final
 
-from casty.base.sorted_map import SortedMap
 from casty.network.node import Node
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
+from casty.replicated.store import cursor
 from casty.replicated.store.keys import ACTORS, ROWS, TIMERS
 from casty.replicated.store.state_machine import Store
 
@@ -59,7 +59,7 @@ class Busiest:
 
 
 class Largest:
-    """Ranks actors by size, scanning a copy of the store on demand. Concurrent callers share one scan."""
+    """Ranks actors by size, scanning the store on demand. Concurrent callers share one scan."""
 
     def __init__(self, node: Node, store: Store, scheduler: Scheduler) -> None:
         self._node = node
@@ -76,7 +76,7 @@ class Largest:
     async def _measure(self) -> Ranking:
         time = self._node.loop.time
         began = time()
-        entries = _entries(self._store.data.copy())
+        entries = _entries(self._store)
         sizes = Counter[bytes]()
 
         def step() -> bool:
@@ -100,10 +100,11 @@ class Largest:
         return [(address.decode(), size) for address, size in sizes.most_common(LISTED)]
 
 
-def _entries(data: SortedMap) -> Iterator[tuple[bytes, int]]:
+def _entries(store: Store) -> Iterator[tuple[bytes, int]]:
     """Yield the owner's address and the size in bytes of each record, row and timer, ordered by address."""
 
     def of(space: bytes) -> Iterator[tuple[bytes, int]]:
-        return ((key[1:].partition(b"\0")[0], len(key) + len(value)) for key, value in data.with_prefix(space))
+        for key, value in cursor.items(store, space):
+            yield key[1:].partition(b"\0")[0], len(key) + len(value)
 
     return heapq.merge(of(ACTORS), of(ROWS), of(TIMERS))

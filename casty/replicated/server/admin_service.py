@@ -32,6 +32,7 @@ from casty.replicated.leader.pipeline import Operation
 from casty.replicated.protocol.requests import ACTOR
 from casty.replicated.scheduling.scheduler import Kind
 from casty.replicated.server.engine import Engine
+from casty.replicated.store import cursor
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import (
     ACTORS,
@@ -212,13 +213,12 @@ class AdminService(Service):
         revision = store_keys.revision_of(name)
         if revision is None:
             return None
-        data = self._data.copy()
-        data.delete(QUEUE_TIMERS, end_of(QUEUE_TIMERS))  # without its timer, a job would never end
         for space in spaces:
-            for keys, _ in data.parts(space, end_of(space)):
-                if found := await self._engine.scheduler.run(
-                    Kind.QUERIES, partial(_ending_with, keys, revision)
-                ):
+            for page in cursor.pages(self._engine.store, space):
+                # Without its timer, a job would never end.
+                keys = [key for key, _ in page if not key.startswith(QUEUE_TIMERS)]
+                found = await self._engine.scheduler.run(Kind.QUERIES, partial(_ending_with, keys, revision))
+                if found:
                     return found[0]
         return None
 

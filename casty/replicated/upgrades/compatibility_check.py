@@ -2,7 +2,7 @@
 
 1. The member compares its class fingerprints with those it was last ready with. If none differs, it is ready
    at once. Otherwise it catches up with a leader, and a *filtered pass* decodes what the changes affect.
-   A *complete pass* over a copy of the store follows in either case, in short steps. It is repeated after a
+   A *complete pass* over the store follows in either case, in short steps. It is repeated after a
    snapshot from the leader, and after the program has declared more. Without saved fingerprints it comes first.
 2. It tracks the keys written by a leader that runs a different version. Once a second it decodes those, and
    retries the unreadable records, so a repair is noticed. If all members run one version, this costs nothing.
@@ -59,6 +59,9 @@ ASK_SECONDS: Final = 2.0
 
 The request must fit within the smallest frame size limit that a node can have.
 """
+
+WRITTEN_BYTES_MAX = 16 << 20
+"""The memory used to track keys that another version wrote. Beyond it, the next pass reads the whole store."""
 
 LISTED_MAX: Final = 20
 """The maximum number of groups of unreadable records in a status report."""
@@ -198,11 +201,12 @@ class CompatibilityCheck(MeshObserver):
         else:
             for key, value in writes.keys.items():
                 if value is not None and key[:1] in KINDS:
-                    self._written.set(key, b"")
+                    self.recheck(key)
 
     def recheck(self, key: bytes) -> None:
         """Check `key` again in the next scan, since a worker on another version may have produced its value."""
-        self._written.set(key, b"")
+        if self._written.size < WRITTEN_BYTES_MAX:
+            self._written.set(key, b"")
 
     @property
     def _leader(self) -> ServerId | None:
@@ -251,7 +255,7 @@ class CompatibilityCheck(MeshObserver):
     async def _read_changed(self, changes: ChangedClasses) -> None:
         """Decode only the records affected by changed classes (the filtered pass)."""
         schema = self._schema
-        view = View(self._store.data.copy(), self._store.time)
+        view = View(self._store.data, self._store.time)
         findings = ScanResult(self._reader)
         await self._run_pass(view, findings, findings.read_changed(view, changes))
         self._checked_schema = schema
@@ -265,12 +269,15 @@ class CompatibilityCheck(MeshObserver):
         self._written = SortedMap()
         self._reads_all = self._needs_all
         self._needs_all = False
-        view = View(self._store.data.copy(), self._store.time)
+        view = View(self._store.data, self._store.time)
         self._revision = self._store.revision
         findings = ScanResult(self._reader)
         again = findings.read_keys(view, self._last_scan.keys.items(b"", b"\xff"))
         new = findings.read_keys(view, written.items(b"", b"\xff"), all_rows=False)
-        steps = findings.read_all(view) if self._reads_all else chain(again, new)
+        if self._reads_all or self._last_scan.truncated or written.size >= WRITTEN_BYTES_MAX:
+            steps = findings.read_all(view)
+        else:
+            steps = chain(again, new)
         await self._run_pass(view, findings, steps)
         self._reads_all = False
         self._checked_schema = schema
@@ -280,8 +287,8 @@ class CompatibilityCheck(MeshObserver):
     async def _run_pass(self, view: View, findings: ScanResult, steps: Iterator[None]) -> None:
         """Run the steps that fill `findings`, then publish and log the result."""
         self._current_scan = findings
-        while view.data:
-            seconds = await self._scheduler.run(Kind.CHECK, partial(self._step, steps))
+        while self._store.data:
+            seconds = await self._scheduler.run(Kind.CHECK, partial(self._step, view, steps))
             if seconds < 0:
                 break
             await asyncio.sleep(seconds)  # a loop that never sleeps starves the disk thread of the GIL
@@ -303,7 +310,7 @@ class CompatibilityCheck(MeshObserver):
             return False
         return True
 
-    def _step(self, steps: Iterator[None]) -> float:
+    def _step(self, view: View, steps: Iterator[None]) -> float:
         """Advance the scan by one scheduler turn. Return the seconds spent, or -1 if the scan is complete.
 
         The scan takes only one turn per time slice, because a message needs several slices and would be
@@ -311,6 +318,8 @@ class CompatibilityCheck(MeshObserver):
         """
         time = self._node.loop.time
         began = time()
+        view.data = self._store.data
+        view.now = self._store.time
         for number, _ in enumerate(steps, 1):
             if number == TURN_STEPS or time() >= began + TURN_SECONDS:
                 return time() - began
@@ -385,7 +394,9 @@ class CompatibilityCheck(MeshObserver):
             return None
         unknown = [self._last_scan.keys, self._written]
         known = (key for key in keys if key[:1] in KINDS and all(each.get(key) is None for each in unknown))
-        return self._schema is not None and any(map(partial(self._reader.subject, self._store.data), known))
+        subjects = filter(None, map(partial(self._reader.subject, self._store.data), known))
+        truncated = self._last_scan.truncated
+        return self._schema is not None and any((each.name, each.kind) not in truncated for each in subjects)
 
     def status(self) -> dict[str, Any]:
         """Return the "check" section of the node's status."""

@@ -41,6 +41,7 @@ from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.replicated.protocol.job_messages import Entry
 from casty.replicated.protocol.requests import OK, REJECTED
+from casty.replicated.store import cursor
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import (
     ACTORS,
@@ -81,6 +82,9 @@ STEP_BYTES: Final = 16 << 10
 EXAMPLES_MAX: Final = 3
 EXAMPLE_LENGTH: Final = 1000
 """The number and maximum length of the sample errors kept for each actor type and kind of record."""
+
+UNREADABLE_KEYS_MAX = 50_000
+"""The number of unreadable records whose keys are kept, for each actor type and kind of record."""
 
 JOBS: Final = "jobs"
 KINDS: Final = {
@@ -422,7 +426,11 @@ def _end_of_step(data: SortedMap, start: bytes, rows: bytes, loaded: int) -> byt
 
 
 class ScanResult:
-    """Runs one pass over the store, counting checked and unreadable records by actor type and kind."""
+    """Runs one pass over the store, counting checked and unreadable records by actor type and kind.
+
+    The view's map may change between steps. Jobs and timers can become messages and then dead letters without
+    being decoded, so they are visited in that order.
+    """
 
     def __init__(self, reader: StoreScanner) -> None:
         self.read = Counter[tuple[str, str]]()
@@ -430,6 +438,8 @@ class ScanResult:
         self.examples: dict[tuple[str, str], list[str]] = {}
         self.keys = SortedMap()
         """The keys of the unreadable records. This is not a dict, whose resizing could block the loop."""
+        self.truncated: set[tuple[str, str]] = set()
+        """The actor types and kinds that have more unreadable records than `keys` lists."""
         self._reader = reader
         self._visited_keys = 0
         self._total_keys = 0
@@ -437,25 +447,25 @@ class ScanResult:
     @property
     def percent(self) -> int:
         """The progress of `read_all` or `read_changed`, as a percentage of the keys to visit."""
-        return 100 * self._visited_keys // max(1, self._total_keys)
+        return 100 * self._visited_keys // max(1, self._total_keys, self._visited_keys)
 
-    def _visit(self, data: SortedMap, prefixes: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
-        self._total_keys = sum(map(data.count, prefixes))
+    def _visit(self, view: View, prefixes: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        self._total_keys = sum(map(view.data.count, prefixes))
         for prefix in prefixes:
-            for item in data.with_prefix(prefix):
+            for item in cursor.items(view, prefix):
                 yield item
                 self._visited_keys += 1
 
     def read_all(self, view: View) -> Iterator[None]:
         """Decode the whole store, yielding after each short step."""
         jobs = [queue.entries_prefix for queue in StoredQueue.all_in(view.data)]
-        return self.read_keys(view, self._visit(view.data, [*sorted(KINDS.keys() - {ROWS}), *jobs]))
+        return self.read_keys(view, self._visit(view, [ACTORS, IDEMPOTENCY, *jobs, TIMERS, OUTBOX, DEAD]))
 
     def read_changed(self, view: View, changes: ChangedClasses) -> Iterator[None]:
         """Decode only the records that the changed classes affect, yielding after each short step."""
         searched = 0
         last_owner = b""
-        for key, value in self._visit(view.data, sorted(KINDS)):
+        for key, value in self._visit(view, [ACTORS, IDEMPOTENCY, ROWS, TIMERS, OUTBOX, DEAD]):
             searched += KEY_BYTES + len(value)
             if searched >= SEARCH_BYTES:
                 searched = 0
@@ -494,8 +504,13 @@ class ScanResult:
                 while (rest := reader.read(view, subject, at)[0]) is not None and (all_rows or rest == key):
                     at = rest
                     yield
+                    if reader.subject(view.data, subject.key) is None:
+                        break  # deleted in the meantime
             except UnreadableError as error:
-                self.keys.set(subject.key, b"")
+                if self.failed[label] < UNREADABLE_KEYS_MAX:
+                    self.keys.set(subject.key, b"")
+                else:
+                    self.truncated.add(label)
                 self.failed[label] += 1
                 examples = self.examples.setdefault(label, [])
                 text = str(error)[:EXAMPLE_LENGTH]

@@ -159,6 +159,19 @@ async def test_a_repetition_of_an_erased_message_does_not_run(cluster: Cluster) 
     assert await order.ask("count") == 3
 
 
+async def test_a_large_store_is_erased_in_windows(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-92], ERASE-1."""
+    monkeypatch.setattr("casty.replicated.admin.erasure.WINDOW_BYTES", 1)
+    system = await cluster.start(1, setup)
+    order = system.ref("order/1", Order)
+    for key in "abcde":
+        await order.ask(SECRET * 1500, idempotency_key=key)
+    await order.ask("delete")
+    status, text = await casty_erase(system)
+    assert (status, holders(cluster)) == (0, set())
+    assert "stay in 5 idempotency keys" in text
+
+
 async def test_only_cursors_before_an_erased_deletion_expire(cluster: Cluster) -> None:
     """[ACTOR-92], ERASE-1."""
     system = await cluster.start(3, setup)

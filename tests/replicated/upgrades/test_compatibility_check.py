@@ -161,6 +161,18 @@ async def test_records_that_no_member_can_read_do_not_block_a_deploy(cluster: Cl
     assert await deploy.exit_status() == 1
 
 
+async def test_more_unreadable_records_than_are_tracked(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96]: repairing the records whose keys the member has kept does not hide the others."""
+    monkeypatch.setattr("casty.replicated.upgrades.scanner.UNREADABLE_KEYS_MAX", 1)
+    deploy = await Deploy(cluster, Cart).start(carts=3)
+    await deploy.roll(Renamed, "n1")
+    await casty(deploy.system, "casty actors delete cart --prefix 0 --yes")
+    await asyncio.sleep(3)
+    assert (deploy.findings("n1"), deploy.is_ready("n1")) == ({"actors": 2}, False)
+
+
 async def test_option_accepts_unreadable_records(cluster: Cluster) -> None:
     deploy = await Deploy(cluster, Cart).start(carts=1, accept_unreadable=True)
     await deploy.roll(Renamed, "n1")
@@ -171,8 +183,8 @@ async def test_option_accepts_unreadable_records(cluster: Cluster) -> None:
 def stall_complete_passes(patch: pytest.MonkeyPatch) -> None:
     step = vars(CompatibilityCheck)["_step"]
 
-    def stalled(check: Any, steps: object) -> Any:
-        return 0.1 if check._reads_all else step(check, steps)
+    def stalled(check: Any, *arguments: object) -> Any:
+        return 0.1 if check._reads_all else step(check, *arguments)
 
     patch.setattr(CompatibilityCheck, "_step", stalled)
 
