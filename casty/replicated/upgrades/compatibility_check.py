@@ -355,11 +355,13 @@ class CompatibilityCheck(MeshObserver):
         """
         # Another pass may replace the findings while a question is in flight.
         keys = self._last_scan.keys
+        truncated = self._last_scan.truncated
         listed = self.status()["findings"]
         provisional = ""
         connected = self._others.intersection(self._host.health.connected)
         for server in sorted(each for each in connected if not self._has_same_code(each)):
             ref = self._remote.ref(server.node_id, ACTOR)
+            unjudged = set(truncated)
             for items in batched(keys.items(b"", b"\xff"), ASKED_KEYS):
                 try:
                     question = {"op": "reads", "keys": [key for key, _ in items]}
@@ -377,7 +379,17 @@ class CompatibilityCheck(MeshObserver):
                 if answer.get("reads") is not False:
                     provisional = f"{reason} has not finished its check: {describe_unreadable(listed[0])}"
                     break
+                if unjudged:
+                    unjudged -= self._labels_of(key for key, _ in items)
+            else:
+                if unjudged:  # the whole sample was deleted, so the answers say nothing about the rest
+                    provisional = provisional or _CHECKING
         return provisional, bool(provisional)
+
+    def _labels_of(self, keys: Iterable[bytes]) -> set[tuple[str, str]]:
+        """Return the actor type and kind of each record among `keys` that still exists."""
+        subjects = (self._reader.subject(self._store.data, key) for key in keys)
+        return {(each.name, each.kind) for each in subjects if each is not None}
 
     @property
     def _has_new_code(self) -> bool:
@@ -394,9 +406,7 @@ class CompatibilityCheck(MeshObserver):
             return None
         unknown = [self._last_scan.keys, self._written]
         known = (key for key in keys if key[:1] in KINDS and all(each.get(key) is None for each in unknown))
-        subjects = filter(None, map(partial(self._reader.subject, self._store.data), known))
-        truncated = self._last_scan.truncated
-        return self._schema is not None and any((each.name, each.kind) not in truncated for each in subjects)
+        return self._schema is not None and bool(self._labels_of(known) - self._last_scan.truncated)
 
     def status(self) -> dict[str, Any]:
         """Return the "check" section of the node's status."""
