@@ -13,8 +13,7 @@ from casty.base.text import in_units, printable
 from casty.errors import UnusableStorageError
 from casty.log.apply.snapshot_format import read_chunks, read_contents
 from casty.monitoring.report import counted
-from casty.raft.types import Millis
-from casty.replicated.admin.inspection import outbox_status
+from casty.replicated.admin.inspection import outbox_counts
 from casty.replicated.execution.idempotency import IdempotencyRecord
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.protocol import job_messages
@@ -82,7 +81,7 @@ def _actor_lines(data: SortedMap) -> Iterator[str]:
     ):
         for _, value in data.with_prefix(space):
             decode(value)
-    outbox = outbox_status(data, Millis(0))
+    outbox = outbox_counts(data)
     kinds = {"waiting": "waiting message", "dead": "dead letter", "timers": "timer"}
     yield f"outbox: {', '.join(counted(outbox[key], kind) for key, kind in kinds.items())}"
     yield f"idempotency keys: {data.count(IDEMPOTENCY):,}"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice, starmap
+from itertools import islice
 from typing import Any, Final
 
 from casty.base.sorted_map import SortedMap, end_of
@@ -237,16 +237,10 @@ def value_or_size(value: bytes, limit: int = VALUE_BYTES_MAX) -> bytes | int:
     return value if len(value) <= limit else len(value)
 
 
-def outbox_status(data: SortedMap, now: Millis) -> Report:
-    """Count outbox messages, timers and dead letters, and report the oldest unpaused message's age."""
-    parts = chain.from_iterable(starmap(data.parts, Pauses.of(data).free_ranges(OUTBOX)))
-    oldest = min((min(values) for _, values in parts if values), default=None)
-    age = 0.0
-    if oldest is not None:
-        age = max(0, now - store_keys.time_of(oldest)) / 1000
+def outbox_counts(data: SortedMap) -> Report:
+    """Count outbox messages, timers and dead letters, without reading them."""
     return {
         "waiting": data.count(OUTBOX),
-        "age": age,
         "timers": data.count(TIMERS) - data.count(QUEUE_TIMERS),
         "dead": data.count(DEAD),
     }
@@ -360,11 +354,15 @@ def _channels(data: SortedMap, problems: Mapping[bytes, str]) -> list[Item]:
         else:
             prefixes[key[:-REVISION_BYTES]] = None
         start = end_of(key[:-REVISION_BYTES])
-    firsts = [(prefix, key, data.get(key) or b"") for prefix in prefixes if (key := data.first(prefix))]
-    firsts.sort(key=lambda first: (first[0] not in problems, store_keys.time_of(first[2])))
+    firsts = ((prefix, key) for prefix in prefixes if (key := data.first(prefix)))
+
+    def urgency(first: tuple[bytes, bytes]) -> tuple[bool, int]:
+        prefix, key = first
+        return prefix not in problems, store_keys.time_of(data.get(key) or b"")
+
     return [
-        message_item(key, OutboxMessage.decode(value))
+        message_item(key, OutboxMessage.decode(data.get(key) or b""))
         | {"timer": False, "size": data.count(prefix), "problem": problems.get(prefix, "")}
         | {"held": pauses.is_paused(store_keys.address_in(key))}
-        for prefix, key, value in firsts[:ITEMS_MAX]
+        for prefix, key in sorted(firsts, key=urgency)[:ITEMS_MAX]
     ]

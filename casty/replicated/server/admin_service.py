@@ -24,7 +24,7 @@ from casty.replicated.admin.inspection import (
     DEAD_LETTER_PREFIX,
     QUEUE_TIMERS,
     VALUE_BYTES_MAX,
-    outbox_status,
+    outbox_counts,
     value_or_size,
 )
 from casty.replicated.admin.repairs import Ranges
@@ -48,7 +48,8 @@ type Message = dict[str, Any]
 def waiting_work(engine: Engine) -> Message:
     """Return a member's outbox statistics, and how many seconds its oldest timer is overdue."""
     now = engine.clock.now()
-    return outbox_status(engine.store.data, now) | {"overdue": engine.timers.overdue_seconds(now)}
+    age = engine.outbox_age.measure(engine.store.data, now)
+    return outbox_counts(engine.store.data) | {"age": age, "overdue": engine.timers.overdue_seconds(now)}
 
 
 class AdminService(Service):

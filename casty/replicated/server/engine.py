@@ -16,6 +16,7 @@ from casty.network.node import Node
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.admin.erasure import Erasure
 from casty.replicated.admin.file_erasure import FileErasure
+from casty.replicated.admin.outbox_age import OutboxAge
 from casty.replicated.admin.repairs import Repairs
 from casty.replicated.api.actor import ReplicatedActor
 from casty.replicated.changes.backfill import IndexBackfill
@@ -97,7 +98,8 @@ class Engine:
         self.reader = reader = StoreScanner(executor, registry, versions.retired)
         self.check = CompatibilityCheck(node, host, remote, store, scheduler, registry, reader)
         self.migrations = Migrations(node, pipeline, scheduler, registry, reader, self.check)
-        self._largest = Largest(node, store, scheduler)
+        self.outbox_age = OutboxAge()
+        self.largest = Largest(node, store, scheduler)
         sender = RequestSender(node.wire)
         self.reads = Reads(
             node,
@@ -160,7 +162,7 @@ class Engine:
 
     async def top(self) -> dict[str, Any]:
         """Return this node's busiest and largest actors, for the `top` operation (spec REPLICA-12)."""
-        largest = await self._largest.ranking()
+        largest = await self.largest.ranking()
         return {
             "node": self._node.known_as,
             "busiest": list(map(list, self.telemetry.busiest.ranking())),
