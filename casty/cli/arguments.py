@@ -169,9 +169,9 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
     backup.add_argument("file")
     backup.add_argument("--verify", action="store_true", help="check an existing backup and summarize it")
     erase = command("erase", help="remove deleted data from the disks of all members")
-    erase.add_argument("--timeout", type=float, default=300.0, help="seconds to wait for all members (300)")
+    erase.add_argument("--timeout", type=float, default=300.0, help="seconds to wait without progress (300)")
     for parser in (add, replace, remove, promote, demote, transfer):
-        parser.add_argument("--timeout", type=float, default=30.0, help="seconds to wait (30)")
+        parser.add_argument("--timeout", type=float, default=30.0, help="seconds to wait without progress (30)")
     for parser in (status, add, replace, remove, promote, demote, transfer, backup, erase):
         _add_connection(parser)
 

@@ -6,11 +6,13 @@ so they are safe to retry.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from casty.actor import Context
+from casty.base.stalls import stall_timeout
 from casty.base.text import shown
 from casty.base.version import __version__
 from casty.cluster.backups import Backups
@@ -18,6 +20,7 @@ from casty.errors import (
     ActorNotFoundError,
     ActorUnavailableError,
     AskTimeoutError,
+    CastyError,
     ChangeRefusedError,
     CommitUncertainError,
     HandshakeError,
@@ -109,18 +112,14 @@ def members_of(raft: Raft, node: Node, mesh: Mesh) -> tuple[Member, ...]:
 
 ACTOR: Final = "$cluster"
 
-ASK_TIME_FRACTION: Final = 0.95
-"""Fraction of the remaining time given to an ask, so that it times out first and reports the reason."""
-
 
 @dataclass(slots=True)
 class _Call:
     """The state of one administrative request across its retries."""
 
     request: dict[str, Any]
-    deadline: float
-    last_attempt: float
-    """The latest time to start an attempt. A later one would time out with an unknown outcome."""
+    margin: float
+    """The seconds that an attempt needs. With fewer left, it would time out with an unknown outcome."""
     attempts: int = 0
     is_certain: bool = True
     """Whether every attempt so far is known to have had no effect."""
@@ -148,7 +147,7 @@ class LeaderCalls:
                 raise CommitUncertainError(f"the old leader has stepped down, but {error}") from error
 
     async def call(self, request: dict[str, Any], seconds: float) -> None:
-        """Execute a request on the leader, retrying for up to `seconds`.
+        """Execute a request on the leader, retrying until `seconds` pass without progress.
 
         Raises:
             ChangeRefusedError: The request had no effect.
@@ -156,11 +155,15 @@ class LeaderCalls:
         """
         await self._node.require_running("this call")
         log_call(ACTOR, request, "this process")
-        deadline = self._node.loop.time() + seconds
-        call = _Call(request, deadline, deadline - min(PAUSE_SECONDS, seconds / 2))
+        call = _Call(request, min(PAUSE_SECONDS, seconds / 2))
+
+        async def poll() -> object:
+            return await self.catch_up() if request.get("add") else None
+
         try:
-            await self._leader.retry(lambda: self._attempt(call), seconds)
-        except NotExecutedError:
+            async with stall_timeout(seconds, poll) as timeout:
+                await self._leader.retry(lambda: self._attempt(call, timeout), None)
+        except (NotExecutedError, TimeoutError):
             if call.is_certain:
                 raise ChangeRefusedError(
                     f"the change was not made within {seconds:g} s: {call.reason}"
@@ -172,7 +175,13 @@ class LeaderCalls:
                 raise
             raise CommitUncertainError(f"the outcome is unknown: {error}") from None
 
-    async def _attempt(self, call: _Call) -> None:
+    async def catch_up(self) -> dict[str, dict[str, int]]:
+        """Return the leader's `Raft.catch_up`, which is empty if the leader does not answer."""
+        answer = await status_of(self._remote, self._host.cluster.leader_id)
+        lacking: dict[str, dict[str, int]] = answer.get("progress", {}).get("catch_up", {})
+        return lacking
+
+    async def _attempt(self, call: _Call, timeout: asyncio.Timeout) -> None:
         """Send the request to one node, following at most one redirect to the leader.
 
         Raise NotExecutedError if the caller should retry.
@@ -180,14 +189,15 @@ class LeaderCalls:
         target = self._candidate(call.attempts)
         call.attempts += 1
         for _ in range(2):
-            if target is None or self._node.loop.time() >= call.last_attempt:
+            remaining = (timeout.when() or 0.0) - self._node.loop.time()
+            if target is None or remaining <= call.margin:
                 break
             was_certain = call.is_certain
             reason = call.reason
             # Assume the worst for now, in case the deadline cancels the ask.
             call.is_certain = False
             call.reason = f"node {target} has not finished the request"
-            answer = await self._ask(target, call)
+            answer = await self._ask(target, {**call.request, "seconds": remaining})
             result = answer["result"]
             leader = answer["leader"]
             if result == Result.DONE:
@@ -210,14 +220,12 @@ class LeaderCalls:
         candidates = [leader, *nodes] if leader is not None else nodes
         return candidates[attempt % len(candidates)] if candidates else None
 
-    async def _ask(self, target: str, call: _Call) -> dict[str, Any]:
-        remaining = max(0.0, call.deadline - self._node.loop.time())
-        request = {**call.request, "seconds": remaining}
+    async def _ask(self, target: str, request: dict[str, Any]) -> dict[str, Any]:
         if target == self._node.identity.node_id:
             return await self.perform(request)
         try:
             ref = self._remote.ref(NodeId(target), ACTOR)
-            answer: dict[str, Any] = await ref.ask(request, timeout=remaining * ASK_TIME_FRACTION)
+            answer: dict[str, Any] = await ref.ask(request, timeout=None)
         except ActorNotFoundError as error:
             return _answer(Result.BUSY, str(error))
         except (ActorUnavailableError, AskTimeoutError) as error:
@@ -268,6 +276,18 @@ def _event_of(
 
 ANSWER_SECONDS = 2.0
 """Timeout of a status request. A slower node is reported as not answering."""
+
+
+async def status_of(remote: RemoteMessaging, node_id: str | None) -> dict[str, Any]:
+    """Return a node's status, or an empty dict if `node_id` is None or the node does not answer."""
+    if node_id is None:
+        return {}
+    try:
+        ref = remote.ref(NodeId(node_id), ACTOR)
+        answer: dict[str, Any] = await ref.ask({"op": "status"}, timeout=ANSWER_SECONDS)
+    except CastyError:
+        return {}
+    return answer
 
 
 class Operations(Service):
@@ -363,6 +383,12 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
             "jobs": job_statistics(replicas.store.data, replicas.clock.now()),
             "check": replicas.check.status(),
             "erasure": replicas.file_erasure.status(),
+            "progress": {
+                "snapshot": applier.snapshotter.bytes_written,
+                "catch_up": raft.catch_up(),
+                "erase": replicas.erasure.scanned_keys,
+                "top": replicas.largest.scanned_keys,
+            },
             "stuck": host.health.stuck_seconds,
             "writing": writer.busy_seconds if writer is not None else 0.0,
             "damage": host.log_storage.damage or "",

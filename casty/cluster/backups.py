@@ -16,7 +16,7 @@ PART_BYTES: Final = 1 << 20
 """Maximum size of the chunk in one response."""
 
 APPLY_SECONDS: Final = 30.0
-"""Time allowed for applying all committed entries before the snapshot is taken."""
+"""How long a member that is behind may go without applying an entry before it refuses the backup."""
 
 KEEP_SECONDS: Final = 120.0
 """Idle time after which a backup is considered abandoned, so that its snapshot can be deleted."""
@@ -68,8 +68,8 @@ class Backups:
         host = self._host
         applier = self._host.applier
         loop = self._host.node.loop
+        await self._wait_until_ready()
         end = loop.time() + APPLY_SECONDS
-        await host.readiness.wait(APPLY_SECONDS)
         raft = host.raft
         assert raft is not None, "it is ready"
         index = raft.commit_index
@@ -77,12 +77,27 @@ class Backups:
             if applier.missing is not None or loop.time() >= end:
                 why = f": {applier.missing}" if applier.missing is not None else ""
                 raise RuntimeError(f"the node has applied {applier.last_applied:,} of {index:,} entries{why}")
+            applied = applier.last_applied
             await asyncio.sleep(PAUSE_SECONDS)
+            if applier.last_applied > applied:
+                end = loop.time() + APPLY_SECONDS
         for _ in range(2):  # the first call may share a snapshot that began before the last batches
             await asyncio.shield(applier.snapshotter.create())
             if raft.snapshot is not None and raft.snapshot.last_included_index >= index:
                 return raft.snapshot
         raise RuntimeError(f"the node has no snapshot up to entry {index:,}; start the backup again")
+
+    async def _wait_until_ready(self) -> None:
+        """Wait for this member to catch up. Raises TimeoutError if it stops applying entries."""
+        while True:
+            applied = self._host.applier.last_applied
+            try:
+                await self._host.readiness.wait(APPLY_SECONDS)
+            except TimeoutError:
+                if self._host.applier.last_applied == applied or self._host.applier.missing is not None:
+                    raise
+            else:
+                return
 
     def _tick(self) -> None:
         for number, asked_at in list(self._asked_at.items()):

@@ -324,7 +324,8 @@ class MembershipMixin(ClusterSystem):
             add: Ids of the nodes that become voters.
             remove: Ids of the nodes that leave the cluster.
             learners: Ids of the nodes that replicate the log without voting.
-            timeout: Seconds to wait, including the time that new nodes need to catch up.
+            timeout: Seconds to wait without progress. It restarts whenever a new node gets closer to
+                catching up, so it need not grow with the amount of data.
 
         Raises:
             ChangeRefusedError: Nothing changed, for example because a new node did not catch up in time.

@@ -33,7 +33,9 @@ async def survey(parts: Parts) -> Report:
         nodes = await asker.statuses()
 
 
-async def ask_with_retry(parts: Parts, node_id: str, request: dict[str, Any], seconds: float) -> dict[str, Any]:
+async def ask_with_retry(
+    parts: Parts, node_id: str, request: dict[str, Any], seconds: float | None
+) -> dict[str, Any]:
     """Ask a node's `$cluster` actor, retrying connection failures for up to ANSWER_SECONDS.
 
     Even a connection to a healthy node can close. If a seed address differs from the node's advertised

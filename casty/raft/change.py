@@ -11,6 +11,8 @@ A later leader that finds an unfinished change rolls it back from step 1, or com
 
 from __future__ import annotations
 
+import math
+
 from casty.raft.configuration import MEMBERS_MAX, encode_configuration, sorted_members
 from casty.raft.events import ChangeRequested, Outcome, Result
 from casty.raft.followers import answered_after, refresh_followers
@@ -32,7 +34,7 @@ def on_change_requested(state: State, request: ChangeRequested) -> None:
     if isinstance(target, Outcome):
         state.out.outcomes.append(target._replace(key=request.key))
     else:
-        _begin(state, Change(request.key, *target, Millis(state.now + request.timeout)))
+        _begin(state, Change(request.key, *target, Millis(state.now + request.timeout), request.timeout))
 
 
 def _check_busy(state: State) -> Outcome | None:
@@ -167,6 +169,9 @@ def _why_wait(state: State, leadership: Leadership, change: Change) -> str | Non
     assert state.configuration is not None, "a leader has a log"
     added = set(change.voters) - {*state.configuration.voters, state.me}
     behind = [server for server in sorted(added) if not _has_caught_up(state, leadership, change, server)]
+    for server in behind:
+        if _record_progress(state, leadership, change, server):
+            change.deadline = Millis(state.now + change.timeout)
     if behind:
         change.asked_at_seq = None
         return f"{', '.join(server.node_id for server in behind)} did not catch up in time"
@@ -183,6 +188,29 @@ def _why_wait(state: State, leadership: Leadership, change: Change) -> str | Non
         return None
     silent = (server.node_id for server in change.voters if server not in answering and server != state.me)
     return f"too few of the new voters are reachable: no response from {', '.join(silent)}"
+
+
+def _record_progress(state: State, leadership: Leadership, change: Change, server: ServerId) -> bool:
+    """Record what a new server still lacks, and return whether that is less than ever before.
+
+    Merely receiving data is not progress: a server that is slower than the log grows would never time out.
+    """
+    progress = leadership.progress.get(server)
+    if progress is None:
+        return False
+    transfer = progress.transfer
+    if transfer is not None and transfer.offset:
+        left = transfer.snapshot.size - transfer.offset
+        if left < change.bytes_left.get(server, math.inf):
+            change.bytes_left[server] = left
+            change.entries_left.pop(server, None)
+            return True
+    elif progress.match:
+        left = state.log.last_index - progress.match
+        if left < change.entries_left.get(server, math.inf):
+            change.entries_left[server] = left
+            return True
+    return False
 
 
 def _has_caught_up(state: State, leadership: Leadership, change: Change, server: ServerId) -> bool:
@@ -217,4 +245,4 @@ def replace_lost_servers(state: State, leadership: Leadership) -> None:
     )
     if (voters, learners) != (now.voters, now.learners):
         timeout = Millis(10 * ABSENT_TIMEOUTS * state.options.election_ms)
-        _begin(state, Change(None, voters, learners, Millis(state.now + timeout)))
+        _begin(state, Change(None, voters, learners, Millis(state.now + timeout), timeout))

@@ -104,7 +104,7 @@ class ChangeRequested(NamedTuple):
     """Nodes to make learners, which receive the log but do not vote."""
     remove: frozenset[NodeId] = frozenset()
     timeout: Millis = Millis(10_000)
-    """How long new servers have to catch up before the change is rolled back."""
+    """How long new servers may go without progress before the change is rolled back."""
 
 
 class TransferRequested(NamedTuple):

@@ -67,6 +67,12 @@ class Change:
     learners: Members
     deadline: Millis
     """When to roll the change back if the new servers have not caught up."""
+    timeout: Millis
+    """How far ahead the deadline is set whenever a new server makes progress."""
+    bytes_left: dict[ServerId, int] = field(default_factory=dict["ServerId", int])
+    """The fewest snapshot bytes that each new server has been missing."""
+    entries_left: dict[ServerId, int] = field(default_factory=dict["ServerId", int])
+    """The fewest entries that each new server has been missing since its snapshot transfer last advanced."""
     rounds: dict[ServerId, Round] = field(default_factory=dict["ServerId", Round])
     """The current catch-up round of each server that is being added and is still behind."""
     asked_at_seq: int | None = None

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from casty.base.text import clipped, printable
+from casty.cli.admin.progress import run_scan
 from casty.cli.admin.repairs import ask, change_one, repair_for
 from casty.cli.console import complain
 from casty.cluster.system import DistributedActorSystem
@@ -71,7 +72,7 @@ async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespa
         decoded = {"actor": arguments.actor, **_decoded_actor(actor)}
         _print(decoded, lambda answer: _actor_lines(answer, arguments.options), arguments)
     elif arguments.action == "top":
-        _print(await ask(system, {"op": "top"}, arguments.timeout), _top_lines, arguments)
+        _print(await run_scan(system, "top", arguments.timeout), _top_lines, arguments)
     elif arguments.action == "jobs":
         await _jobs(system, arguments)
     else:

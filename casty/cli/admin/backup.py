@@ -12,11 +12,14 @@ from pathlib import Path
 from typing import Any
 
 from casty.base.platform import absolute
+from casty.base.stalls import stall_timeout
 from casty.base.threads import run_in_thread
+from casty.cli.admin.progress import ProgressLine, snapshot_progress
 from casty.cli.admin.status import fetch_cluster_report
 from casty.cli.admin.verify import verify
 from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
+from casty.cluster.admin import status_of
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, UnusableStorageError
 from casty.log.apply.snapshot_format import Read, read_chunks, read_contents
@@ -36,7 +39,7 @@ CHUNK_BYTES = 1 << 20
 """Maximum number of log bytes to load into memory at once."""
 
 ANSWER_SECONDS = 60.0
-"""Timeout for fetching a snapshot chunk. It is generous because the member must take the snapshot first."""
+"""How long a member may go without progress in taking its snapshot or sending it."""
 
 
 async def back_up(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
@@ -48,7 +51,8 @@ async def back_up(system: DistributedActorSystem, arguments: argparse.Namespace)
     refusals: dict[str, list[str]] = {}
     for node_id in _sources(report):
         try:
-            snapshot = await _copy(system, node_id, path)
+            with ProgressLine() as line:
+                snapshot = await _copy(system, node_id, path, line)
         except (CastyError, _NoBackupError) as error:
             refusals.setdefault(str(error), []).append(node_id)
         except OSError as error:
@@ -83,23 +87,37 @@ def _sources(report: Report) -> list[str]:
     return sorted(reached, key=lambda name: (name in report.problems, name != report.leader))
 
 
-async def _copy(system: DistributedActorSystem, node_id: str, path: Path) -> Snapshot:
+async def _copy(system: DistributedActorSystem, node_id: str, path: Path, line: ProgressLine) -> Snapshot:
     """Download a fresh snapshot from a member to `path`, leaving the file untouched on failure."""
+    committed = 0
 
-    async def part_at(offset: int, number: int | None) -> dict[str, Any]:
+    async def poll() -> str:
+        nonlocal committed
+        status = await status_of(parts_of(system).remote, node_id)
+        committed = committed or status.get("commit", 0)  # later entries do not bring the backup closer
+        activity = snapshot_progress(status, committed)
+        line.show(activity)
+        return activity
+
+    async def part_at(offset: int, number: int | None, seconds: float | None) -> dict[str, Any]:
         request = {"op": "snapshot", "backup": number, "offset": offset}
-        part = await ask_with_retry(parts_of(system), node_id, request, ANSWER_SECONDS)
+        part = await ask_with_retry(parts_of(system), node_id, request, seconds)
         if part["reason"]:
             raise _NoBackupError(part["reason"])
         return part
 
-    first = await part_at(0, None)
+    try:
+        async with stall_timeout(ANSWER_SECONDS, poll):
+            first = await part_at(0, None, None)
+    except TimeoutError:
+        raise _NoBackupError(f"its snapshot made no progress for {ANSWER_SECONDS:g} s; see its log") from None
     snapshot = _snapshot_of(first)
     file = snapshots.begin_file(path, snapshot)
     try:
         file.append(first["data"])
         while file.size < snapshot.size:
-            file.append((await part_at(file.size, first["backup"]))["data"])
+            file.append((await part_at(file.size, first["backup"], ANSWER_SECONDS))["data"])
+            line.show_bytes(f"copying from {node_id}", file.size, snapshot.size)
         if file.checksum != snapshot.checksum:
             what = f"checksum {file.checksum:08x}; expected {snapshot.checksum:08x}"
             raise _NoBackupError(f"the node's snapshot is damaged: it has {what}")
@@ -115,11 +133,16 @@ def _may_be_replaced(file: Path) -> bool:
     Raises ValueError for a backup in another Casty version's format, which a downgrade may depend on.
     """
     try:
-        return not file.stat().st_size or bool(snapshots.read_file(file))
+        return not file.stat().st_size or bool(_read_file(file))
     except UnusableStorageError as error:
         if isinstance(error.__cause__, UnsupportedFormatError):
             raise ValueError(f"{error}; give the new backup another name") from None
         return False
+
+
+def _read_file(file: Path) -> tuple[Snapshot, Iterator[bytes]]:
+    with ProgressLine() as line:
+        return snapshots.read_file(file, partial(line.show_bytes, f"verifying {file.name}"))
 
 
 def _snapshot_of(part: dict[str, Any]) -> Snapshot:
@@ -153,14 +176,18 @@ def run_offline(arguments: argparse.Namespace) -> int:
 def _restore(arguments: argparse.Namespace) -> int:
     """Create the data directory of a new cluster's first node from a backup."""
     node_id = checked_node_id(arguments.node_id)
-    snapshot, chunks = snapshots.read_file(file := absolute(arguments.file, "the file"))
+    snapshot, chunks = _read_file(file := absolute(arguments.file, "the file"))
     data_dir = absolute(arguments.directory, "the directory")
     if data_dir.exists() and _files(data_dir):
         raise UnusableStorageError(
             f"{data_dir}: not empty; expected an empty directory or a path that does not exist yet"
         )
     is_paused, log = log_of_restore(snapshot, snapshots.data_reader(file))
-    begin_new_cluster(data_dir, node_id, snapshot.last_included_term, snapshot, chunks, [log] if log else ())
+    with ProgressLine() as line:
+        chunks = line.track("restoring", chunks, snapshot.size)
+        begin_new_cluster(
+            data_dir, node_id, snapshot.last_included_term, snapshot, chunks, [log] if log else ()
+        )
     _chown(_files(data_dir), data_dir.stat())
     print(f"{arguments.directory}: node {node_id} restored through entry {snapshot.last_included_index:,}.")
     print(f"{_NEXT}\n{_PAUSED}" if is_paused else _NEXT)
@@ -211,11 +238,13 @@ def _recover(arguments: argparse.Namespace) -> int:
             complain("casty recover: not confirmed; nothing was changed")
             return EXIT_REFUSED
         snapshot = found.snapshot
-        chunks = iter([b""])
-        if snapshot is not None:
-            chunks = read_chunks(partial(store.read_chunk, snapshot), 0, snapshot.size)
-        log = _log_after(store, base_after(snapshot).index)
-        begin_new_cluster(new, store.node_id, found.hard_state.term, snapshot, chunks, log)
+        with ProgressLine() as line:
+            chunks = iter([b""])
+            if snapshot is not None:
+                chunks = read_chunks(partial(store.read_chunk, snapshot), 0, snapshot.size)
+                chunks = line.track("copying the snapshot", chunks, snapshot.size)
+            log = _log_after(store, base_after(snapshot).index)
+            begin_new_cluster(new, store.node_id, found.hard_state.term, snapshot, chunks, log)
     finally:
         store.close()
         _chown(_files(data_dir), owner)  # opening a store may create files

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
 from casty.base.text import printable
+from casty.cli.admin.progress import ProgressLine, run_scan, snapshot_progress
 from casty.cli.admin.status import fetch_cluster_report, fetch_report
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN
-from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.log.calls.log_service import checked
+from casty.cluster.system import DistributedActorSystem
 from casty.monitoring.report import GONE, Listed, Report, State, counted
-from casty.replicated.protocol.requests import ACTOR
 from casty.replicated.server.admin_service import Message
 
 POLL_SECONDS: Final = 0.5
+
+SNAPSHOTS_MAX: Final = 4
+"""How many of a member's snapshots count as progress. Erasure needs two, and others may be under way."""
 
 _PENDING_WORK: Final = {
     "letters": ("dead letter", "Drop or retry them", "outbox"),
@@ -28,29 +31,20 @@ _PENDING_WORK: Final = {
 
 async def erase(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Run `casty erase` and return its exit status. Raises NotExecutedError if the leader times out."""
-    loop = asyncio.get_running_loop()
-    leader = parts_of(system).leader
-    end = loop.time() + arguments.timeout
     await fetch_cluster_report(system)
-
-    async def attempt() -> Message:
-        return checked(await leader.ask(ACTOR, {"op": "erase"}))
-
-    answer = await leader.retry(attempt, arguments.timeout)
-    while True:
-        report = await fetch_report(system)
-        reasons = [(member, _pending_reason(report, member, answer["index"])) for member in report.listed]
-        is_done = bool(reasons) and not any(reason for _, reason in reasons)
-        if is_done or loop.time() >= end:
-            break
-        await asyncio.sleep(POLL_SECONDS)
+    answer = await run_scan(system, "erase", arguments.timeout)
+    with ProgressLine() as line:
+        report = await _wait_for_members(system, answer["index"], arguments.timeout, line)
+    reasons = [(member, _pending_reason(report, member, answer["index"])) for member in report.listed]
+    is_done = bool(reasons) and not any(reason for _, reason in reasons)
     for member, reason in reasons:
         outcome = f"not erased, because {reason}" if reason else "erased"
         print(printable(f"{member.node_id}: {outcome}"))
     print("".join(f"{note}\n" for note in _notes(report, answer, arguments.options)))
     if not is_done:
         print(
-            f"Deleted data may still be on a disk after {arguments.timeout:g} s. The members keep erasing it."
+            f"Deleted data may still be on a disk after {arguments.timeout:g} s without progress. "
+            "The members keep erasing it."
         )
         return EXIT_UNCERTAIN
     if any(answer[kind] for kind in _PENDING_WORK):
@@ -58,6 +52,33 @@ async def erase(system: DistributedActorSystem, arguments: argparse.Namespace) -
         return EXIT_REFUSED
     print("Previously deleted data has been erased from every member's files. Backups are not affected.")
     return 0
+
+
+async def _wait_for_members(
+    system: DistributedActorSystem, index: int, seconds: float, line: ProgressLine
+) -> Report:
+    """Return a report once all members have erased their files, or none has advanced for `seconds`."""
+    loop = asyncio.get_running_loop()
+    end = loop.time() + seconds
+    snapshots = defaultdict[str, set[int]](set)
+    latest: dict[str, str] = {}
+    while True:
+        report = await fetch_report(system)
+        pending = [member.node_id for member in report.listed if _pending_reason(report, member, index)]
+        activities: list[str] = []
+        for node_id in pending:
+            status = report.nodes.get(node_id) or {}
+            activity = snapshot_progress(status, index)
+            activities.append(activity or f"waiting for {node_id}")
+            snapshots[node_id].add(status.get("snapshot", 0))
+            is_futile = status.get("snapshot_failure") or len(snapshots[node_id]) > SNAPSHOTS_MAX
+            if activity and activity != latest.get(node_id) and not is_futile:
+                latest[node_id] = activity
+                end = loop.time() + seconds
+        if (report.listed and not pending) or loop.time() >= end:
+            return report
+        line.show("; ".join(activities))
+        await asyncio.sleep(POLL_SECONDS)
 
 
 def _pending_reason(report: Report, member: Listed, index: int) -> str | None:

@@ -7,9 +7,11 @@ import asyncio
 import time
 from collections.abc import Collection, Iterable, Mapping
 
+from casty.base.stalls import POLL_SECONDS_MAX
 from casty.base.threads import run_in_thread
+from casty.cli.admin.progress import ProgressLine
 from casty.cli.admin.status import fetch_cluster_report, fetch_report, format_report
-from casty.cluster.system import DistributedActorSystem
+from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError, CommitUncertainError
 from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.monitoring.report import Listed, Report
@@ -24,7 +26,7 @@ async def change_members(system: DistributedActorSystem, arguments: argparse.Nam
         print(warning)
         await confirm(arguments)
     try:
-        await system.change_members(**change, timeout=arguments.timeout)
+        await _change_with_progress(system, change, arguments.timeout)
     except ChangeRefusedError as error:
         report = await fetch_report(system)
         if {*change.get("add", ()), *change.get("learners", ())} <= {*report.members, *report.others}:
@@ -34,6 +36,25 @@ async def change_members(system: DistributedActorSystem, arguments: argparse.Nam
         raise ChangeRefusedError(text) from None
     print(format_report(await fetch_report(system), arguments.options))
     return 0
+
+
+async def _change_with_progress(
+    system: DistributedActorSystem, change: Mapping[str, list[str]], seconds: float
+) -> None:
+    async def show(line: ProgressLine) -> None:
+        while True:
+            await asyncio.sleep(POLL_SECONDS_MAX)
+            texts: list[str] = []
+            for node_id, lacking in (await parts_of(system).leader_calls.catch_up()).items():
+                texts += [f"{node_id} has {left:,} {unit} left to copy" for unit, left in lacking.items()]
+            line.show("; ".join(texts))
+
+    with ProgressLine() as line:
+        showing = asyncio.create_task(show(line))
+        try:
+            await system.change_members(**change, timeout=seconds)
+        finally:
+            showing.cancel()
 
 
 async def _require_reachable_leader(system: DistributedActorSystem) -> Report:

@@ -108,11 +108,17 @@ class Snapshotter:
         self._log = LimitedLogger(logger)
         self._wanted: asyncio.Future[bool] | None = None
         self._saving: asyncio.Task[bool] | None = None
+        self._data: SnapshotData | None = None
         self._ended: CastyError | None = None
 
     @property
     def is_saving(self) -> bool:
         return self._saving is not None and not self._saving.done()
+
+    @property
+    def bytes_written(self) -> int:
+        """The size so far of the snapshot that is being saved, or 0 if there is none."""
+        return 0 if self._data is None else self._data.size
 
     @property
     def is_busy(self) -> bool:
@@ -213,6 +219,7 @@ class Snapshotter:
             if data is None:
                 resolve(wanted, False)
             else:
+                self._data = data
                 self._saving = asyncio.ensure_future(self._save_state(index, data))
                 self._saving.add_done_callback(partial(self._saved, wanted))
         self._wanted = None
@@ -224,6 +231,8 @@ class Snapshotter:
         return is_saved
 
     def _saved(self, wanted: asyncio.Future[bool], saving: asyncio.Task[bool]) -> None:
+        if saving is self._saving:
+            self._data = None
         if saving.cancelled():
             fail(wanted, self._ended or SystemStoppedError("the node stopped while saving the snapshot"))
         elif (error := saving.exception()) is not None:

@@ -94,6 +94,8 @@ class Erasure:
         self._running = asyncio.Lock()
         self._retained = Counter[str]()
         """The number of items, by kind, that belong to deleted actors but cannot be erased yet."""
+        self.scanned_keys = 0
+        """The progress of the latest erasure."""
         node.on_tick(self._tick)
 
     def _tick(self) -> None:
@@ -120,6 +122,7 @@ class Erasure:
             CommitUncertainError: The leader changed while a step was in flight.
         """
         async with self._running:
+            self.scanned_keys = 0
             began = await self._pipeline.change(lambda pending: pending.now)
             self._retained = Counter(dict.fromkeys(("letters", "messages", "jobs", "keys"), 0))
             candidates = self._candidates()
@@ -157,6 +160,7 @@ class Erasure:
         reason = await self._pipeline.change(partial(self._erase_all, erase, page))
         if reason is not None:
             raise NotExecutedError(reason)
+        self.scanned_keys += len(page)
 
     def _erase_all(self, erase: Erase, page: cursor.Page, pending: PendingState) -> str | None:
         """Erase a group of keys. Return None on success, or the reason why the writes were refused."""

@@ -67,6 +67,8 @@ class Largest:
         self._scheduler = scheduler
         self._pass: asyncio.Task[Ranking] | None = None
         self._valid_until = 0.0
+        self.scanned_keys = 0
+        """The progress of the running scan, or 0 if there is none."""
 
     async def ranking(self) -> Ranking:
         if self._pass is None or (self._pass.done() and self._node.loop.time() >= self._valid_until):
@@ -82,6 +84,7 @@ class Largest:
         def step() -> bool:
             nonlocal sizes
             some = list(islice(entries, STEP_KEYS))
+            self.scanned_keys += len(some)
             for address, size in some:
                 if not address.startswith(b"$"):
                     sizes[address] += size
@@ -96,6 +99,7 @@ class Largest:
 
         while await self._scheduler.run(Kind.QUERIES, step):
             pass
+        self.scanned_keys = 0
         self._valid_until = time() + REUSE_FACTOR * (time() - began)
         return [(address.decode(), size) for address, size in sizes.most_common(LISTED)]
 

@@ -1,0 +1,116 @@
+"""Shows the progress of long commands on standard error."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from typing import Any, Self
+
+from casty.base.stalls import stall_timeout
+from casty.base.text import in_units, printable
+from casty.cli.console import complain, is_live
+from casty.cluster.admin import status_of
+from casty.cluster.system import DistributedActorSystem, parts_of
+from casty.errors import CastyError, NotExecutedError
+from casty.log.calls.log_service import checked
+from casty.replicated.protocol.requests import ACTOR
+
+REDRAW_SECONDS = 0.2
+"""Minimum interval between updates on a terminal."""
+
+LINE_SECONDS = 5.0
+"""Minimum interval between lines in a file or pipe."""
+
+SCAN_RESTARTS_MAX = 3
+"""A scan that fails and starts over more often than this is not making progress."""
+
+
+class ProgressLine:
+    """A context manager for a line that a terminal redraws and finally clears. Quick commands print nothing."""
+
+    def __init__(self) -> None:
+        self._is_live = is_live(sys.stderr)
+        self._interval = REDRAW_SECONDS if self._is_live else LINE_SECONDS
+        self._shown_at = time.monotonic()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._is_live:
+            self._draw("")
+
+    def show(self, text: str) -> None:
+        """Display `text`, unless it is empty or the previous update was too recent."""
+        if not text or time.monotonic() < self._shown_at + self._interval:
+            return
+        self._shown_at = time.monotonic()
+        if self._is_live:
+            self._draw(printable(text))
+        else:
+            complain(printable(text))
+
+    def show_bytes(self, activity: str, done: int, total: int) -> None:
+        self.show(f"{activity}: {in_units(done)} of {in_units(total)}")
+
+    def track(self, activity: str, chunks: Iterable[bytes], total: int) -> Iterator[bytes]:
+        """Yield `chunks`, showing how many of the `total` bytes have been consumed."""
+        done = 0
+        for chunk in chunks:
+            yield chunk
+            done += len(chunk)
+            self.show_bytes(activity, done, total)
+
+    def _draw(self, text: str) -> None:
+        with contextlib.suppress(OSError):  # a closed terminal must not abort the command
+            print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
+
+
+def snapshot_progress(status: dict[str, Any], index: int) -> str:
+    """Describe a member's progress toward a snapshot that includes entry `index`. Empty if there is none."""
+    written = status.get("progress", {}).get("snapshot")
+    if written:
+        return f"{status['node']} is taking a snapshot: {written:,} bytes"
+    if status.get("applied", index) < index:
+        return f"{status['node']} has {index - status['applied']:,} entries left to apply"
+    return ""
+
+
+async def run_scan(system: DistributedActorSystem, op: str, seconds: float) -> dict[str, Any]:
+    """Run an operation for which the leader scans its store, and return the response.
+
+    Raises NotExecutedError after `seconds` without progress.
+    """
+    parts = parts_of(system)
+    failures = 0
+    is_scanning = False
+    reason = "the request is still pending"
+
+    async def attempt() -> dict[str, Any]:
+        nonlocal failures, is_scanning, reason
+        try:
+            return checked(await parts.leader.ask(ACTOR, {"op": op}))
+        except CastyError as error:
+            reason = str(error)
+            failures += is_scanning
+            is_scanning = False
+            raise
+
+    async def poll() -> object:
+        nonlocal is_scanning
+        status = await status_of(parts.remote, parts.raft_host.cluster.leader_id)
+        keys = status.get("progress", {}).get(op)
+        if not keys or failures > SCAN_RESTARTS_MAX:
+            return None
+        is_scanning = True
+        line.show(f"{status['node']} has scanned {keys:,} keys")
+        return keys
+
+    with ProgressLine() as line:
+        try:
+            async with stall_timeout(seconds, poll):
+                return await parts.leader.retry(attempt, None)
+        except TimeoutError:
+            raise NotExecutedError(f"no leader responded within {seconds:g} s: {reason}") from None
