@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
-from casty.base.sorted_map import SortedMap
+from casty.base.sorted_map import OrderedMap
 from casty.base.text import printable, shown
 from casty.monitoring.report import backlog_rows, counted, duration, job_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_text
@@ -109,7 +109,7 @@ class StoreBrowser:
 class _View:
     """Builds the sections for one request from a snapshot of the store."""
 
-    def __init__(self, data: SortedMap, now: Millis, query: Mapping[str, str]) -> None:
+    def __init__(self, data: OrderedMap, now: Millis, query: Mapping[str, str]) -> None:
         self._data = data
         self._now = now
         self._query = query

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 
-from casty.base.sorted_map import SortedMap
+from casty.base.sorted_map import OrderedMap
 from casty.base.text import printable
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.log.apply.snapshot_format import read_chunks, read_contents
@@ -86,7 +86,7 @@ def _problems(findings: ScanResult) -> Iterator[str]:
             yield from (f"  {example}" for example in examples)
 
 
-def _read(path: Path) -> tuple[bool, SortedMap]:
+def _read(path: Path) -> tuple[bool, OrderedMap]:
     """Read a backup file.
 
     Return a flag that says whether it holds state for an apply callback, and the replicated store's

@@ -106,6 +106,41 @@ def read_values(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
         raise ValueError("the data ends inside a value")
 
 
+def unpack_values(data: bytes, count: int) -> list[Any]:
+    """Decode a trusted msgpack stream of exactly `count` plain values."""
+    values: list[Any] = unpackb(b"\xdd" + count.to_bytes(4) + data)  # the header of an array 32
+    return values
+
+
+def split_pairs(chunks: Iterable[bytes], group_bytes: int) -> Iterator[tuple[list[Any], bytes]]:
+    """Split a msgpack stream into groups of whole pairs, and yield each group's values and original bytes.
+
+    The first pair is a group of its own. Later groups end once they have `group_bytes` bytes. Raise
+    `ValueError` if the stream is invalid or has an odd number of values.
+    """
+    unpacker: Any = Unpacker(max_buffer_size=0)
+    unsplit = bytearray()
+    values: list[Any] = []
+    begin = end = 0
+    for chunk in chunks:
+        unpacker.feed(chunk)
+        unsplit += chunk
+        for value in unpacker:
+            values.append(value)
+            if len(values) % 2:
+                continue
+            end = unpacker.tell()
+            if not begin or end - begin >= group_bytes:
+                yield values, bytes(unsplit[: end - begin])
+                del unsplit[: end - begin]
+                values = []
+                begin = end
+    if len(unsplit) != end - begin:
+        raise ValueError("the data ends inside a pair of values")
+    if values:
+        yield values, bytes(unsplit)
+
+
 def extension(code: int, body: bytes) -> Extension:
     """Create a msgpack `ExtType`, skipping its argument validation, which costs as much as packing."""
     made: Extension = _new(ExtType, (code, body))

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from casty.base.addresses import actor_type_of
-from casty.base.sorted_map import SortedMap
+from casty.base.sorted_map import OrderedMap
 from casty.base.text import in_units, printable
 from casty.errors import UnusableStorageError
 from casty.log.apply.snapshot_format import read_chunks, read_contents
@@ -63,7 +63,7 @@ def verify(path: Path) -> int:
     return 0
 
 
-def _actor_lines(data: SortedMap) -> Iterator[str]:
+def _actor_lines(data: OrderedMap) -> Iterator[str]:
     """Summarize the stored actors. Raises ValueError, TypeError or LookupError for a malformed record."""
     names = Counter(actor_type_of(key[1:].decode()) for key, _ in data.with_prefix(ACTORS))
     for name, count in names.items():

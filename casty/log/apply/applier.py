@@ -47,6 +47,22 @@ class BatchStore(Protocol):
         ...
 
 
+class PagingStore(BatchStore, Protocol):
+    """A store that can leave its data in a snapshot file instead of holding it in memory."""
+
+    @property
+    def is_paged(self) -> bool:
+        """Whether the store currently reads from a snapshot file."""
+        ...
+
+    def open(self, snapshot: Snapshot) -> Callable[[], None]:
+        """Prepare to use a snapshot file, and return a function that installs it. May run in any thread."""
+        ...
+
+    async def move_to(self, snapshot: Snapshot) -> None:
+        """Switch a large store to the file that holds the result of the latest call of `snapshot`."""
+
+
 class Applier:
     """Applies committed entries and installed snapshots, in order.
 
@@ -244,6 +260,8 @@ class Applier:
             logger.warning(text, name, index)
 
     def _load(self, snapshot: Snapshot) -> Callable[[], None]:
+        if self._sources.open_store is not None:
+            return self._sources.open_store(snapshot)
         read = partial(self._sources.read_chunk, snapshot)
         return self._store.load(read_chunks(read, *read_contents(read, snapshot.size).store))
 

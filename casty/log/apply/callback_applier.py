@@ -98,6 +98,8 @@ class Sources(NamedTuple):
     decode: Callable[[bytes], object]
     """Decodes a user command."""
     skips: Skips
+    open_store: Callable[[Snapshot], Callable[[], None]] | None = None
+    """Replaces `BatchStore.load` if snapshots are files, from which the store can read on demand."""
 
 
 class CallbackApplier:

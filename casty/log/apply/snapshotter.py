@@ -25,6 +25,9 @@ SNAPSHOT_ENTRIES: Final = 100_000
 SNAPSHOT_BYTES: Final = 64 << 20
 """Bytes of applied commands that trigger a snapshot. A larger last snapshot raises this threshold."""
 
+PAGED_LOG_DIVISOR: Final = 16
+"""The entry count triggers a snapshot of a large paged store only once the log has 1/16 of its size."""
+
 
 class SnapshotSchedule:
     """Decides when a snapshot is due, based on how much was applied since the last one.
@@ -34,7 +37,10 @@ class SnapshotSchedule:
     once.
     """
 
-    def __init__(self, every: int | None, random: Random | None) -> None:
+    def __init__(
+        self, every: int | None, random: Random | None, is_paged: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._is_paged = is_paged
         self.last_index = Index(0)
         """The last log index included in the latest snapshot."""
         self.last_bytes = 0
@@ -64,6 +70,8 @@ class SnapshotSchedule:
         """Return whether enough entries or bytes have been applied to warrant a snapshot."""
         count = last_applied - max(self.last_index, self._tried_index)
         if self._every is None or count <= 0:
+            return False
+        if self.last_bytes > max(SNAPSHOT_BYTES, self.bytes * PAGED_LOG_DIVISOR) and self._is_paged():
             return False
         return count >= self._most or self.bytes >= max(SNAPSHOT_BYTES, self.last_bytes)
 
@@ -100,6 +108,8 @@ class Snapshotter:
         self.failure = ""
         """Why the last snapshot failed; empty if it did not."""
         self.failures = 0
+        self.on_idle: Callable[[], None] = lambda: None
+        """Called when a snapshot has succeeded or failed, unless another one is already requested."""
         self._refusal = refusal
         self._calls = calls
         self._schedule = schedule
@@ -134,6 +144,10 @@ class Snapshotter:
     def is_wanted(self) -> bool:
         """Whether a snapshot has been requested and no earlier one is still being saved."""
         return self._wanted is not None and not self.is_saving
+
+    def refusal(self) -> str | None:
+        """Return the reason why no snapshot can be taken now, or None if one can."""
+        return self._refusal()
 
     def follow(self, last_applied: Index) -> None:
         """Request a snapshot if one is due."""
@@ -188,6 +202,8 @@ class Snapshotter:
             self.failure = text_of(error, repr)
         if self.failure:
             self.failures += 1
+        if not self.is_busy:
+            self.on_idle()
 
     def _log_failure(self, snapshot: asyncio.Future[bool]) -> None:
         error = snapshot.exception() if not snapshot.cancelled() else None

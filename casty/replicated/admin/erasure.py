@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, cast
 from casty.base.addresses import is_reserved
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.base.sorted_map import KEY_BYTES, SortedMap
+from casty.base.sorted_map import KEY_BYTES, OrderedMap
 from casty.errors import CastyError, NotExecutedError
 from casty.network.node import Node
 from casty.raft.types import Index, Millis
@@ -68,7 +68,7 @@ class ErasureWatermark(NamedTuple):
     """From this log index on, the store has no trace of data that was deleted before the erasure."""
 
     @classmethod
-    def find(cls, data: SortedMap) -> ErasureWatermark | None:
+    def find(cls, data: OrderedMap) -> ErasureWatermark | None:
         value = data.get(ERASURE)
         if value is None:
             return None

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, end_of
 from casty.raft.types import Millis
 from casty.replicated.api.table_state import split_row
 from casty.replicated.jobs.queue_view import OpenJob, StoredQueue, job_statistics
@@ -65,7 +65,7 @@ type Item = dict[str, Any]
 class Listing[T]:
     """Key ranges of the store that can be counted and paginated without decoding the skipped entries."""
 
-    data: SortedMap
+    data: OrderedMap
     ranges: Sequence[tuple[bytes, bytes]]
     decode: Callable[[bytes, bytes], T]
 
@@ -89,7 +89,7 @@ def _ranges(*prefixes: bytes) -> list[tuple[bytes, bytes]]:
     return [(prefix, end_of(prefix)) for prefix in prefixes]
 
 
-def actor_types(data: SortedMap) -> list[str]:
+def actor_types(data: OrderedMap) -> list[str]:
     """Return the application's actor types that have stored actors, visiting at most two keys per type."""
     names: set[str] = set()
     key = data.first(ACTORS)
@@ -104,19 +104,19 @@ def actor_types(data: SortedMap) -> list[str]:
     return sorted(names.difference(store_keys.BUILT_IN))
 
 
-def actors(data: SortedMap, name: str, prefix: str = "") -> Listing[tuple[str, bytes]]:
+def actors(data: OrderedMap, name: str, prefix: str = "") -> Listing[tuple[str, bytes]]:
     """List the address and record of each actor that has the type `name` and a key starting with `prefix`."""
     ranges = store_keys.ranges_with(ACTORS, name, prefix)
     return Listing(data, ranges, lambda key, record: (key.removeprefix(ACTORS).decode(), record))
 
 
-def table_rows(data: SortedMap, address: str, table: int) -> Listing[list[bytes | int]]:
+def table_rows(data: OrderedMap, address: str, table: int) -> Listing[list[bytes | int]]:
     """List the `[key, value]` pairs of one of an actor's tables."""
     ranges = _ranges(store_keys.table_prefix(address, table))
     return Listing(data, ranges, lambda _, row: [value_or_size(part) for part in split_row(row)])
 
 
-def timers(data: SortedMap, address: str) -> Listing[Item]:
+def timers(data: OrderedMap, address: str) -> Listing[Item]:
     """List an actor's timers, earliest first."""
 
     def decode(key: bytes, value: bytes) -> Item:
@@ -126,27 +126,27 @@ def timers(data: SortedMap, address: str) -> Listing[Item]:
     return Listing(data, _ranges(store_keys.prefix_of(TIMERS, address)), decode)
 
 
-def dead_letters(data: SortedMap, address: str) -> Listing[Item]:
+def dead_letters(data: OrderedMap, address: str) -> Listing[Item]:
     """List the dead letters addressed to an actor or job queue, followed by the actor's failed jobs."""
     queues = [queue.address for queue in StoredQueue.all_in(data) if queue.address != address]
     failed_jobs = [Channel(queue, address).prefix(DEAD) for queue in queues]
     return Listing(data, _ranges(store_keys.prefix_of(DEAD, address), *failed_jobs), _letter_item)
 
 
-def all_dead_letters(data: SortedMap) -> Listing[Item]:
+def all_dead_letters(data: OrderedMap) -> Listing[Item]:
     """List every dead letter. Failed jobs come last, because they are also listed under their class."""
     jobs = DEAD + job_messages.PREFIX.encode()
     return Listing(data, [(DEAD, jobs), (end_of(jobs), end_of(DEAD)), *_ranges(jobs)], _letter_item)
 
 
-def failed_job(data: SortedMap, queue: str, address: str, revision: bytes) -> Item | None:
+def failed_job(data: OrderedMap, queue: str, address: str, revision: bytes) -> Item | None:
     """Return the dead letter of a job that the actor at `address` enqueued, if there is one."""
     key = Channel(queue, address).prefix(DEAD) + revision
     value = data.get(key)
     return None if value is None else _letter_item(key, value)
 
 
-def actor_jobs(data: SortedMap, address: str, now: Millis) -> Listing[Item]:
+def actor_jobs(data: OrderedMap, address: str, now: Millis) -> Listing[Item]:
     """List the jobs whose outcome an actor has not received yet, oldest first."""
 
     def decode(key: bytes, value: bytes) -> Item:
@@ -170,7 +170,7 @@ def actor_jobs(data: SortedMap, address: str, now: Millis) -> Listing[Item]:
     return Listing(data, _ranges(store_keys.prefix_of(JOBS, address)), decode)
 
 
-def queued_jobs(data: SortedMap, queue: StoredQueue, now: Millis) -> Listing[Item]:
+def queued_jobs(data: OrderedMap, queue: StoredQueue, now: Millis) -> Listing[Item]:
     """List the jobs in a queue, oldest first.
 
     This includes failed jobs that are retained in case a worker reports a late result.
@@ -237,7 +237,7 @@ def value_or_size(value: bytes, limit: int = VALUE_BYTES_MAX) -> bytes | int:
     return value if len(value) <= limit else len(value)
 
 
-def outbox_counts(data: SortedMap) -> Report:
+def outbox_counts(data: OrderedMap) -> Report:
     """Count outbox messages, timers and dead letters, without reading them."""
     return {
         "waiting": data.count(OUTBOX),
@@ -246,7 +246,7 @@ def outbox_counts(data: SortedMap) -> Report:
     }
 
 
-def lease_report(data: SortedMap, prefix: str) -> Report:
+def lease_report(data: OrderedMap, prefix: str) -> Report:
     """Count the leases whose name starts with `prefix`, and describe the first ones."""
     head = store_keys.actor_key(LEASES)
     leases: list[Item] = []
@@ -257,7 +257,7 @@ def lease_report(data: SortedMap, prefix: str) -> Report:
     return {"leases": leases, "count": data.count(head + prefix.encode())}
 
 
-def key_page(data: SortedMap, name: str, prefix: str, after: str | None) -> Report:
+def key_page(data: OrderedMap, name: str, prefix: str, after: str | None) -> Report:
     """Return one page of actor keys for the actor type `name`.
 
     Only keys that start with `prefix` and are greater than the `after` argument are included.
@@ -273,7 +273,7 @@ def key_page(data: SortedMap, name: str, prefix: str, after: str | None) -> Repo
     return {"keys": ["", *keys] if has_empty_key else keys}
 
 
-def actor_report(data: SortedMap, address: str, now: Millis) -> Report:
+def actor_report(data: OrderedMap, address: str, now: Millis) -> Report:
     """Describe an actor's state, timers, jobs and dead letters.
 
     The report's version field is None if the actor has no stored state.
@@ -299,7 +299,7 @@ def actor_report(data: SortedMap, address: str, now: Millis) -> Report:
     }
 
 
-def _attributes(data: SortedMap, address: str, record: bytes) -> Report:
+def _attributes(data: OrderedMap, address: str, record: bytes) -> Report:
     attributes: Report = {}
     for name, stored in store_keys.attributes_of(record).items():
         if isinstance(stored, bytes):
@@ -311,7 +311,7 @@ def _attributes(data: SortedMap, address: str, record: bytes) -> Report:
 
 
 def outbox_report(
-    data: SortedMap, timer_problems: Mapping[bytes, str], channel_problems: Mapping[bytes, str]
+    data: OrderedMap, timer_problems: Mapping[bytes, str], channel_problems: Mapping[bytes, str]
 ) -> Report:
     """List waiting messages, blocked timers and dead letters.
 
@@ -325,7 +325,7 @@ def outbox_report(
     return {"channels": waiting[:ITEMS_MAX], "letters": letters}
 
 
-def job_report(data: SortedMap, name: str | None, now: Millis) -> Report:
+def job_report(data: OrderedMap, name: str | None, now: Millis) -> Report:
     """Return the statistics of every job class, and the jobs and backlogs of the class called `name`."""
     answer: Report = {"classes": job_statistics(data, now), "jobs": [], "backlogs": [], "letters": []}
     for queue in StoredQueue.all_in(data):
@@ -336,14 +336,14 @@ def job_report(data: SortedMap, name: str | None, now: Millis) -> Report:
     return answer
 
 
-def _blocked_timers(data: SortedMap, problems: Mapping[bytes, str]) -> list[Item]:
+def _blocked_timers(data: OrderedMap, problems: Mapping[bytes, str]) -> list[Item]:
     """List the timers that cannot be delivered, each with the reason."""
     first = islice(problems.items(), ITEMS_MAX)
     found = [(TimerRecord.find(key, data.get), problem) for key, problem in first]
     return [timer_item(each) | {"timer": True, "size": 1, "problem": why} for each, why in found if each]
 
 
-def _channels(data: SortedMap, problems: Mapping[bytes, str]) -> list[Item]:
+def _channels(data: OrderedMap, problems: Mapping[bytes, str]) -> list[Item]:
     """List the first message of each outbox channel: blocked channels first, then oldest first."""
     pauses = Pauses.of(data)
     prefixes = dict.fromkeys(islice(problems, ITEMS_MAX))

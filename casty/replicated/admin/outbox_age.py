@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, end_of
 from casty.raft.types import Millis
 from casty.replicated.store.keys import OUTBOX, address_in, time_of
 from casty.replicated.store.pauses import Pauses
@@ -25,7 +25,7 @@ class OutboxAge:
         self._cursor = OUTBOX
         self._oldest_key = OUTBOX
 
-    def measure(self, data: SortedMap, now: Millis) -> float:
+    def measure(self, data: OrderedMap, now: Millis) -> float:
         """Return the age in seconds, or 0 if no message is waiting."""
         pauses = Pauses.of(data)
         candidates = list(self._search(data, pauses))
@@ -35,7 +35,7 @@ class OutboxAge:
         sent, self._oldest_key = min(candidates, default=(now, OUTBOX))
         return max(0, now - sent) / 1000
 
-    def _search(self, data: SortedMap, pauses: Pauses) -> Iterator[tuple[int, bytes]]:
+    def _search(self, data: OrderedMap, pauses: Pauses) -> Iterator[tuple[int, bytes]]:
         """Yield the time and key of the oldest message in each group of keys, wrapping around at the end."""
         ranges = list(pauses.free_ranges(OUTBOX))
         ahead = [(max(start, self._cursor), stop) for start, stop in ranges]

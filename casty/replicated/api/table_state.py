@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, SortedMap, end_of
 from casty.base.text import shown
 from casty.errors import SerializationError
 from casty.replicated.api.table_keys import Sample, samples_in
@@ -19,7 +19,7 @@ from casty.values.packing import pack, unpack
 class Rows:
     """The location of a table's rows in the store, and the function that decodes them."""
 
-    data: SortedMap
+    data: OrderedMap
     prefix: bytes
     decode: Callable[[bytes], Any]
     fault: str = ""
@@ -50,7 +50,7 @@ class TableState[K, V]:
         """The encoded keys of the stored rows that this message deleted."""
         self.added: dict[bytes, int] = {}
         """The insertion order of new keys, so that an iterator can skip those added after it started."""
-        self._order: SortedMap | None = None
+        self._order: OrderedMap | None = None
         """The current keys in order. Built only when a modified table is iterated."""
         self._stored_size: int | None = None
         """The number of stored rows, or None until `len` needs it."""
@@ -111,9 +111,10 @@ class TableState[K, V]:
     def _prefix(self) -> bytes:
         return b"" if self._rows is None else self._rows.prefix
 
-    def _present_order(self) -> SortedMap:
+    def _present_order(self) -> OrderedMap:
         if self._order is not None:
             return self._order
+        order: OrderedMap
         if self._rows is None or self._is_cleared:
             order = SortedMap()
         elif self.added or self.deleted:

@@ -159,6 +159,10 @@ class Executor:
         except AbortedError as error:
             read = transaction.read or (address,)
             return Result(*error.response, Writes(), (), read, transaction.conversions)
+        finally:
+            # User code may have caught the error from a damaged block, so no outcome can be trusted.
+            if view.data.is_paged and self._node.failure.error is not None:
+                raise self._node.failure.error
         writes, sent = transaction.result()
         return Result(status, data, writes, sent, transaction.read, transaction.conversions)
 

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Final, Protocol
 
 from casty.base import platform
-from casty.base.sorted_map import SortedMap
+from casty.base.sorted_map import OrderedMap
 from casty.errors import ReentrancyError
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
@@ -47,7 +47,7 @@ class Step(Protocol):
     """The `Invocation` attributes that a transaction needs in order to commit or roll back."""
 
     address: str
-    data: SortedMap
+    data: OrderedMap
     """The state that the invocation started from."""
     writes: Writes
     sent: list[tuple[Channel, OutboxMessage]]
@@ -107,7 +107,7 @@ class Transaction:
         """Undo `begin_conversion` for an actor that turned out to need no migration."""
         self.conversions -= 1
 
-    def state_of(self, address: str) -> tuple[SortedMap, Counts]:
+    def state_of(self, address: str) -> tuple[OrderedMap, Counts]:
         """Return an actor's data and effect counts, including its earlier changes in this transaction."""
         self.read[address] = None
         step = self._latest.get(address)

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, cast
 
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, end_of
 from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import split_row
 from casty.replicated.jobs.fair_queue import COUNT_BYTES, KeyState
@@ -54,7 +54,7 @@ class KeyBacklog(NamedTuple):
 class StoredQueue:
     """A view of one job class's stored queue. Only `jobs` scans the whole backlog."""
 
-    def __init__(self, data: SortedMap, address: str, record: bytes) -> None:
+    def __init__(self, data: OrderedMap, address: str, record: bytes) -> None:
         self.address = address
         self.name = address.removeprefix(PREFIX)
         """The wire name of the job class."""
@@ -62,12 +62,12 @@ class StoredQueue:
         self._attributes = store_keys.attributes_of(record)
 
     @classmethod
-    def all_in(cls, data: SortedMap) -> list[StoredQueue]:
+    def all_in(cls, data: OrderedMap) -> list[StoredQueue]:
         records = data.with_prefix(store_keys.actor_key(PREFIX))
         return [cls(data, key[len(ACTORS) :].decode(), record) for key, record in records]
 
     @classmethod
-    def at(cls, data: SortedMap, address: str) -> StoredQueue:
+    def at(cls, data: OrderedMap, address: str) -> StoredQueue:
         """Return the queue at `address`, which must exist."""
         return cls(data, address, data.get(store_keys.actor_key(address)) or b"")
 
@@ -258,6 +258,6 @@ def _decoded(row: bytes) -> list[Any]:
     return [unpack(part) for part in split_row(row)]
 
 
-def job_statistics(data: SortedMap, now: int) -> dict[str, dict[str, Any]]:
+def job_statistics(data: OrderedMap, now: int) -> dict[str, dict[str, Any]]:
     """Return the statistics of every job queue, keyed by the wire name of its job class."""
     return {queue.name: queue.statistics(now) for queue in StoredQueue.all_in(data)}

@@ -13,7 +13,7 @@ from functools import partial
 from casty.base.addresses import actor_type_of
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, end_of
 from casty.errors import NotExecutedError
 from casty.log.host import RaftHost
 from casty.network.node import Node
@@ -72,13 +72,13 @@ class MixedVersions:
         )
 
     def able(
-        self, data: SortedMap, address: str, message: bytes, error: UnreadableError
+        self, data: OrderedMap, address: str, message: bytes, error: UnreadableError
     ) -> Callable[[ServerId], bool]:
         """Return a function that tests whether another member can run a message that this member cannot."""
         codes = self._codes_for(data, address, message, error)
         return lambda server: self.compatibility.checksum_of(server) in codes
 
-    def _codes_for(self, data: SortedMap, address: str, message: bytes, error: UnreadableError) -> set[int]:
+    def _codes_for(self, data: OrderedMap, address: str, message: bytes, error: UnreadableError) -> set[int]:
         """Return the schema checksums of the other application versions that can run `message`."""
         needs: dict[str, tuple[bytes | None, bytes | None]] = {error.address: (None, error.row)}
         needs[address] = message, error.row if error.address == address else None
@@ -168,7 +168,7 @@ def _delete_actors(name: str, pending: PendingState) -> None:
             pending.delete_range(prefix, end_of(prefix))
 
 
-def can_run(schema: Schema, data: SortedMap, address: str, message: bytes | None, row: bytes | None) -> bool:
+def can_run(schema: Schema, data: OrderedMap, address: str, message: bytes | None, row: bytes | None) -> bool:
     """Return whether a member with `schema` could decode the stored actor, `message` and the table `row`.
 
     The answer is optimistic where the schema is inconclusive: a missing field may have a default.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from casty.base.sorted_map import SortedMap
+from casty.base.sorted_map import OrderedMap
 from casty.log.members.schemas import MemberSchemas
 from casty.network.node import Node
 from casty.replicated.leader.admission import Priority
@@ -20,7 +20,7 @@ from casty.values.registry import qualname_in
 from casty.values.relocation import Relocations, find_collisions
 
 
-def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
+def stored_groups(data: OrderedMap, qualname: str) -> list[list[str]]:
     stored = data.get(NAME_COLLISIONS + qualname.encode())
     if stored is None:
         return []
@@ -68,7 +68,7 @@ class NameCollisions(PipelineObserver):
             # Nothing awaits this future. Retrieve its exception so that asyncio does not log it.
             pipeline.change(lambda pending: None).add_done_callback(lambda it: it.cancelled() or it.exception())
 
-    def answer(self, data: SortedMap, name: str) -> dict[str, Any]:
+    def answer(self, data: OrderedMap, name: str) -> dict[str, Any]:
         """Return the known collisions for a type name, as the reply to the `namesakes` operation.
 
         Followers' types are included: they answer queries, but may never have led and stored their collisions.

@@ -143,6 +143,7 @@ class Pipeline(SliceObserver):
         scheduler.subscribe(self)
         host.cluster.on_leader(self._begin)
         node.on_tick(self._tick)
+        store.on_move.append(self._follow_move)
 
     def subscribe(self, observer: PipelineObserver) -> None:
         self._observers.append(observer)
@@ -204,11 +205,16 @@ class Pipeline(SliceObserver):
         for observer in self._observers:
             observer.pending_state_begins()
 
+    def _follow_move(self) -> None:
+        if self.is_ready:
+            self.pending.follow_move()
+
     def _drop(self) -> None:
         """Discard the pending state. Batches in flight still report their outcomes."""
         if self.is_ready:
             self.is_ready = False
             self._scheduler.pause(WRITING)
+            self.pending.data.release()
             del self.pending, self.sessions  # free the memory of the old state
             waiters = self._next
             self._next = _Waiters()

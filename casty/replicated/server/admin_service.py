@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from casty.actor import Context
 from casty.base.addresses import actor_type_of, has_key
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, end_of
 from casty.base.text import shown
 from casty.errors import CastyError, SerializationError
 from casty.log.calls.log_service import refusal_of
@@ -61,7 +61,7 @@ class AdminService(Service):
         self._engine = engine
 
     @property
-    def _data(self) -> SortedMap:
+    def _data(self) -> OrderedMap:
         return self._engine.store.data
 
     async def receive(self, msg: Message, ctx: Context[Message]) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final, NamedTuple, cast
 
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, end_of
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import ACTORS, CHANGES, FEED_STATES, LAST_CHANGES, TOMBSTONES
 from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES, Writes
@@ -42,7 +42,7 @@ class FeedState(NamedTuple):
     """The revision of the newest tombstone that has expired."""
 
     @classmethod
-    def find(cls, data: SortedMap, name: str) -> FeedState | None:
+    def find(cls, data: OrderedMap, name: str) -> FeedState | None:
         value = data.get(feed_state_key(name))
         if value is None:
             return None
@@ -58,13 +58,13 @@ def last_change_key(name: str) -> bytes:
     return LAST_CHANGES + name.encode()
 
 
-def names_in(data: SortedMap) -> set[bytes]:
+def names_in(data: OrderedMap) -> set[bytes]:
     """Return the actor types that have a change index."""
     return {key[len(FEED_STATES) :] for key, _ in data.with_prefix(FEED_STATES)}
 
 
 def add_changes(
-    data: SortedMap, names: set[bytes], writes: Writes, now: int, revisions: Iterator[bytes]
+    data: OrderedMap, names: set[bytes], writes: Writes, now: int, revisions: Iterator[bytes]
 ) -> None:
     """Extend a transaction's writes so that each changed actor moves to the end of its index."""
     # Iterate over a copy, because the loop adds to `writes`.
@@ -95,7 +95,7 @@ def _pointer_key(name: bytes, key: bytes) -> bytes:
     return b"%b%b\0%b" % (TOMBSTONES, name, key)
 
 
-def _remove_tombstone(data: SortedMap, pointer_key: bytes, index_prefix: bytes, writes: Writes) -> None:
+def _remove_tombstone(data: OrderedMap, pointer_key: bytes, index_prefix: bytes, writes: Writes) -> None:
     """Add the writes that remove an actor's previous tombstone, if it has one.
 
     No cursor expires: a reader that has not seen the tombstone will see the entry that supersedes it.
@@ -109,7 +109,7 @@ def _remove_tombstone(data: SortedMap, pointer_key: bytes, index_prefix: bytes, 
     writes.keys[pointer_key] = None
 
 
-def build(data: SortedMap, name: str, revisions: Iterator[bytes]) -> Writes:
+def build(data: OrderedMap, name: str, revisions: Iterator[bytes]) -> Writes:
     """Return the writes that add the next group of existing actors to a new change index.
 
     There are no writes once the index is complete.
@@ -131,7 +131,7 @@ def build(data: SortedMap, name: str, revisions: Iterator[bytes]) -> Writes:
     return writes
 
 
-def on_tombstone_expired(data: SortedMap, key: bytes, writes: Writes) -> None:
+def on_tombstone_expired(data: OrderedMap, key: bytes, writes: Writes) -> None:
     """Add the cleanup writes for the expired tombstone at `key`.
 
     They invalidate cursors that are older than the tombstone, and remove the pointer to the tombstone.

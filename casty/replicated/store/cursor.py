@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, Protocol
 
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, end_of
 
 PAGE_KEYS: Final = 256
 PAGE_BYTES: Final = 64 << 10
@@ -24,7 +24,7 @@ class Source(Protocol):
     """A store or a view, whose map may be modified or replaced between two pages."""
 
     @property
-    def data(self) -> SortedMap: ...
+    def data(self) -> OrderedMap: ...
 
 
 def pages(source: Source, prefix: bytes) -> Iterator[Page]:
@@ -46,7 +46,7 @@ def items(source: Source, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
         yield from page
 
 
-def _read_page(data: SortedMap, start: bytes, stop: bytes) -> Page:
+def _read_page(data: OrderedMap, start: bytes, stop: bytes) -> Page:
     page: Page = []
     size = 0
     for key, value in data.items(start, stop):

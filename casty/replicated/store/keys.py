@@ -34,7 +34,7 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, cast
 
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, end_of
 from casty.base.text import CONTROL
 from casty.raft.types import Millis
 from casty.replicated.store.ids import derive
@@ -170,7 +170,7 @@ def ranges_with(space: bytes, name: str, prefix: str) -> list[tuple[bytes, bytes
     return [(keyless, keyless + b"\1"), (keyed, end_of(keyed))]
 
 
-def delete_actor(writes: Writes, address: str, data: SortedMap) -> None:
+def delete_actor(writes: Writes, address: str, data: OrderedMap) -> None:
     """Add the writes that delete an actor with its rows, timers and job keys (spec REPLICA-14)."""
     writes.keys[actor_key(address)] = None
     for space in (ROWS, JOBS, TIMERS, REPEATING):
@@ -189,13 +189,13 @@ def progress_key(revision: bytes) -> bytes:
     return PROGRESS + revision
 
 
-def progress_of(data: SortedMap, revision: bytes) -> bytes | None:
+def progress_of(data: OrderedMap, revision: bytes) -> bytes | None:
     """Return the encoded progress of a job, or None if it has none."""
     stored = data.get(progress_key(revision))
     return None if stored is None else stored[REVISION_BYTES:]
 
 
-def delete_progress(writes: Writes, revision: bytes, data: SortedMap) -> None:
+def delete_progress(writes: Writes, revision: bytes, data: OrderedMap) -> None:
     key = progress_key(revision)
     if data.get(key) is not None:
         writes.keys[key] = None

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from casty.base.addresses import actor_type_of
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, end_of
 from casty.raft.types import Millis
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import BUILT_IN, PAUSES
@@ -31,7 +31,7 @@ class Pauses(dict[str, str]):
     __slots__ = ()
 
     @classmethod
-    def of(cls, data: SortedMap) -> Pauses:
+    def of(cls, data: OrderedMap) -> Pauses:
         if data.first(PAUSES) is None:
             return cls()
         return cls({key[len(PAUSES) :].decode(): reason.decode() for key, reason in data.with_prefix(PAUSES)})

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 from typing import ClassVar, Final
 
-from casty.base.sorted_map import SortedMap
+from casty.base.sorted_map import OrderedMap
 from casty.raft.types import Index, Millis
 from casty.replicated.store import change_index
 from casty.replicated.store.keys import ACTORS, IDEMPOTENCY, JOBS, OUTBOX, PROGRESS, ROWS, TIMERS
@@ -24,7 +25,7 @@ class View:
 
     is_read_only: ClassVar[bool] = True
 
-    def __init__(self, data: SortedMap, now: Millis) -> None:
+    def __init__(self, data: OrderedMap, now: Millis) -> None:
         self.data = data
         self.now = now
         self.commit_index = Index(0)
@@ -39,7 +40,7 @@ class View:
 class PendingState(View):
     """The leader's working copy of the store, which also collects the writes for the next batch."""
 
-    __slots__ = ("_previous", "_writes", "indexed", "pauses", "revisions", "size")
+    __slots__ = ("_in_flight", "_previous", "_store", "_writes", "indexed", "pauses", "revisions", "size")
 
     is_read_only = False
 
@@ -52,6 +53,8 @@ class PendingState(View):
         """The actor types that have a change feed."""
         self.pauses = Pauses.of(store.data)
         self._previous = store.revision
+        self._store = store
+        self._in_flight = deque[Batch]()
         self._writes = Writes()
 
     def advance(self, now: Millis, commit_index: Index) -> None:
@@ -112,9 +115,24 @@ class PendingState(View):
         """Return the collected writes as a batch, and start a new one."""
         batch = Batch(self._previous, self.new_revision(), self.now, self._writes)
         self._previous = batch.revision
+        self._forget_applied()
+        self._in_flight.append(batch)
         self._writes = Writes()
         self.size = 0
         return batch
+
+    def follow_move(self) -> None:
+        """Rebuild the same contents on top of the store's new map, and release the old one."""
+        self.data.release()
+        self.data = self._store.data.copy()
+        self._forget_applied()
+        for batch in self._in_flight:
+            batch.writes.apply_to(self.data)
+        self._writes.apply_to(self.data)
+
+    def _forget_applied(self) -> None:
+        while self._in_flight and self._in_flight[0].revision <= self._store.revision:
+            self._in_flight.popleft()
 
     def adds_more_than(self, writes: Writes, limit: int, key_bytes: int = 0) -> bool:
         """Return whether `writes` would grow the user data by more than `limit` bytes.

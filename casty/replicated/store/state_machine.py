@@ -11,12 +11,13 @@ are never reused, this one check prevents both, even if the leader was out of da
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import chain, count, repeat
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, SortedMap, end_of
 from casty.base.text import shown
 from casty.log.entries import MARK
 from casty.raft.types import Index, Millis
@@ -79,7 +80,7 @@ class Writes:
             size += len(start) + len(stop) + WRITE_BYTES
         return size
 
-    def apply_to(self, data: SortedMap) -> None:
+    def apply_to(self, data: OrderedMap) -> None:
         for start, stop in self.ranges:
             data.delete(start, stop)
         data.update(self.keys)
@@ -128,11 +129,20 @@ def _are_keys(keys: dict[object, object]) -> bool:
     return has_values and {bytes}.issuperset(map(type, keys)) and b"" not in keys
 
 
+class StoreTooLargeError(Exception):
+    """A snapshot needs more memory than `Store.load` was allowed to use."""
+
+
 class Store:
     """The applied state of all replicated actors, sessions and leases."""
 
     def __init__(self) -> None:
-        self.data = SortedMap()
+        self.data: OrderedMap = SortedMap()
+        """The current map. Any snapshot may replace and release it, so only a copy can be kept for later."""
+        self.on_move: list[Callable[[], None]] = []
+        """Callbacks for when `data` has been replaced by a map with the same contents."""
+        self.around_disk_wait: Callable[[], AbstractContextManager[object]] = nullcontext
+        """Returns a context manager that surrounds each blocking read. Set it before the node starts."""
         self.revision: bytes = b""
         """The revision of the last applied batch, or empty if there is none."""
         self.time = Millis(0)
@@ -159,11 +169,24 @@ class Store:
         """Return a snapshot as a stream of chunks, or None if no batch was applied yet (spec REPLICA-5)."""
         if not self.revision:
             return None
-        head = pack_values([self.revision, self.time.to_bytes(TIME_BYTES)])
-        return chain([head], _chunks(self.data.copy()))
+        return chain([self.head()], _chunks(self.data.uncached().copy()))
 
-    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
-        """Parse a snapshot and return a function that installs it. Malformed data raises ValueError."""
+    def head(self) -> bytes:
+        """Encode the revision and the time, with which a snapshot begins."""
+        return pack_values([self.revision, self.time.to_bytes(TIME_BYTES)])
+
+    def move(self, data: OrderedMap) -> None:
+        """Switch to another map that has the same contents."""
+        self.data.release()
+        self.data = data
+        for moved in self.on_move:
+            moved()
+
+    def load(self, chunks: Iterator[bytes], bytes_max: int | None = None) -> Callable[[], None]:
+        """Parse a snapshot and return a function that installs it.
+
+        Raise ValueError if it is malformed, and StoreTooLargeError once it takes `bytes_max` bytes of memory.
+        """
         data = SortedMap()
         head: list[bytes] = []
         last = b""
@@ -176,9 +199,13 @@ class Store:
                 raise ValueError("the store snapshot is corrupt: its keys are not sorted")
             data.extend(keys[1:], items[1::2])
             last = keys[-1]
-        return partial(self._replace, data, *_checked_head(head))
+            if bytes_max is not None and data.size >= bytes_max:
+                raise StoreTooLargeError
+        return partial(self.replace, data, *_checked_head(head))
 
-    def _replace(self, data: SortedMap, revision: bytes, time: Millis) -> None:
+    def replace(self, data: OrderedMap, revision: bytes, time: Millis) -> None:
+        """Install the state of a snapshot."""
+        self.data.release()
         self.data = data
         self.revision = revision
         self.time = time
@@ -186,7 +213,7 @@ class Store:
             changed(None)
 
 
-def _chunks(data: SortedMap) -> Iterator[bytes]:
+def _chunks(data: OrderedMap) -> Iterator[bytes]:
     """Yield the encoded map one leaf at a time. Large leaves are split into pairs to limit memory use."""
     for keys, values in data.parts():
         pairs = zip(keys, values, strict=True)
@@ -194,6 +221,7 @@ def _chunks(data: SortedMap) -> Iterator[bytes]:
             yield pack_values(list(chain.from_iterable(pairs)))
         else:
             yield from (pack_values(list(pair)) for pair in pairs)
+    data.release()
 
 
 def head_of(chunks: Iterator[bytes]) -> tuple[bytes, Millis]:

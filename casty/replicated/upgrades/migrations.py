@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple, cast
 
 from casty.base.addresses import actor_type_of
-from casty.base.sorted_map import SortedMap, end_of
+from casty.base.sorted_map import OrderedMap, end_of
 from casty.base.text import shown
 from casty.errors import NotExecutedError
 from casty.network.node import Node
@@ -102,7 +102,7 @@ class Migrations(PipelineObserver):
         self._problem = ""
         self._scheduler.add(Kind.BACKGROUND, self._step)
 
-    def progress(self, data: SortedMap, name: str) -> dict[str, Any]:
+    def progress(self, data: OrderedMap, name: str) -> dict[str, Any]:
         """Return the progress of an actor type's migration, in the format of spec REPAIR-6."""
         stored = data.get(MIGRATIONS + name.encode())
         key, _, done, skipped, _ = Migration(None) if stored is None else Migration.decode(stored)
@@ -175,7 +175,7 @@ class Migrations(PipelineObserver):
         return after._replace(key=key, row=row), writes
 
 
-def _first_key(data: SortedMap, name: str, start: bytes) -> bytes | None:
+def _first_key(data: OrderedMap, name: str, start: bytes) -> bytes | None:
     """Return the next store key that may belong to the actor type `name`.
 
     The search begins at the key `start` and visits the key spaces in migration order.

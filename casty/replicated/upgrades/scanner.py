@@ -24,7 +24,7 @@ from casty.base.addresses import is_reserved, split_address
 from casty.base.disk import Disk
 from casty.base.exceptions import line_of
 from casty.base.logs import logger_of
-from casty.base.sorted_map import KEY_BYTES, SortedMap, end_of
+from casty.base.sorted_map import KEY_BYTES, OrderedMap, SortedMap, end_of
 from casty.errors import CastyError, SerializationError
 from casty.replicated.api.jobs import Done, Failed, Job
 from casty.replicated.api.table_state import split_row
@@ -192,7 +192,7 @@ class StoreScanner:
             return
         self._header[_SAVED] = len(data) << 32 | crc32(data)
 
-    def subject(self, data: SortedMap, key: bytes) -> Subject | None:
+    def subject(self, data: OrderedMap, key: bytes) -> Subject | None:
         """Return the record that `key` belongs to, or None if there is nothing to check."""
         value = data.get(key)
         if value is None:
@@ -256,7 +256,7 @@ class StoreScanner:
         finally:
             self._header[_RUNNING] = 0
 
-    def _stop(self, data: SortedMap, subject: Subject, why: str) -> UnreadableError:
+    def _stop(self, data: OrderedMap, subject: Subject, why: str) -> UnreadableError:
         text = f"reading {subject.actor} {why}; the rest of {subject.name!r} counts as unreadable"
         self._stops[subject.name] = _Stop(subject.key, data.get(subject.key), text)
         return UnreadableError("", text, subject.actor)
@@ -409,7 +409,7 @@ def _is_awaited(invocation: Invocation, revision: bytes) -> bool:
     return invocation.data.get(store_keys.job_key(invocation.address, revision)) is not None
 
 
-def _end_of_step(data: SortedMap, start: bytes, rows: bytes, loaded: int) -> bytes | None:
+def _end_of_step(data: OrderedMap, start: bytes, rows: bytes, loaded: int) -> bytes | None:
     """Return the key of the first table row to leave for the next step, or None if all rows fit in this one.
 
     Every step reloads the actor, which costs `loaded` bytes. A step reads at least that many bytes of rows,

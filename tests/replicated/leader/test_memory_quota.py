@@ -44,7 +44,7 @@ async def fill(system: DistributedActorSystem) -> None:
 @pytest.mark.extended
 async def test_full_store_admits_transactions_that_add_no_bytes(cluster: Cluster) -> None:
     """[ACTOR-91], REQUEST-10: a burst passes the limit by one transaction, and deleting ends the refusals."""
-    system = await cluster.start(3, setup, max_store_size=LIMIT)
+    system = await cluster.start(3, setup, max_store_size=LIMIT, snapshot_every=None)
     waiting, first = system.ref("it/waiting", Scripted), system.ref("it/0", Scripted)
     await waiting.ask(do(lambda self, ctx: self.rows.update(timer=ctx.send_after(5, note("x" * 1000)))))
     await fill(system)
@@ -94,7 +94,7 @@ async def test_the_lowest_limit_counts(cluster: Cluster, caplog: pytest.LogCaptu
 @pytest.mark.extended
 async def test_a_backlog_that_fills_the_store_drains(cluster: Cluster) -> None:
     """[ACTOR-91], REQUEST-10."""
-    system, done = await cluster.start(3, setup, max_store_size=LIMIT), list[int]()
+    system, done = await cluster.start(3, setup, max_store_size=LIMIT, snapshot_every=None), list[int]()
     ref, enqueued = system.ref("it/owner", Scripted), 0
     enqueue = do(lambda self, ctx: [ctx.enqueue(Chore(number)) for number in range(20)] and None)
     while store_of(cluster.systems[await cluster.leader()]).data.size < LIMIT:
@@ -158,7 +158,7 @@ def test_the_memory_is_that_of_the_container_or_else_of_the_machine(
 @pytest.mark.extended
 async def test_leases_cannot_fill_the_memory(cluster: Cluster) -> None:
     """[ACTOR-91], REQUEST-10."""
-    system = await cluster.start(3, setup, max_store_size=LIMIT)
+    system = await cluster.start(3, setup, max_store_size=LIMIT, snapshot_every=None)
     await fill(system)
     async with cluster.connect() as client:
         answers = [await RawClient(client).take(f"{number:0200}", 3_600_000) for number in range(100)]

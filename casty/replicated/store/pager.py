@@ -1,0 +1,258 @@
+"""`Pager` lets a large store read from its latest snapshot, so that only later changes need memory.
+
+When the store's memory reaches half of `max_store_size`, the pager requests a snapshot:
+
+1. It copies the map, and from then on notes which keys and ranges change.
+2. The snapshot is saved and recorded in the log like any other. Its blocks are indexed as they are written.
+3. The index is saved. After a crash before this step, the next start rebuilds it.
+4. The store *moves*: the noted changes are applied to a map on the new file, in time slices. The store switches
+   to that map in the slice that copies the last key, so the move never changes its contents.
+
+The durable state is always the snapshot that the log refers to, plus the entries after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final, NoReturn
+
+from casty.base.logs import logger_of
+from casty.base.sorted_map import OrderedMap, SortedMap
+from casty.base.threads import run_in_thread
+from casty.errors import StorageError
+from casty.log.apply.snapshot_format import Extent, read_contents
+from casty.log.host import RaftHost
+from casty.network.node import Node
+from casty.raft.types import Snapshot
+from casty.replicated.store.blocks import BlockIndex
+from casty.replicated.store.paged_map import PagedMap, blocks_of
+from casty.replicated.store.sorted_file import SortedFile, Source
+from casty.replicated.store.state_machine import Store, StoreTooLargeError, Writes, head_of
+from casty.storage.files import FileStorage
+from casty.storage.open_snapshot import IndexFile, OpenSnapshot
+from casty.storage.refusals import REMEDY
+
+logger = logger_of(__name__)
+
+FLUSH_SHARE = 0.5
+"""The fraction of `max_store_size` that triggers a snapshot. The rest is for changes while it is saved."""
+
+STEP_SECONDS = 0.004
+STEP_KEYS = 1024
+"""A move yields to the event loop after this much time, or this many keys and ranges."""
+
+RETRY_SECONDS_MIN: Final = 1.0
+RETRY_SECONDS_MAX: Final = 30.0
+"""The bounds of the exponential backoff after a failed snapshot."""
+
+
+class _Flush:
+    """A snapshot in progress: the state being saved, its index, and what has changed in the store since."""
+
+    def __init__(self, store: Store) -> None:
+        self.index = BlockIndex(store.head())
+        self.source = store.data
+        self.frozen = store.data.copy()
+        self.ranges: list[tuple[bytes, bytes]] = []
+        self.keys: dict[bytes, None] = {}
+
+    @property
+    def backlog(self) -> int:
+        return len(self.ranges) + len(self.keys)
+
+    def chunks(self) -> Iterator[bytes]:
+        yield self.index.head
+        for block in blocks_of(self.frozen):
+            self.index.add(block)
+            yield block.data
+
+    def copy_change(self, target: OrderedMap) -> None:
+        """Apply one noted change to `target`. Ranges go first, because keys get their current values."""
+        if self.ranges:
+            target.delete(*self.ranges.pop())
+        else:
+            key, _ = self.keys.popitem()
+            target.set(key, self.source.get(key))
+
+
+class Pager:
+    """Connects a `Store` to its snapshot files, as a `PagingStore`. A small store stays in memory."""
+
+    _host: RaftHost
+
+    def __init__(self, node: Node, store: Store) -> None:
+        self._node = node
+        self._store = store
+        self._flush_bytes = max(1, int(node.options.max_store_size * FLUSH_SHARE))
+        self._flush: _Flush | None = None
+        self._retry_at = 0.0
+        self._retry_seconds = RETRY_SECONDS_MIN
+
+    def attach(self, host: RaftHost) -> None:
+        """Finish the setup with the host, which needs the pager in order to be created."""
+        self._host = host
+        host.applier.snapshotter.on_idle = self._on_snapshot_ended
+        self._store.subscribe(self._on_writes)
+        self._node.on_tick(self._flush_if_needed)
+
+    @property
+    def is_paged(self) -> bool:
+        return self._store.data.is_paged
+
+    @property
+    def _storage(self) -> FileStorage:
+        storage = self._host.log_storage.require_open()
+        assert isinstance(storage, FileStorage), "only a member with a data directory pages"
+        return storage
+
+    def apply(self, data: bytes, decoded: Any = None) -> bool:
+        return self._store.apply(data, decoded)
+
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
+        return self._store.load(chunks)
+
+    # ------------------------------------------------------------------------------------------- snapshots
+
+    @property
+    def _needs_flush(self) -> bool:
+        return self._store.data.size >= self._flush_bytes and self._host.paging_refusal() is None
+
+    def _on_writes(self, writes: Writes | None) -> None:
+        if self._flush is None:
+            self._flush_if_needed()
+        elif writes is not None:
+            self._flush.ranges += writes.ranges
+            self._flush.keys |= dict.fromkeys(writes.keys)
+
+    def _flush_if_needed(self) -> None:
+        if self._needs_flush and self._node.loop.time() >= self._retry_at:
+            self._host.applier.snapshotter.request_if_possible()
+
+    def snapshot(self) -> Iterator[bytes] | None:
+        self._end_flush()
+        if not self.is_paged and not self._needs_flush:
+            return self._store.snapshot()
+        self._flush = _Flush(self._store)
+        return self._flush.chunks()
+
+    def _on_snapshot_ended(self) -> None:
+        self._end_flush()
+        if self._host.applier.snapshotter.failure:
+            self._retry_at = self._node.loop.time() + self._retry_seconds
+            self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
+        else:
+            self._retry_at = 0.0
+            self._retry_seconds = RETRY_SECONDS_MIN
+
+    def _end_flush(self) -> None:
+        if self._flush is not None:
+            self._flush.frozen.release()
+            self._flush = None
+
+    async def move_to(self, snapshot: Snapshot) -> None:
+        flush = self._flush
+        if flush is None:
+            return
+        try:
+            target = await run_in_thread(self._open_saved, snapshot, flush.index)
+        except FileNotFoundError:
+            if self._host.applier.unrestored or self._store.data is not flush.source:
+                return  # a snapshot from the leader has replaced this one
+            raise
+        with target:
+            await self._catch_up(flush, target)
+            if self._store.data is flush.source:
+                self._store.move(target.copy())
+        self._end_flush()
+
+    async def _catch_up(self, flush: _Flush, target: OrderedMap) -> None:
+        """Copy changes until `target` equals the store, or a snapshot from the leader replaces the store."""
+        time = self._node.loop.time
+        backlog = flush.backlog
+        while self._store.data is flush.source:
+            # New changes do not count toward the slice, so the move ends however fast they arrive.
+            while flush.backlog > backlog:
+                flush.copy_change(target)
+            deadline = time() + STEP_SECONDS
+            for _ in range(min(backlog, STEP_KEYS)):
+                flush.copy_change(target)
+                if time() >= deadline:
+                    break
+            backlog = flush.backlog
+            if not backlog:
+                return
+            await asyncio.sleep(0)
+
+    # --------------------------------------------------------------------- opening files, in a worker thread
+
+    def _open_saved(self, snapshot: Snapshot, index: BlockIndex) -> OrderedMap:
+        with contextlib.ExitStack() as cleanup:
+            file = self._storage.open_snapshot(snapshot)
+            cleanup.callback(file.close)
+            extent = read_contents(file.read, snapshot.size).store
+            file.verify_around(*extent, index.checksum)
+            self._save_index(file, extent, index)
+            cleanup.pop_all()
+        return self._map_of(file, extent, index)
+
+    def open(self, snapshot: Snapshot) -> Callable[[], None]:
+        file = self._storage.open_snapshot(snapshot)
+        try:
+            return self._open(file)
+        except ValueError as error:
+            self._storage.distrust_index(snapshot)
+            raise ValueError(f"{file.path}: {error}; {REMEDY}") from error
+
+    def _open(self, file: OpenSnapshot) -> Callable[[], None]:
+        """Load a small state into memory, or index a large one. Errors are fatal to the node."""
+        extent = read_contents(file.read, file.snapshot.size).store
+        saved = file.read_index()
+        index = None if saved is None else BlockIndex.decode(saved.payload)
+        size = extent.size if index is None else index.decoded_bytes(0, len(index.first_keys))
+        if size < self._flush_bytes:
+            # Without an index the number of keys is unknown, so the state may still turn out too large.
+            with contextlib.suppress(StoreTooLargeError):
+                chunks = file.verified_chunks(*extent) if extent.size else iter(())
+                install = self._store.load(chunks, self._flush_bytes)
+                file.close()
+                return install
+        if index is None:
+            logger.info("%s: building the index", file.path)
+            index = BlockIndex.scan(file.verified_chunks(*extent))
+            self._save_index(file, extent, index)
+        revision, time = head_of(iter([index.head]))
+        return partial(self._store.replace, self._map_of(file, extent, index), revision, time)
+
+    def _save_index(self, file: OpenSnapshot, extent: Extent, index: BlockIndex) -> None:
+        try:
+            self._storage.save_index(file.snapshot, IndexFile(*extent, index.checksum, index.encode()))
+        except OSError as error:
+            logger.warning("%s: cannot save the index, so the next start will rebuild it: %s", file.path, error)
+
+    def _map_of(self, file: OpenSnapshot, extent: Extent, index: BlockIndex) -> OrderedMap:
+        """Return a map that takes ownership of `file`."""
+        if not index.first_keys:
+            file.close()
+            return SortedMap()
+        source = Source(
+            read=lambda offset, size: file.read(extent.offset + offset, size),
+            fail=partial(self._fail, self._storage, file),
+            close=partial(self._storage.close_later, file),
+            around_wait=self._store.around_disk_wait,
+        )
+        return PagedMap.of(SortedFile(index, source))
+
+    def _fail(self, storage: FileStorage, file: OpenSnapshot, what: str) -> NoReturn:
+        """Stop Raft and only then raise, because user code may catch the error (ACTOR-105)."""
+        error = StorageError(f"{file.path}: {what}; {REMEDY}")
+        storage.distrust_index(file.snapshot)
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:  # this is the thread that saves a snapshot
+            self._node.loop.call_soon_threadsafe(self._node.failure.set_error, error)
+        else:
+            self._node.failure.set_error(error)
+        raise error
