@@ -8,15 +8,12 @@ from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 
-from casty.base.sorted_map import OrderedMap
 from casty.base.text import printable
+from casty.cluster.backup_file import open_backup
 from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.log.apply.snapshot_format import read_chunks, read_contents
 from casty.raft.types import Millis
 from casty.replicated.store.pending import View
-from casty.replicated.store.state_machine import Store
 from casty.replicated.upgrades.scanner import JOBS, KINDS, NO_CLASS, ScanResult
-from casty.storage import snapshots
 from casty.testing.cluster import Setup
 from casty.testing.virtual_time import ADDRESS, run
 
@@ -29,8 +26,8 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
     that the job's actor still accepts its `Done` and `Failed` messages. If the backup holds the state of an
     apply callback, it verifies only that snapshot callbacks are registered.
 
-    Constructors and `migrate` are called, but `receive` and job handlers are not. The stored bytes are held
-    in memory, and actors are decoded one at a time. Exceptions from `setup` propagate.
+    Constructors and `migrate` are called, but `receive` and job handlers are not. Actors are read and
+    decoded one at a time, so the backup may be larger than memory. Exceptions from `setup` propagate.
 
     Args:
         file: Path of a file written by ``casty backup``.
@@ -46,7 +43,7 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
         OSError: The file is missing, corrupt, or not a backup.
         RuntimeError: An event loop is already running in this thread.
     """
-    has_callback_state, data = _read(Path(file))
+    backup = open_backup(Path(file))
 
     async def main() -> tuple[ScanResult, bool]:
         system = DistributedActorSystem(ADDRESS, 0, [], 1)
@@ -56,14 +53,14 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
                 await done
             parts = parts_of(system)
             findings = ScanResult(parts.engine.reader)
-            deque(findings.read_all(View(data, Millis(0))), maxlen=0)
+            deque(findings.read_all(View(backup.data, Millis(0))), maxlen=0)
             return findings, parts.raft_host.applier.callbacks.has_snapshots
         finally:
             await system.shutdown()
 
     findings, has_snapshots = run(main)
     problems = list(_problems(findings))
-    if has_callback_state and not has_snapshots:
+    if backup.callback is not None and not has_snapshots:
         problems.insert(0, "the apply callback has a stored state: setup must call set_snapshot_callbacks()")
     if problems:
         raise AssertionError(
@@ -84,16 +81,3 @@ def _problems(findings: ScanResult) -> Iterator[str]:
         else:
             yield f"{name!r}: {failed:,} of {stored:,} {kind} cannot be read"
             yield from (f"  {example}" for example in examples)
-
-
-def _read(path: Path) -> tuple[bool, OrderedMap]:
-    """Read a backup file.
-
-    Return a flag that says whether it holds state for an apply callback, and the replicated store's
-    contents.
-    """
-    read = snapshots.data_reader(path)
-    store = Store()
-    contents = read_contents(read, snapshots.read_file(path)[0].size)
-    store.load(read_chunks(read, *contents.store))()
-    return contents.callback is not None, store.data

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from argparse import Namespace
 from dataclasses import make_dataclass
 from pathlib import Path
@@ -284,3 +285,36 @@ def test_a_damaged_file_is_not_a_backup(backup: Path, tmp_path: Path) -> None:
     (tmp_path / "cut").write_bytes(backup.read_bytes()[:-1])
     with pytest.raises(OSError, match="damaged"):
         check_backup(tmp_path / "cut", version())
+
+
+class Archive(ReplicatedActor[int]):
+    def __init__(self) -> None:
+        self.content = b""
+
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        self.content = bytes(msg)
+
+
+@pytest.mark.extended
+def test_a_backup_is_checked_without_loading_it(tmp_path: Path) -> None:
+    """ACTOR-104."""
+    file = tmp_path / "backup"
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("archive", Archive)
+
+    async def main() -> None:
+        system = await Cluster().start(1, setup)
+        for number in range(200):
+            await system.ref(f"archive/{number}").ask(200_000)
+        assert await back_up(system, Namespace(file=str(file))) == 0
+
+    run(main)
+    tracemalloc.start()
+    try:
+        assert verify(file) == 0
+        assert check_backup(file, setup)["actors"] == 200
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < file.stat().st_size / 2

@@ -8,10 +8,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from casty.base.addresses import actor_type_of
-from casty.base.sorted_map import OrderedMap
+from casty.base.sorted_map import OrderedMap, end_of
 from casty.base.text import in_units, printable
+from casty.cli.admin.progress import ProgressLine
+from casty.cluster.backup_file import open_backup
 from casty.errors import UnusableStorageError
-from casty.log.apply.snapshot_format import read_chunks, read_contents
 from casty.monitoring.report import counted
 from casty.replicated.admin.inspection import outbox_counts
 from casty.replicated.execution.idempotency import IdempotencyRecord
@@ -31,20 +32,15 @@ from casty.replicated.store.keys import (
     TimerRecord,
     actor_key,
 )
-from casty.replicated.store.state_machine import Store
-from casty.storage import snapshots
 
 
 def verify(path: Path) -> int:
     """Print a summary of a backup. Raises OSError if the file is unreadable or corrupt."""
-    snapshot, _ = snapshots.read_file(path)
-    read = snapshots.data_reader(path)
-    store = Store()
     try:
-        contents = read_contents(read, snapshot.size)
-        store.load(read_chunks(read, *contents.store))()
-        stored = list(_actor_lines(store.data))
-        last = _date(store.time / 1000) if store.time else "none"
+        with ProgressLine() as line:
+            snapshot, data, time, callback = open_backup(path, line.show_bytes)
+            stored = list(_actor_lines(data, line))
+        last = _date(time / 1000) if time else "none"
     except (ValueError, TypeError, LookupError, OverflowError) as error:
         raise UnusableStorageError(
             f"{path}: the checksums match, but the content is invalid: {error}"
@@ -55,31 +51,40 @@ def verify(path: Path) -> int:
         f"file: {in_units(path.stat().st_size)}, modified {_date(path.stat().st_mtime)}",
         f"last write of a replicated actor: {last}",
         f"cluster: {cluster.cluster_id.hex()}, voters {', '.join(each.node_id for each in cluster.voters)}",
-        *([] if contents.callback is None else [f"apply callback: {in_units(contents.callback.size)}"]),
+        *([] if callback is None else [f"apply callback: {in_units(callback.size)}"]),
         *stored,
-        f"leases: {store.data.count(actor_key(PREFIX)):,}, sessions: {store.data.count(SESSIONS):,}",
+        f"leases: {data.count(actor_key(PREFIX)):,}, sessions: {data.count(SESSIONS):,}",
     ]
     print("\n".join(map(printable, lines)))
     return 0
 
 
-def _actor_lines(data: OrderedMap) -> Iterator[str]:
+def _actor_lines(data: OrderedMap, line: ProgressLine) -> Iterator[str]:
     """Summarize the stored actors. Raises ValueError, TypeError or LookupError for a malformed record."""
-    names = Counter(actor_type_of(key[1:].decode()) for key, _ in data.with_prefix(ACTORS))
+    checked = 0
+
+    def records(space: bytes) -> Iterator[tuple[bytes, bytes]]:
+        nonlocal checked
+        for keys, values in data.parts(space, end_of(space)):
+            yield from zip(keys, values, strict=True)
+            checked += len(keys)
+            line.show(f"decoding: {checked:,} records")
+
+    names = Counter(actor_type_of(key[1:].decode()) for key, _ in records(ACTORS))
     for name, count in names.items():
         if name + "/" not in (PREFIX, job_messages.PREFIX):
             feed = "" if FeedState.find(data, name) is None else ", with a change feed"
             yield f"replicated actors {name!r}: {count:,}{feed}"
     for queue in StoredQueue.all_in(data):
         yield f"unfinished jobs {queue.name!r}: {sum(1 for _ in queue.jobs()):,}"
-    for key, value in data.with_prefix(TIMERS):
+    for key, value in records(TIMERS):
         TimerRecord.decode(key, value)
     for space, decode in (
         (OUTBOX, OutboxMessage.decode),
         (DEAD, DeadLetterRecord.decode),
         (IDEMPOTENCY, IdempotencyRecord.decode),
     ):
-        for _, value in data.with_prefix(space):
+        for _, value in records(space):
             decode(value)
     outbox = outbox_counts(data)
     kinds = {"waiting": "waiting message", "dead": "dead letter", "timers": "timer"}
