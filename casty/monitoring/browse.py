@@ -84,9 +84,9 @@ class StoreBrowser:
             self._slice_start = asyncio.get_running_loop().time()
             try:
                 # A copy-on-write snapshot keeps the view consistent while batches are applied.
-                data = self._replicas.store.data.copy()
-                view = _View(data, self._replicas.clock.now(), dict(parse_qsl(query)))
-                return [await self._render_section(section) for section in view.sections()]
+                with self._replicas.store.data.uncached().copy() as data:
+                    view = _View(data, self._replicas.clock.now(), dict(parse_qsl(query)))
+                    return [await self._render_section(section) for section in view.sections()]
             finally:
                 await self._throttle(0)
 

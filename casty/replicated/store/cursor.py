@@ -35,7 +35,7 @@ def pages(source: Source, prefix: bytes) -> Iterator[Page]:
         return
     start = prefix
     stop = last[0] + b"\0"
-    while start < stop and (page := _read_page(source.data, start, stop)):
+    while start < stop and (page := _read_page(source.data.uncached(), start, stop)):
         start = page[-1][0] + b"\0"
         yield page
 

@@ -6,7 +6,6 @@ No byte is ever used, or copied into the next snapshot, before the checksum of i
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from typing import Final, NoReturn
 
 from casty.base.sorted_map import Part
 from casty.log.apply.snapshot_format import CHUNK_BYTES, Read
+from casty.replicated.store.block_cache import BlockCache
 from casty.replicated.store.blocks import Block, BlockIndex, checksum_of
 
 CACHE_BYTES = 32 << 20
@@ -39,20 +39,18 @@ class Source:
 class SortedFile:
     """An immutable, non-empty sequence of sorted items. Only `blocks` may be used from another thread."""
 
-    __slots__ = ("_cache", "_cache_bytes_max", "_cached_bytes", "_source", "index", "key_count")
+    __slots__ = ("_cache", "_source", "index", "key_count")
 
     def __init__(self, index: BlockIndex, source: Source) -> None:
         self.index = index
         self.key_count = index.ranks[-1]
         self._source = source
-        self._cache = OrderedDict[int, Part]()
-        self._cached_bytes = 0
-        self._cache_bytes_max = CACHE_BYTES
+        self._cache = BlockCache(CACHE_BYTES, lambda number: index.decoded_bytes(number, number + 1))
 
     def for_scan(self) -> SortedFile:
         """Return a reader of the same file with a small cache of its own, so that it evicts no hot blocks."""
         other = SortedFile(self.index, self._source)
-        other._cache_bytes_max //= SCAN_CACHE_DIVISOR
+        other._cache.bytes_max //= SCAN_CACHE_DIVISOR
         return other
 
     def retain(self) -> None:
@@ -91,16 +89,11 @@ class SortedFile:
         if part is None:
             with self._source.around_wait():
                 return self._load(number)
-        self._cache.move_to_end(number)
         return part
 
     def _load(self, number: int) -> Part:
         part = self._verified(number, self._read(number, number + 1)).decode()
-        self._cached_bytes += self.index.decoded_bytes(number, number + 1)
-        while self._cache and self._cached_bytes > self._cache_bytes_max:
-            evicted, _ = self._cache.popitem(last=False)
-            self._cached_bytes -= self.index.decoded_bytes(evicted, evicted + 1)
-        self._cache[number] = part
+        self._cache.add(number, part)
         return part
 
     def blocks(self) -> Iterator[Block]:
