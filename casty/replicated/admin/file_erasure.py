@@ -3,7 +3,7 @@
 No progress is persisted. Once a second, the member inspects its data directory and takes the next step, so
 the work resumes after a restart, and a member that was offline does it after catching up.
 
-An index is reported as erased only when a directory listing shows that no older file exists.
+An index is reported as erased only when no older file is in the directory, or removed but still open.
 """
 
 from __future__ import annotations
