@@ -36,7 +36,11 @@ class BackupFile(NamedTuple):
     """The location of the apply callback's state, if there is one."""
 
 
-def open_backup(path: Path, on_progress: OnProgress = lambda *_: None) -> BackupFile:
+def _ignore_progress(activity: str, done: int, total: int) -> None:
+    pass
+
+
+def open_backup(path: Path, on_progress: OnProgress = _ignore_progress) -> BackupFile:
     """Verify and index a backup file.
 
     Raises OSError if the file is unreadable or corrupt, and ValueError if its checksums match but its

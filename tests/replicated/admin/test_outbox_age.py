@@ -16,7 +16,7 @@ NOW = Millis(100_000)
 
 def send(data: SortedMap, receiver: str, revision: int, age: int) -> bytes:
     key = Channel(receiver, "sender").prefix() + revision.to_bytes(16)
-    data.set(key, OutboxMessage(Millis(NOW - 1000 * age), b"", None, None).encode())
+    data.set(key, OutboxMessage(Millis(NOW - 1000 * age), b"", None, bytes(16)).encode())
     return key
 
 
