@@ -44,6 +44,9 @@ STEP_SECONDS = 0.004
 STEP_KEYS = 1024
 """A move yields to the event loop after this much time, or this many keys and ranges."""
 
+STEP_LEAVES: Final = 64
+"""The number of leaves of the old map that are freed at a time after a move."""
+
 RETRY_SECONDS_MIN: Final = 1.0
 RETRY_SECONDS_MAX: Final = 30.0
 """The bounds of the exponential backoff after a failed snapshot."""
@@ -76,6 +79,13 @@ class _Flush:
         else:
             key, _ = self.keys.popitem()
             target.set(key, self.source.get(key))
+
+
+def _items_in_memory(data: OrderedMap) -> SortedMap:
+    """Return a copy of the part of a map that is in memory."""
+    items = data.changes if isinstance(data, PagedMap) else data
+    assert isinstance(items, SortedMap), "there are only two kinds of map"
+    return items.copy()
 
 
 class Pager:
@@ -167,6 +177,12 @@ class Pager:
             if self._store.data is flush.source:
                 self._store.move(target.copy())
         self._end_flush()
+        # Freeing millions of items at once would stall the event loop, so keep them alive and free in steps.
+        garbage = [_items_in_memory(flush.frozen), _items_in_memory(flush.source)]
+        del flush
+        for items in garbage:
+            while items.discard_tail(STEP_LEAVES):
+                await asyncio.sleep(0)
 
     async def _catch_up(self, flush: _Flush, target: OrderedMap) -> None:
         """Copy changes until `target` equals the store, or a snapshot from the leader replaces the store."""
