@@ -21,6 +21,7 @@ from casty.base.exceptions import for_log
 from casty.base.futures import fail, resolve
 from casty.base.logs import logger_of
 from casty.base.timer import Timer
+from casty.errors import StorageError
 from casty.network.endpoint import Endpoint
 
 logger = logger_of(__name__)
@@ -193,7 +194,7 @@ class Scheduler:
     def _report(self, kind: Kind, error: Exception) -> None:
         endpoint = self._endpoint
         suffix = endpoint.log_limiter.allow(("step", kind, type(error)), "", endpoint.loop.time())
-        if suffix is not None:
+        if suffix is not None and not isinstance(error, StorageError):  # the node has already reported that
             text = "a scheduler step for %s failed; this is a bug in Casty, please report it%s"
             logger.error(text, kind.name.lower(), suffix, exc_info=for_log(error))
         for observer in self._observers:

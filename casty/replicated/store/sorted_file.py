@@ -34,6 +34,8 @@ class Source:
     around_wait: Callable[[], AbstractContextManager[object]] = nullcontext
     """Returns a context manager that surrounds each cache miss."""
     users: int = 0
+    damage: str | None = None
+    """The first damage found. It may have interrupted a batch, so all later lookups fail too."""
 
 
 class SortedFile:
@@ -86,7 +88,7 @@ class SortedFile:
     def part(self, number: int) -> Part:
         """Return the keys and values of a block. The caller must not modify them."""
         part = self._cache.get(number)
-        if part is None:
+        if part is None or self._source.damage:
             with self._source.around_wait():
                 return self._load(number)
         return part
@@ -110,17 +112,23 @@ class SortedFile:
             begin = end
 
     def _read(self, begin: int, end: int) -> bytes:
+        if self._source.damage:
+            self._fail(self._source.damage)
         offsets = self.index.offsets
         try:
             return self._source.read(offsets[begin], offsets[end] - offsets[begin])
         except OSError as error:
-            self._source.fail(f"cannot be read: {error}")
+            self._fail(f"cannot be read: {error}")
+
+    def _fail(self, damage: str) -> NoReturn:
+        self._source.damage = damage
+        self._source.fail(damage)
 
     def _verified(self, number: int, data: bytes) -> Block:
         index = self.index
         checksum = checksum_of(data)
         if checksum != index.checksums[number]:
-            self._source.fail(
+            self._fail(
                 f"corrupt: the block at offset {index.offsets[number]} of the store's state has checksum "
                 f"{checksum:08x}; expected {index.checksums[number]:08x}"
             )
