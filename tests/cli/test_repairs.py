@@ -406,7 +406,8 @@ async def test_a_singleton_starts_again_after_a_break(cluster: Cluster, system: 
 @pytest.mark.parametrize("error", [DiskFullError, StoreFullError])
 async def test_repairs_work_with_full_disks_and_a_full_store(cluster: Cluster, error: type[Exception]) -> None:
     """[ACTOR-89], REPAIR-1"""
-    system = await cluster.start(3, setup, max_store_size=1 << (20 if error is StoreFullError else 30))
+    options = {"max_store_size": 1 << 20, "snapshot_every": None} if error is StoreFullError else {}
+    system = await cluster.start(3, setup, **options)
     for name in cluster.systems if error is DiskFullError else ():
         cluster.resize_disk(name, 4_000_000)
 

@@ -89,7 +89,7 @@ async def test_a_full_store_refuses_progress_but_not_heartbeats(cluster: Cluster
         await asyncio.sleep(25)
         return ctx.attempt
 
-    system, board = await start(cluster, "1 2 3 4 5", max_store_size=200_000)
+    system, board = await start(cluster, "1 2 3 4 5", max_store_size=200_000, snapshot_every=None)
     system.worker(Task, run)
     await asyncio.sleep(24)
     assert len(stored(cluster.systems["n1"], b"h")) == 4

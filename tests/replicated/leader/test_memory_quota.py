@@ -69,7 +69,7 @@ async def test_full_store_admits_transactions_that_add_no_bytes(cluster: Cluster
 @pytest.mark.extended
 async def test_the_lowest_limit_counts(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-91], REQUEST-10: also while its member is away, until it is removed. A warning comes before."""
-    system = await cluster.start(3, setup)
+    system = await cluster.start(3, setup, snapshot_every=None)
     small = next(name for name, each in cluster.systems.items() if not each.is_leader)
     assert node_of(cluster.systems[small]).options.max_store_size == 1 << 38  # on every real machine
     cluster.computers._options["max_store_size"] = LIMIT  # pyright: ignore[reportPrivateUsage] (for one node)

@@ -551,7 +551,9 @@ class Padded(Cart):
 
 async def test_migration_waits_for_free_space_and_skips_unreadable_records(cluster: Cluster) -> None:
     """[ACTOR-97], REPAIR-6"""
-    deploy = await Deploy(cluster, Renamed).start(size=1, max_store_size=20_000, trusted_modules=[])
+    deploy = await Deploy(cluster, Renamed).start(
+        size=1, max_store_size=20_000, snapshot_every=None, trusted_modules=[]
+    )
     await deploy.ask("cart/unreadable")
     await deploy.roll(Cart, "n1")
     for number in range(20):
