@@ -8,11 +8,14 @@ import pytest
 
 from casty import DiskFullError, DistributedActorSystem
 from casty.monitoring.browse import StoreBrowser
+from casty.replicated.store.keys import ACTORS, CHANGES
 from casty.testing import Cluster
+from tests.cli.test_actors import casty
 from tests.log.inside import raft_host_of
 from tests.log.members.test_disk_quota import leave_free
 from tests.replicated.admin.test_erasure import SECRET, casty_erase, holders, setup
 from tests.replicated.inside import engine_of, store_of
+from tests.replicated.upgrades.test_compatibility_check import Cart, Deploy, Extended
 
 pytestmark = pytest.mark.extended
 
@@ -77,3 +80,18 @@ async def test_deleting_frees_a_disk_that_is_too_full_for_a_snapshot(cluster: Cl
     await asyncio.sleep(65)
     assert await system.ref("order/new").ask(PADDING) == PADDING
     assert await system.ref("order/1").ask("count") == 1
+
+
+async def test_check_backfill_and_migration_outlast_their_snapshot(cluster: Cluster) -> None:
+    """[ACTOR-96], [ACTOR-97]: the migration rewrites more than fits in memory."""
+    deploy = await Deploy(cluster, Cart).start(size=1, max_store_size=30_000)
+    for key in range(300):
+        await deploy.ask(f"cart/{key}")
+        await asyncio.sleep(0.01)
+    await deploy.roll(lambda system: system.replicate("cart", Extended, changes=True), "n1")
+    await casty(deploy.system, "casty actors migrate cart")
+    await asyncio.sleep(10)
+    data = store_of(cluster.systems["n1"]).data
+    assert (data.is_paged, deploy.findings("n1")) == (True, {})
+    assert data.count(CHANGES) == sum(b"coupon" in record for _, record in data.with_prefix(ACTORS)) == 300
+    assert (await casty_erase(deploy.system))[0] == 0
