@@ -16,7 +16,7 @@ from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.errors import ApplyError, CastyError, NotExecutedError, StorageError
 from casty.log.apply.backlog import AppliedIndex, Backlog, Item, Proposal, is_small, last_index_of, proposal_at
-from casty.log.apply.callback_applier import CallbackApplier, Sources, StoreCopy
+from casty.log.apply.callback_applier import YIELD_SECONDS, CallbackApplier, Sources, StoreCopy
 from casty.log.apply.callbacks import ApplyCallback, Callbacks, CreateSnapshot, RestoreSnapshot
 from casty.log.apply.reentrancy import ReentrancyGuard
 from casty.log.apply.skips import name_of, unreadable
@@ -139,7 +139,9 @@ class Applier:
         if self._has_ended:
             return
         if isinstance(item, Committed) and not self._backlog.items and is_small(item):
-            self._apply(item)
+            rest = self._apply(item)
+            if rest is not None:
+                self._backlog.add(rest)
         else:
             self._backlog.add(item)
 
@@ -179,8 +181,7 @@ class Applier:
                 self._fail(str(error), error)
                 return
             if isinstance(item, Committed):
-                self._apply(item)
-                self._backlog.remove_first()
+                self._backlog.replace_first(self._apply(item))
                 await asyncio.sleep(0)
             elif isinstance(item, Restored):
                 await self._restore(item.snapshot)
@@ -197,7 +198,14 @@ class Applier:
     def _wake(self) -> None:
         self._callback.backlog.wake()
 
-    def _apply(self, item: Committed) -> None:
+    def _apply(self, item: Committed) -> Committed | None:
+        """Apply entries for one time slice, and return those that are left.
+
+        The size of the entries says little about the time, because each key may need a read from the disk.
+        """
+        time = asyncio.get_running_loop().time
+        deadline = time() + YIELD_SECONDS
+        last = last_index_of(item)
         has_values = False
         for number, entry in enumerate(item.entries, item.first_index):
             index = Index(number)
@@ -212,7 +220,16 @@ class Applier:
                 if proposal is not None and not self.is_active:
                     proposal.end(None)
             if self._has_ended:
-                return
+                return None
+            if index < last and time() >= deadline:
+                count = index + 1 - item.first_index
+                self._pass_on(item._replace(entries=item.entries[:count]), has_values=has_values)
+                return Committed(Index(index + 1), item.entries[count:], item.proposals)
+        self._pass_on(item, has_values=has_values)
+        return None
+
+    def _pass_on(self, item: Committed, *, has_values: bool) -> None:
+        """Record that the store has applied `item`, and hand it to the apply callback."""
         last = last_index_of(item)
         self.in_store.advance(last)
         if has_values:

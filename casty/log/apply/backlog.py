@@ -121,6 +121,13 @@ class Backlog:
         if self.items and isinstance(item := self.items.popleft(), Committed):
             self.bytes -= _size_of(item)
 
+    def replace_first(self, rest: Committed | None) -> None:
+        """Replace the first item with the part of it that has not been applied yet, if there is any."""
+        self.remove_first()
+        if rest is not None:
+            self.bytes += _size_of(rest)
+            self.items.appendleft(rest)
+
     def clear(self) -> None:
         self.items.clear()
         self.wake()
