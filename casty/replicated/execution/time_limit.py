@@ -12,6 +12,8 @@ several fixed steps, so that a stall of the whole process uses up only one of th
 Imports and the work of other threads do not count either. Only the loop's own thread can read its CPU clock on
 every platform (macOS has no `pthread_getcpuclockid`). So the watchdog thread only sends a probe: it turns on
 `sys.monitoring`, and at its next call or jump the loop's thread decides whether the transaction is late.
+
+The time that a paged store waits for the disk is left out as well, because user code cannot control it.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ import time
 from types import CodeType, FrameType
 from typing import Final
 
+from casty.base.read_timer import read_timer
 from casty.replicated.scheduling.scheduler import SliceObserver
 
 STEPS: Final = 10
@@ -47,7 +50,7 @@ The threshold is low because threads get little CPU time on an overloaded machin
 CHARGED_SHARE_MIN: Final = 0.05
 """The minimum fraction of elapsed time that counts against the time limit.
 
-This ensures that a polling loop is eventually interrupted even while other threads are busy.
+This ensures that a polling loop is eventually interrupted even while other threads or the disk are busy.
 """
 
 _CASTY: Final = sys.modules["casty"].__path__[0] + os.sep
@@ -82,16 +85,21 @@ class _Meter:
         self._settled = 0.0
         self._charged = 0.0
         self._cpu = cpu
+        self.reads = read_timer()
+        self._read_seconds = self.reads.seconds
 
     def charge(self) -> float:
         """Return how much of `elapsed` counts against the limit. Must be called in the loop's thread."""
         own, others = cpu_seconds()
         own_before, others_before = self._cpu
         interval = self.elapsed - self._settled
+        read_seconds = self.reads.seconds
         if others - others_before > BUSY_SHARE * interval:
-            self._charged += min(interval, max(own - own_before, CHARGED_SHARE_MIN * interval))
+            used = own - own_before
         else:
-            self._charged += interval
+            used = interval - (read_seconds - self._read_seconds)
+        self._charged += min(interval, max(used, CHARGED_SHARE_MIN * interval))
+        self._read_seconds = read_seconds
         self._settled += interval
         self._cpu = (own, others)
         return round(self._charged, 9)  # ten steps must add up to the whole limit
@@ -220,7 +228,8 @@ class TimeLimit(SliceObserver):
             meter.importing += seconds
             return True
         meter.elapsed += seconds
-        self._silent_seconds += seconds
+        if not meter.reads.is_reading:  # a stalled disk must not get the message quarantined
+            self._silent_seconds += seconds
         if self._silent_seconds >= self._stuck_seconds:
             self.is_stuck = True
         is_unwinding = self._is_armed and self._is_late and self._silent_seconds < self.seconds
@@ -237,7 +246,7 @@ class TimeLimit(SliceObserver):
             self._alarm_meter.importing += self.seconds / STEPS
             return
         self._alarm_meter.elapsed += self.seconds / STEPS
-        if self._tool_id is not None:
+        if self._tool_id is not None and not self._alarm_meter.reads.is_reading:
             self._stalled_alarms += 1
         self._check(self._alarm_meter)
         before = self._alarmed_at
