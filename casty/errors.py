@@ -303,7 +303,7 @@ class DiskFullError(NotExecutedError):
 
 
 class StoreFullError(NotExecutedError):
-    """The message was rejected because it would add data, and a member has reached `max_store_size`."""
+    """The message would add data, and a member that cannot move data to disk has reached `max_store_size`."""
 
 
 class CommitUncertainError(CastyError, TimeoutError):

@@ -53,6 +53,7 @@ class State(StrEnum):
     DAMAGED = "has a damaged log"
     UNSAVED = "fails to take snapshots"
     LOW = "is low on disk space"
+    STORE_WAITING = "is waiting for a snapshot"
     STORE_LOW = "is low on memory"
     SLOW = "has a slow disk"
     SKEWED = "has a wrong clock"
@@ -225,6 +226,7 @@ class Report:
                 State.UNSAVED: status.get("snapshot_failure"),
                 State.LOW: space.get("is_low") and not space.get("is_full"),
                 State.STORE_LOW: memory.get("is_low") and not memory.get("is_full"),
+                State.STORE_WAITING: memory.get("is_waiting"),
                 State.SLOW: (status.get("fsync") or 0) >= SLOW_SECONDS and not causes[State.HANGS],
                 State.SKEWED: abs(status.get("skew", 0)) > SKEW_SECONDS,
                 State.EXPIRING: status.get("expiring"),
@@ -637,9 +639,8 @@ def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
         case State.FULL | State.LOW:
             free, reserve = (in_units(status["space"][name]) for name in ("free", "reserve"))
             return f"It has {free} free, and its reserve is {reserve}. Free up space or enlarge the disk."
-        case State.STORE_FULL | State.STORE_LOW:
-            size, limit = (in_units(status["memory"][name]) for name in ("size", "limit"))
-            return f"Its store uses {size} of {limit}. Delete data, or add memory and raise --max-store-size."
+        case State.STORE_FULL | State.STORE_LOW | State.STORE_WAITING:
+            return _memory_advice(status["memory"])
         case State.SLOW:
             return f"A recent write took {status['fsync']:,.1f} s. Check the disk, and what else uses it."
         case State.MISSING_CODE:
@@ -712,3 +713,16 @@ def _advice(report: Report, node_id: str, state: State, others: Iterator[str], o
             new = next(others, None)
             how = f"{why}Start it again, or put {new or 'a new node'} in its place"
             return f"{how}:\n  {replace} {new or 'NEW'}{options}"
+
+
+def _memory_advice(memory: dict[str, Any]) -> str:
+    """Explain why a member's store is short of memory, given that section of its status."""
+    usage = f"Its store uses {in_units(memory['size'])} of {in_units(memory['limit'])}"
+    remedy = "add memory and raise --max-store-size"
+    if memory.get("is_waiting"):
+        return f"{usage}, so writes wait until it is saved. If this happens often, {remedy}."
+    if memory.get("obstacle"):
+        usage += f", and cannot move data to disk, because {memory['obstacle']}"
+    elif memory.get("is_paged"):
+        usage += ", mostly for the index of its data on disk"
+    return f"{usage}. Delete data, or {remedy}."

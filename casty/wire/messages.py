@@ -133,7 +133,7 @@ class Peers(NamedTuple):
     margin: int | None = None
     """The part of the disk reserve that is not earmarked for the next snapshot, in bytes."""
     max_store_size: int | None = None
-    """The memory limit of the member's store, in bytes (REQUEST-10)."""
+    """The store size in bytes that the member can hold, unless it can page (REQUEST-10)."""
     unready: bool | None = None
     """True if the member has not confirmed that its application version can read the store (CHECK-2)."""
     code: int | None = None

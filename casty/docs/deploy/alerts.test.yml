@@ -35,10 +35,12 @@ tests:
       - {series: 'casty_disk_free_bytes{instance="good"}', values: 100x40}
       - {series: 'casty_disk_reserve_bytes{instance="bad"}', values: 100x40}
       - {series: 'casty_disk_reserve_bytes{instance="good"}', values: 100x40}
-      - {series: 'casty_store_size_bytes{instance="bad"}', values: 81x40}
-      - {series: 'casty_store_size_bytes{instance="good"}', values: 79x40}
+      - {series: 'casty_store_pinned_bytes{instance="bad"}', values: 81x40}
+      - {series: 'casty_store_pinned_bytes{instance="good"}', values: 79x40}
       - {series: 'casty_store_limit_bytes{instance="bad"}', values: 100x40}
       - {series: 'casty_store_limit_bytes{instance="good"}', values: 100x40}
+      - {series: 'casty_store_wait_seconds_total{instance="bad"}', values: 0+10x40}
+      - {series: 'casty_store_wait_seconds_total{instance="good"}', values: 0+1x40}
       - {series: 'casty_snapshot_failures_total{instance="bad"}', values: 0 1x39}
       - {series: 'casty_snapshot_failures_total{instance="good"}', values: 1x40} # long ago
       - {series: 'casty_clock_skew_seconds{instance="bad"}', values: -3x40}
@@ -77,6 +79,7 @@ tests:
           - {labels: '{alertname="CastyDiskLow",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyDiskFull",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyStoreNearLimit",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyStoreDelaysWrites",instance="bad"}', value: 1}
           - {labels: '{alertname="CastySnapshotsFail",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyClockSkew",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyCertificateExpires",instance="bad"}', value: 1}

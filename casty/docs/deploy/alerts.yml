@@ -114,13 +114,24 @@ groups:
             recovers automatically.
 
       - alert: CastyStoreNearLimit
-        expr: casty_store_size_bytes >= 0.8 * casty_store_limit_bytes
+        expr: casty_store_pinned_bytes >= 0.8 * casty_store_limit_bytes
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The store on {{ $labels.instance }} is near its memory limit"
-          reason: Once any member reaches its limit, writes that add data fail with `StoreFullError`.
-          remedy: Delete data from replicated actors, or give the node more memory and raise `--max-store-size`.
+          reason: >-
+            Snapshots cannot free this memory. Once a member that cannot page reaches its limit, writes that add data fail
+            with `StoreFullError`.
+          remedy: Fix the cause that `casty status` names, delete data, or add memory and raise `--max-store-size`.
+
+      - alert: CastyStoreDelaysWrites
+        expr: rate(casty_store_wait_seconds_total[10m]) > 0.05
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes on {{ $labels.instance }} are waiting for snapshots"
+          reason: Changes fill the store's memory faster than snapshots move them to disk, so calls are delayed or time out.
+          remedy: Add memory and raise `--max-store-size`, or use a faster disk.
 
       - alert: CastySnapshotsFail
         expr: increase(casty_snapshot_failures_total[1h]) > 0

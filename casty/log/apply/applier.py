@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from casty.base.exceptions import EXIT_EXCEPTIONS, raise_from_loop, text_of
 from casty.base.logs import logger_of
@@ -27,6 +27,9 @@ from casty.raft.events import Committed, Restored
 from casty.raft.types import Entry, EntryKind, Index, Snapshot
 
 logger = logger_of(__name__)
+
+FLUSH_POLL_SECONDS: Final = 0.01
+"""How often work that waits for a snapshot to free memory checks whether it can continue."""
 
 
 class BatchStore(Protocol):
@@ -84,6 +87,8 @@ class Applier:
         self.is_active = False
         """Whether the application keeps replicated state on this node. If not, commands are only stored."""
         self.snapshotter = Snapshotter(self.calls, schedule, save, self._snapshot_refusal, self._wake)
+        self.needs_flush: Callable[[], bool] = lambda: False
+        """Returns whether the store is out of memory, and a snapshot can be expected to free some."""
         self._store = store
         self._sources = sources
         self._schedule = schedule
@@ -138,12 +143,26 @@ class Applier:
         """
         if self._has_ended:
             return
-        if isinstance(item, Committed) and not self._backlog.items and is_small(item):
+        if (
+            isinstance(item, Committed)
+            and not self._backlog.items
+            and is_small(item)
+            and not self._must_wait(item)
+        ):
             rest = self._apply(item)
             if rest is not None:
                 self._backlog.add(rest)
         else:
             self._backlog.add(item)
+
+    def flush(self) -> bool:
+        """Request a snapshot if there is anything new to save, and return whether one is in progress.
+
+        Wait for memory only while this returns True: otherwise nothing would end the wait.
+        """
+        if self._schedule.entries_since_attempt(self.in_store.value) > 0:
+            self.snapshotter.request_if_possible()
+        return self.snapshotter.is_busy
 
     def check_overload(self, ahead: int, seconds: float | None) -> None:
         """Raise OverloadedError if a new command would wait too long to be applied.
@@ -180,7 +199,9 @@ class Applier:
             except StorageError as error:
                 self._fail(str(error), error)
                 return
-            if isinstance(item, Committed):
+            if isinstance(item, Committed) and self._must_wait(item):
+                await asyncio.sleep(FLUSH_POLL_SECONDS)
+            elif isinstance(item, Committed):
                 self._backlog.replace_first(self._apply(item))
                 await asyncio.sleep(0)
             elif isinstance(item, Restored):
@@ -197,6 +218,10 @@ class Applier:
 
     def _wake(self) -> None:
         self._callback.backlog.wake()
+
+    def _must_wait(self, item: Committed) -> bool:
+        # The leader has already admitted its own proposals, and lease renewals among them cannot wait.
+        return not item.proposals and self.needs_flush() and self.flush()
 
     def _apply(self, item: Committed) -> Committed | None:
         """Apply entries for one time slice, and return those that are left.
@@ -221,7 +246,7 @@ class Applier:
                     proposal.end(None)
             if self._has_ended:
                 return None
-            if index < last and time() >= deadline:
+            if index < last and (time() >= deadline or self.needs_flush()):
                 count = index + 1 - item.first_index
                 self._pass_on(item._replace(entries=item.entries[:count]), has_values=has_values)
                 return Committed(Index(index + 1), item.entries[count:], item.proposals)

@@ -66,9 +66,13 @@ class SnapshotSchedule:
         """Forget the latest snapshot, so that a corrupt one can be retaken at the same index."""
         self.last_index = Index(0)
 
+    def entries_since_attempt(self, last_applied: Index) -> int:
+        """Return the number of entries that no snapshot has included or tried to include."""
+        return last_applied - max(self.last_index, self._tried_index)
+
     def is_due(self, last_applied: Index) -> bool:
         """Return whether enough entries or bytes have been applied to warrant a snapshot."""
-        count = last_applied - max(self.last_index, self._tried_index)
+        count = self.entries_since_attempt(last_applied)
         if self._every is None or count <= 0:
             return False
         if self.last_bytes > max(SNAPSHOT_BYTES, self.bytes * PAGED_LOG_DIVISOR) and self._is_paged():
@@ -117,6 +121,7 @@ class Snapshotter:
         self._wake = wake
         self._log = LimitedLogger(logger)
         self._wanted: asyncio.Future[bool] | None = None
+        self._wanted_since = 0.0
         self._saving: asyncio.Task[bool] | None = None
         self._data: SnapshotData | None = None
         self._ended: CastyError | None = None
@@ -144,6 +149,13 @@ class Snapshotter:
     def is_wanted(self) -> bool:
         """Whether a snapshot has been requested and no earlier one is still being saved."""
         return self._wanted is not None and not self.is_saving
+
+    @property
+    def waiting_seconds(self) -> float:
+        """How long the requested snapshot has been waiting for the callbacks, or 0 if none is waiting."""
+        if self._wanted is None or self._data is not None:
+            return 0.0
+        return self._wanted.get_loop().time() - self._wanted_since
 
     def refusal(self) -> str | None:
         """Return the reason why no snapshot can be taken now, or None if one can."""
@@ -191,6 +203,7 @@ class Snapshotter:
     def _request(self) -> asyncio.Future[bool]:
         if self._wanted is None:
             self._wanted = asyncio.get_running_loop().create_future()
+            self._wanted_since = self._wanted.get_loop().time()
             self._wanted.add_done_callback(self._record_outcome)
             self._wake()
         return self._wanted
@@ -249,6 +262,7 @@ class Snapshotter:
     def _saved(self, wanted: asyncio.Future[bool], saving: asyncio.Task[bool]) -> None:
         if saving is self._saving:
             self._data = None
+            self._wanted_since = saving.get_loop().time()
         if saving.cancelled():
             fail(wanted, self._ended or SystemStoppedError("the node stopped while saving the snapshot"))
         elif (error := saving.exception()) is not None:

@@ -7,7 +7,7 @@ It then accepts no user commands (spec REQUEST-8).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
 from casty.base import platform
@@ -68,6 +68,8 @@ class Health(MeshObserver):
         """Number of ticks since Raft started."""
         self.is_ready = True
         """False until the compatibility check confirms that this version can read the stored data."""
+        self.store_limit: Callable[[], int | None] = lambda: None
+        """Returns the store size that this member can hold, or None if it has no limit."""
         self._code: int | None = None
         self._space: tuple[int | None, int | None] | None = None
         """The arguments of the last `report`."""
@@ -114,9 +116,9 @@ class Health(MeshObserver):
         self._warn()
 
     def _watch_applier(self, commit_index: Index) -> None:
-        """Track how long applying the log has been stalled. Time spent restoring a snapshot does not count."""
+        """Track how long applying the log has been stalled. Waiting for a snapshot does not count."""
         applied = self._applier.last_applied
-        waits = applied < commit_index and not self._applier.unrestored
+        waits = applied < commit_index and not self._applier.unrestored and not self._applier.needs_flush()
         is_stuck = waits and applied == self._applied_at_tick
         if is_stuck:
             self.stuck_seconds += TICK_SECONDS
@@ -140,7 +142,7 @@ class Health(MeshObserver):
             room=None if room is None else max(0, room),
             shortfall=None if room is None or room >= 0 else -room,
             margin=margin,
-            max_store_size=self._node.options.max_store_size,
+            max_store_size=self.store_limit(),
             unready=not self.is_ready or None,
             code=self._code,
         )

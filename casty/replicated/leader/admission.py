@@ -62,6 +62,9 @@ _MEMORY_SHARES: Final = {
     Priority.JOB_QUEUE: 1.125,
     Priority.LEASE: 1.125,
 }
+_OVERWRITE_SHARE: Final = 2.0
+"""Overwriting a key that is on disk adds no data but takes memory, so a paged store must limit that too."""
+
 _NO_GROWTH_SHARE: Final = 0.5
 _DISK_ALLOWANCES: Final = {
     Priority.BACKFILL: DiskAllowance(0.0),
@@ -87,6 +90,8 @@ class AdmissionPolicy:
     def memory_fraction(self) -> float | None:
         """Return the fraction of the memory quota at which this write is refused, or None for no limit."""
         if self._depends_on_growth and not self._frees_less_than(0, KEY_BYTES):
+            if self._pending.data.is_paged and self._frees_less_than(1, KEY_BYTES):
+                return _OVERWRITE_SHARE
             return None
         return _MEMORY_SHARES.get(self._priority)
 

@@ -1,6 +1,6 @@
 """Keeps the store small enough to fit in every member's memory (spec REQUEST-10).
 
-Each member advertises its `max_store_size`, and `Pipeline.commit` enforces the lowest. Disk quotas need only
+A member that cannot page advertises a limit, and `Pipeline.commit` enforces the lowest. Disk quotas need only
 a majority, because a member with a full disk can wait, but one that runs out of memory is killed.
 """
 
@@ -11,20 +11,20 @@ from typing import Any, Final
 
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
+from casty.base.sorted_map import OrderedMap
 from casty.base.text import in_units
 from casty.errors import StoreFullError
 from casty.log.host import RaftHost
 from casty.network.connection import Connection
+from casty.network.endpoint import TICK_SECONDS
 from casty.network.node import Node
 from casty.network.observer import MeshObserver
 from casty.raft.types import ServerId
+from casty.replicated.store.memory import StoreMemory
 from casty.replicated.store.state_machine import Store
 from casty.wire.messages import Peers
 
 logger = logger_of(__name__)
-
-WARNING_SHARE: Final = 0.8
-"""Warn when the store reaches this fraction of its limit."""
 
 REMEDY: Final = "delete data, or raise max_store_size"
 
@@ -33,8 +33,9 @@ class MemoryQuota(MeshObserver):
     """Tracks every member's memory limit, including offline members, since they may come back online."""
 
     def __init__(self, node: Node, host: RaftHost, store: Store) -> None:
-        self.least = self._own = node.options.max_store_size
-        """The lowest limit, in bytes."""
+        self.memory = StoreMemory(host, store)
+        self.waited_seconds = 0.0
+        """Approximately how long the store has been full and waiting for snapshots, in total."""
         self._node = node
         self._host = host
         self._store = store
@@ -44,19 +45,24 @@ class MemoryQuota(MeshObserver):
         node.on_tick(self._tick)
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        if message.max_store_size is not None and connection.server is not None:
+        if connection.server is None:
+            return
+        if message.max_store_size is not None:
             self._reported[connection.server] = message.max_store_size
             self._keep_members()
+        elif message.clock is not None:  # a health report, rather than a list of peers
+            self._reported.pop(connection.server, None)
 
     def _keep_members(self) -> None:
         configuration = self._host.cluster.configuration
         members = () if configuration is None else configuration.servers
         self._reported = {server: limit for server, limit in self._reported.items() if server in members}
-        self.least = min([self._own, *self._reported.values()])
 
     def _tick(self) -> None:
         self._keep_members()
         status = self.status()
+        if status["is_waiting"]:
+            self.waited_seconds += TICK_SECONDS
         if status["is_low"]:
             if status["is_full"]:
                 level = logging.ERROR
@@ -64,26 +70,42 @@ class MemoryQuota(MeshObserver):
             else:
                 level = logging.WARNING
                 state = "nearly full"
-            sizes = f"it uses {in_units(status['size'])} of memory, and its limit is {in_units(self._own)}"
-            text = f"the store of {self._node.known_as} is {state}: {sizes}; {REMEDY}"
+            sizes = (
+                f"it uses {in_units(status['size'])} of memory, and its limit is {in_units(status['limit'])}"
+            )
+            why = status["obstacle"] or "most of that is its index"
+            text = (
+                f"the store of {self._node.known_as} is {state}: {sizes}; "
+                f"it cannot free memory, because {why}; {REMEDY}"
+            )
             self._log.log(level, text, key=("store", state))
 
     def status(self) -> dict[str, Any]:
         """Return the "memory" section of the node's status."""
-        size = self._store.data.size
-        limit = self._own
-        return {"size": size, "limit": limit, "is_low": size >= WARNING_SHARE * limit, "is_full": size >= limit}
+        return self.memory.status()
 
-    def refusal(self, size: int, fraction: float = 1.0) -> StoreFullError | None:
-        """Return an error if `size` is at least `fraction` times the lowest memory limit, or else None."""
-        if size < fraction * self.least:
-            return None
+    def is_reached(self, data: OrderedMap) -> bool:
+        """Return whether `data` fills the memory of any member, so that `refusal` must be consulted."""
+        if self._reported and data.total_bytes >= min(self._reported.values()):
+            return True
+        return self.memory.has_reached(data)
+
+    def refusal(self, data: OrderedMap, fraction: float = 1.0) -> StoreFullError | None:
+        """Return an error if `data` takes `fraction` of the memory of a member that cannot page."""
         limits = {server.node_id: limit for server, limit in self._reported.items()}
-        limits[self._node.identity.node_id] = self._own
-        names = ", ".join(sorted(name for name, limit in limits.items() if limit == self.least))
-        return StoreFullError(f"the store has reached its limit of {in_units(self.least)} on {names}; {REMEDY}")
+        if self.memory.obstacle() is not None:
+            limits[self._node.identity.node_id] = self.memory.capacity(data)
+        if not limits:
+            return None
+        least = min(limits.values())
+        # A limit may include data on disk, but the allowance above it must fit in memory.
+        allowance = (fraction - 1) * min(least, self.memory.limit)
+        if data.total_bytes < least + allowance:
+            return None
+        names = ", ".join(sorted(name for name, limit in limits.items() if limit == least))
+        return StoreFullError(f"the store has reached its limit of {in_units(least)} on {names}; {REMEDY}")
 
     @property
     def refusing(self) -> StoreFullError | None:
         """The error that rejects writes because the store is full, or None if the store is below its limit."""
-        return self.refusal(self._store.data.size)
+        return self.refusal(self._store.data)

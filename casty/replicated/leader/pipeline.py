@@ -24,6 +24,7 @@ from casty.base import platform
 from casty.base.futures import fail, settle
 from casty.base.timer import Timer
 from casty.errors import CastyError, DiskFullError, NotExecutedError
+from casty.log.apply.applier import FLUSH_POLL_SECONDS
 from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.log.calls.log_service import UnsupportedError
 from casty.log.host import RaftHost
@@ -138,6 +139,8 @@ class Pipeline(SliceObserver):
         self._open_limited = 0
         self._operations: deque[tuple[Operation[object], asyncio.Future[object]]] = deque()
         self._pause = Timer(self._begin)
+        self._awaits_memory = False
+        self._memory_timer = Timer(self._check_memory)
         self._catching_up: asyncio.Future[None] | None = None
         scheduler.pause(WRITING)
         scheduler.subscribe(self)
@@ -202,6 +205,7 @@ class Pipeline(SliceObserver):
         self.sessions = Sessions(self.pending, platform.current().random.randbytes)
         self.is_ready = True
         self._scheduler.resume(WRITING)
+        self._check_memory()
         for observer in self._observers:
             observer.pending_state_begins()
 
@@ -213,6 +217,8 @@ class Pipeline(SliceObserver):
         """Discard the pending state. Batches in flight still report their outcomes."""
         if self.is_ready:
             self.is_ready = False
+            self._awaits_memory = False
+            self._memory_timer.cancel()
             self._scheduler.pause(WRITING)
             self.pending.data.release()
             del self.pending, self.sessions  # free the memory of the old state
@@ -292,17 +298,40 @@ class Pipeline(SliceObserver):
             max_bytes = self._host.proposals.bytes_max - HEAD_BYTES
         if total > max_bytes:
             raise WriteTooLargeError(total, max_bytes)
-        if pending.data.size >= self.limit.least or not self._host.disks.has_space(pending.size + total):
+        is_full = self.limit.is_reached(pending.data)
+        if is_full or not self._host.disks.has_space(pending.size + total):
             self._enforce(AdmissionPolicy(pending, writes, priority, reply_bytes), total)
         if pending.size and pending.size + total > min(BATCH_BYTES, self.bytes_max):
             self._append_batch()
         self._next.is_limited |= priority is not Priority.RENEWAL
         if size:
             pending.add(writes, size)
+        if is_full and not self._awaits_memory:
+            self._check_memory()
         for channel in sent:
             for observer in self._observers:
                 observer.message_sent(channel)
         return size
+
+    def _check_memory(self) -> None:
+        """Pause all writes except renewals while the pending state is full and a snapshot will free memory."""
+        if not self.is_ready:
+            return
+        was_waiting = self._awaits_memory
+        self._awaits_memory = False
+        if self.limit.memory.needs_flush(self.pending.data):
+            # Writes in flight must reach the store before a snapshot can save them.
+            is_writing = self._open_limited > 0 or (self._next.is_limited and self.pending.size > 0)
+            self._awaits_memory = is_writing or self._host.applier.flush()
+        if self._awaits_memory:
+            self._scheduler.pause(LIMITED)
+            self._memory_timer.set(self._node.loop, self._node.loop.time() + FLUSH_POLL_SECONDS)
+        elif was_waiting:
+            self._resume_if_possible()
+
+    def _resume_if_possible(self) -> None:
+        if self._open_limited < MAX_BATCHES_IN_FLIGHT and not self._awaits_memory:
+            self._scheduler.resume(LIMITED)
 
     def require_space(self, size: int, priority: Priority) -> None:
         """Raise NotExecutedError unless there is room to write `size` bytes at this priority.
@@ -313,7 +342,7 @@ class Pipeline(SliceObserver):
 
     def _enforce(self, policy: AdmissionPolicy, size: int) -> None:
         fraction = policy.memory_fraction()
-        if fraction is not None and (store_full := self.limit.refusal(self.pending.data.size, fraction)):
+        if fraction is not None and (store_full := self.limit.refusal(self.pending.data, fraction)):
             raise store_full
         allowance = policy.disk_allowance(size)
         if allowance is None:
@@ -398,5 +427,5 @@ class Pipeline(SliceObserver):
         if not self.is_ready:
             self._begin_later()  # the core may refuse batches for a while, and each attempt copies the store
         elif waiters.is_limited and self._open_limited == MAX_BATCHES_IN_FLIGHT - 1:
-            self._scheduler.resume(LIMITED)
+            self._resume_if_possible()
         waiters.end(error)

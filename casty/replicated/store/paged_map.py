@@ -10,18 +10,21 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, Final
 
-from casty.base.sorted_map import OrderedMap, Part, SortedMap
+from casty.base.sorted_map import KEY_BYTES, OrderedMap, Part, SortedMap
 from casty.replicated.store.blocks import Block, coalesce, cut
 from casty.replicated.store.rank_set import RankSet
 from casty.replicated.store.sorted_file import SortedFile
+
+_FRAMING_BYTES: Final = 4
+"""The bytes that msgpack adds to a short key and its value."""
 
 
 class PagedMap(OrderedMap):
     """An `OrderedMap` on top of a `SortedFile`. Any access may block on the disk, or raise StorageError."""
 
-    __slots__ = ("_hidden", "_holds_file", "changes", "file", "size")
+    __slots__ = ("_hidden", "_hidden_bytes", "_holds_file", "changes", "file", "size")
 
     is_paged: ClassVar[bool] = True
 
@@ -30,6 +33,7 @@ class PagedMap(OrderedMap):
         self.changes = changes
         self.size = changes.size
         self._hidden = hidden
+        self._hidden_bytes = 0
         self._holds_file = holds_file
         if holds_file:
             file.retain()
@@ -43,11 +47,17 @@ class PagedMap(OrderedMap):
     def index_bytes(self) -> int:
         return self.file.index.memory_bytes + self.file.key_count // 8
 
+    @property
+    def stored_bytes(self) -> int:
+        return max(0, self._size_of_blocks(0, len(self.file.index.first_keys)) - self._hidden_bytes)
+
     def __bool__(self) -> bool:
         return bool(self.changes) or self._hidden.first_missing(0, self.file.key_count) is not None
 
     def copy(self) -> PagedMap:
-        return PagedMap(self.file, self.changes.copy(), self._hidden.copy(), holds_file=True)
+        other = PagedMap(self.file, self.changes.copy(), self._hidden.copy(), holds_file=True)
+        other._hidden_bytes = self._hidden_bytes
+        return other
 
     def uncached(self) -> PagedMap:
         return PagedMap(self.file.for_scan(), self.changes, self._hidden, holds_file=False)
@@ -114,7 +124,9 @@ class PagedMap(OrderedMap):
         self.size = self.changes.size
 
     def delete(self, start: bytes, stop: bytes) -> None:
-        self._hidden.add(*self._ranks(start, stop))
+        begin, end = self._ranks(start, stop)
+        self._hidden_bytes += self._visible_bytes(begin, end)
+        self._hidden.add(begin, end)
         self.changes.delete(start, stop)
         self.size = self.changes.size
 
@@ -135,8 +147,33 @@ class PagedMap(OrderedMap):
 
     def _hide(self, key: bytes) -> None:
         rank, _, stored = self.file.find(key)
-        if stored is not None:
+        if stored is not None and rank not in self._hidden:
             self._hidden.add(rank, rank + 1)
+            self._hidden_bytes += len(key) + len(stored) + KEY_BYTES
+
+    def _visible_bytes(self, begin: int, end: int) -> int:
+        """Estimate the size of the visible items in a range of ranks, reading only its outermost blocks."""
+        if begin >= end:
+            return 0
+        ranks = self.file.index.ranks
+        first = self.file.block_of(begin)
+        last = self.file.block_of(end - 1)
+        if first == last:
+            keys, values = self.file.part(first)
+            inside = slice(begin - ranks[first], end - ranks[first])
+            keys, values = self._drop_hidden(begin, keys[inside], values[inside])
+            return sum(map(len, keys + values)) + KEY_BYTES * len(keys)
+        low = ranks[first + 1]
+        high = ranks[last]
+        size = self._visible_bytes(begin, low) + self._visible_bytes(high, end)
+        if low < high:
+            visible = high - low - self._hidden.count(low, high)
+            size += self._size_of_blocks(first + 1, last) * visible // (high - low)
+        return size
+
+    def _size_of_blocks(self, begin: int, end: int) -> int:
+        index = self.file.index
+        return index.decoded_bytes(begin, end) - _FRAMING_BYTES * (index.ranks[end] - index.ranks[begin])
 
     def _ranks(self, start: bytes, stop: bytes | None) -> tuple[int, int]:
         end = self.file.key_count if stop is None else self.file.find(stop)[0]

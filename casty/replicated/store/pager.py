@@ -28,6 +28,7 @@ from casty.log.host import RaftHost
 from casty.network.node import Node
 from casty.raft.types import Snapshot
 from casty.replicated.store.blocks import BlockIndex
+from casty.replicated.store.memory import changes_limit
 from casty.replicated.store.paged_map import PagedMap, blocks_of
 from casty.replicated.store.sorted_file import SortedFile, Source
 from casty.replicated.store.state_machine import Store, StoreTooLargeError, Writes, head_of
@@ -39,6 +40,12 @@ logger = logger_of(__name__)
 
 FLUSH_SHARE = 0.5
 """The fraction of `max_store_size` that triggers a snapshot. The rest is for changes while it is saved."""
+
+REPLAY_BYTES_MAX = 512 << 20
+"""Changes of this size trigger a snapshot of a paged store however high its limit is.
+
+A restart looks up every changed key in the file again, which takes about four minutes per GiB.
+"""
 
 STEP_SECONDS = 0.004
 STEP_KEYS = 1024
@@ -128,7 +135,12 @@ class Pager:
 
     @property
     def _needs_flush(self) -> bool:
-        return self._store.data.size >= self._flush_bytes and self._host.paging_refusal() is None
+        data = self._store.data
+        threshold = self._flush_bytes
+        if data.is_paged:
+            room = changes_limit(data, self._node.options.max_store_size)
+            threshold = min(max(1, int(room * FLUSH_SHARE)), REPLAY_BYTES_MAX)
+        return data.size >= threshold and self._host.paging_refusal() is None
 
     def _on_writes(self, writes: Writes | None) -> None:
         if self._flush is None:
@@ -257,7 +269,6 @@ class Pager:
             read=lambda offset, size: file.read(extent.offset + offset, size),
             fail=partial(self._fail, self._storage, file),
             close=partial(self._storage.close_later, file),
-            around_wait=self._store.around_disk_wait,
         )
         return PagedMap.of(SortedFile(index, source))
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
+from casty.base.read_timer import read_timer
 from casty.base.sorted_map import Part
 from casty.log.apply.snapshot_format import CHUNK_BYTES, Read
 from casty.replicated.store.block_cache import BlockCache
@@ -31,8 +31,6 @@ class Source:
     fail: Callable[[str], NoReturn]
     """Reports damage, given its description, and raises."""
     close: Callable[[], object]
-    around_wait: Callable[[], AbstractContextManager[object]] = nullcontext
-    """Returns a context manager that surrounds each cache miss."""
     users: int = 0
     damage: str | None = None
     """The first damage found. It may have interrupted a batch, so all later lookups fail too."""
@@ -89,8 +87,7 @@ class SortedFile:
         """Return the keys and values of a block. The caller must not modify them."""
         part = self._cache.get(number)
         if part is None or self._source.damage:
-            with self._source.around_wait():
-                return self._load(number)
+            return self._load(number)
         return part
 
     def _load(self, number: int) -> Part:
@@ -116,7 +113,8 @@ class SortedFile:
             self._fail(self._source.damage)
         offsets = self.index.offsets
         try:
-            return self._source.read(offsets[begin], offsets[end] - offsets[begin])
+            with read_timer():
+                return self._source.read(offsets[begin], offsets[end] - offsets[begin])
         except OSError as error:
             self._fail(f"cannot be read: {error}")
 

@@ -11,7 +11,6 @@ are never reused, this one check prevents both, even if the leader was out of da
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import chain, count, repeat
 from types import NoneType
@@ -141,8 +140,6 @@ class Store:
         """The current map. Any snapshot may replace and release it, so only a copy can be kept for later."""
         self.on_move: list[Callable[[], None]] = []
         """Callbacks for when `data` has been replaced by a map with the same contents."""
-        self.around_disk_wait: Callable[[], AbstractContextManager[object]] = nullcontext
-        """Returns a context manager that surrounds each blocking read. Set it before the node starts."""
         self.revision: bytes = b""
         """The revision of the last applied batch, or empty if there is none."""
         self.time = Millis(0)

@@ -37,6 +37,7 @@ from casty import (
     ReplicatedContext,
     connect,
 )
+from casty.base.read_timer import read_timer
 from casty.cluster import loop_watchdog
 from casty.replicated.execution import time_limit
 from tests.cluster.harness import free_port, until
@@ -104,6 +105,12 @@ def release_the_gil() -> None:
         time.sleep(1e-6)
 
 
+def read_slow_disk() -> None:
+    for _ in range(4):
+        with read_timer():
+            time.sleep(0.15)
+
+
 def poll() -> NoReturn:
     while True:
         time.sleep(0.01)
@@ -142,6 +149,7 @@ ACTS: dict[str, Callable[[], object]] = {
     "contended spin": lambda: beside_busy_threads(spin, 1),
     "contended poll": lambda: beside_busy_threads(poll, 1),
     "contended sleep": lambda: beside_busy_threads(lambda: time.sleep(3600), 1),
+    "slow disk": read_slow_disk,
     "nothing": lambda: None,
 }
 
@@ -415,3 +423,19 @@ async def test_message_that_crashes_or_hangs_every_leader_is_quarantined(
         assert 2 <= len(ends) <= 16
         for supervisor in supervisors:
             supervisor.cancel()
+
+
+@pytest.mark.extended
+def test_waiting_for_the_disk_does_not_count() -> None:
+    """[ACTOR-85]: the reads take three times the limit."""
+
+    async def serve() -> None:
+        system = DistributedActorSystem("127.0.0.1", 0, expected_cluster_size=1, transaction_timeout=0.2)
+        system.replicate("buggy", Buggy)
+        async with system:
+            ref = system.ref("buggy/one", Buggy)
+            assert await ref.ask(Act("slow disk"), timeout=BOUND) == 1
+            with pytest.raises(ActorFailedError, match="took longer"):
+                await ref.ask(Act("spin"), timeout=BOUND)
+
+    asyncio.run(serve())

@@ -1,4 +1,4 @@
-"""The store's memory quota."""
+"""The store's memory quota, on members that cannot page."""
 
 from __future__ import annotations
 
