@@ -98,8 +98,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             larger. If you set an apply callback, this requires snapshot callbacks.
         kept_entries: The number of log entries to retain behind a snapshot, so that a slightly lagging
             follower can catch up without downloading it.
-        max_store_size: Memory limit for all replicated actors, in bytes. Above it, messages that add data
-            raise `StoreFullError`. `None` means a quarter of the container's or machine's memory.
+        max_store_size: Memory limit for all replicated actors, in bytes. A larger store is read from disk
+            (ACTOR-104). `None` means a quarter of the container's or machine's memory.
         erase_every: Seconds between automatic runs of `casty erase`, which removes deleted data from every
             member's disk; `None` disables them. Use the same value on all members.
         replace_lost_disks: Automatically readmit a member that returns with an empty data directory, without
