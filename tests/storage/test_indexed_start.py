@@ -1,0 +1,37 @@
+"""A start verifies only the part of a snapshot that its index does not cover."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from zlib import crc32
+
+import pytest
+
+from casty.errors import UnusableStorageError
+from casty.storage.files import FileStorage
+from casty.storage.open_snapshot import IndexFile
+from tests.storage.histories import ME, append, commands, compact
+from tests.storage.test_scrub import flip
+
+
+def test_a_start_reads_the_state_of_the_callback_but_not_the_store(tmp_path: Path) -> None:
+    """[ACTOR-105]: the store's blocks are verified when they are used."""
+    write = compact(1, b"STORE" + b"CALLBACK")
+    assert write.snapshot is not None
+    index = IndexFile(0, len(b"STORE"), crc32(b"STORE"), b"")
+    with closing(FileStorage.open(tmp_path, ME)) as storage:
+        storage.load()
+        storage.write([append(1, *commands(1)), write])
+        storage.save_index(write.snapshot, index)
+        assert storage.space().snapshot == write.snapshot.size + len(index.encode())
+    [path] = tmp_path.glob("*.snap")
+    flip(path, path.read_bytes().index(b"STORE"))
+    with closing(FileStorage.open(tmp_path, ME)) as storage:
+        assert storage.load().snapshot == write.snapshot
+    flip(path, path.read_bytes().index(b"CALLBACK"))
+    with (
+        closing(FileStorage.open(tmp_path, ME)) as storage,
+        pytest.raises(UnusableStorageError, match="corrupt"),
+    ):
+        storage.load()
