@@ -9,7 +9,7 @@ from zlib import crc32
 
 import pytest
 
-from casty.raft.types import Configuration, Index, NodeId, ServerId, Snapshot, Term
+from casty.raft.types import ClusterId, Configuration, Index, NodeId, ServerId, Snapshot, Term
 from casty.storage import open_snapshot
 from casty.storage.files import FileStorage
 from casty.storage.open_snapshot import IndexFile, OpenSnapshot
@@ -22,7 +22,7 @@ INDEX = IndexFile(4, 7, crc32(b"covered"), b"payload")
 def file(tmp_path: Path) -> Iterator[OpenSnapshot]:
     with closing(FileStorage.open(tmp_path, NodeId("n1"))) as storage:
         servers = (ServerId(NodeId("n1"), storage.load().store_id),)
-        snapshot = Snapshot(Index(1), Term(1), servers, Configuration(bytes(16), servers))
+        snapshot = Snapshot(Index(1), Term(1), servers, Configuration(ClusterId(bytes(16)), servers))
         snapshot = storage.save_snapshot(snapshot, [DATA])
         storage.save_index(snapshot, INDEX)
         yield storage.open_snapshot(snapshot)
