@@ -18,10 +18,12 @@ from zlib import crc32
 
 from casty import DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext
 from casty.cli.node.kv import KeyValue
+from casty.cluster.system import parts_of
 from conformance.history.operation import Operation, request_of, to_line
 from conformance.history.plan import MIXES, Plan
 from stress.nodes import EXPECTED
 from stress.transfers.accounts import Auditor, Charge, account_class, charge
+from stress.transfers.ballast import Crate
 
 CLIENTS: Final = 2
 """On each node."""
@@ -176,6 +178,7 @@ async def serve(
     system.set_apply_callback(journal.apply)
     system.set_snapshot_callbacks(journal.save, journal.restore)
     system.replicate("key", Key)
+    system.replicate("crate", Crate)
     system.replicate("account", account_class(version))
     system.worker(Charge, partial(charge, Path(f"{files}.charges")))
     await system.spawn(Auditor, name="auditor", node=system)
@@ -187,7 +190,13 @@ async def serve(
         own = [
             each.storage_id.hex() for each in members if each.node_id == system.node_id and each.is_connected
         ]
+        raft = parts_of(system).raft_host.raft
+        snapshot = raft and raft.snapshot
         return {
+            "term": raft.status().term if raft else 0,
+            "is_leader": system.is_leader,
+            "committed": raft.commit_index if raft else 0,
+            "snapshot": snapshot.last_included_index if snapshot else 0,
             "store": own[0] if own else "",
             "members": [[each.node_id, each.role, each.storage_id.hex()] for each in members],
             "commands": journal.count,

@@ -94,6 +94,21 @@ def rolling_restart() -> Iterator[Round]:
         yield Round(FIRST, leader=name, fault=Fault.SHUT_DOWN, down=frozenset({name}), after=1.0)
 
 
+def kills_and_replacements(seed: int) -> Iterator[Round]:
+    """Yield endless rounds for three voters: kill one, replace one with an empty machine, then kill all."""
+    rng = Random(seed)
+    voters = FIRST
+    spare = frozenset({NAMES[len(FIRST)]})
+    while True:
+        killed = frozenset({rng.choice(sorted(voters))})
+        yield Round(voters, down=killed, after=rng.uniform(0, 4), lasts=rng.uniform(0, 4))
+        lost = frozenset({rng.choice(sorted(voters))})
+        voters = voters - lost | spare
+        yield Round(voters, add=spare, remove=lost, wiped=lost)
+        spare = lost
+        yield Round(voters, down=voters, after=rng.uniform(0, 4), has_majority=False)
+
+
 def _draw(rng: Random, before: frozenset[str], learned: frozenset[str]) -> Round:
     voters, learners = _new_roles(rng, before, learned)
     wiped = _some(rng, NAMES, 0.15)

@@ -19,6 +19,10 @@ version that renames an attribute. The test fails if
 - a change does not succeed when all nodes run again, or the members disagree about their roles;
 - before the first fault, a member is considered dead or the leader changes;
 - the memory or the number of tasks grows on the node that never fails.
+
+With `--store-limit`, three members hold ten times as much data as fits in their memory limit, and a client
+keeps checking and rewriting it. The rounds only kill and replace members. After each round, every member takes
+a snapshot. The test then also fails if there is an election while the leader is alive.
 """
 
 from __future__ import annotations
@@ -43,10 +47,11 @@ from conformance.history.operation import Operation
 from conformance.trace.store import Trace
 from stress.nodes import CheckError, Nodes, polls, retry
 from stress.rounds import Rounds
+from stress.transfers.ballast import Ballast
 from stress.transfers.bank import SETTLE_SECONDS, Bank
 from stress.transfers.checks import History, Journals, Lines, growth, longest_pause, summary, suspicions
 from stress.transfers.node import CLIENTS
-from stress.transfers.plan import FIRST, NAMES, Fault, Round, draw_plan, rolling_restart
+from stress.transfers.plan import FIRST, NAMES, Fault, Round, draw_plan, kills_and_replacements, rolling_restart
 
 OUTSIDER = "outsider"
 """A node that is not a member, and has clients."""
@@ -67,7 +72,8 @@ CHECK_SECONDS = 120.0
 class Cluster:
     """Nodes behind proxies, which go through a plan round by round. Each keeps its seeds, as a machine does."""
 
-    def __init__(self, nodes: Nodes, network: Network, *, has_disks: bool) -> None:
+    def __init__(self, nodes: Nodes, network: Network, *, has_disks: bool, store_limit: int | None) -> None:
+        self.store_limit = store_limit
         self.version = 0
         self.members = FIRST
         self.history = History(nodes.folder)
@@ -142,6 +148,31 @@ class Cluster:
             await self._deploy(planned, operator, bank)
         return done + self.history.take_ended(), longest_pause(done, began)
 
+    @contextlib.asynccontextmanager
+    async def stable_leader(self, failing: frozenset[str] = frozenset()) -> AsyncIterator[None]:
+        """Raise CheckError if a term begins during the block, unless the leader is one of `failing`."""
+        before = await self._reports()
+        yield
+        if any(before[name]["is_leader"] for name in failing):
+            return
+        after = await self._reports()
+        old = max(report["term"] for report in before.values())
+        new = max(report["term"] for report in after.values())
+        if new != old:
+            raise CheckError(f"the leader did not fail, but an election raised the term from {old} to {new}")
+
+    async def wait_for_snapshots(self) -> None:
+        """Wait until every member has a snapshot that was begun after this call."""
+        reports = await self._reports()
+        index = max(report["committed"] for report in reports.values())
+        async for _ in polls(lambda: f"expected snapshots after entry {index}, but got {reports}"):
+            reports.update(await self._reports())
+            if all(report["snapshot"] > index for report in reports.values()):
+                return
+
+    async def _reports(self) -> dict[str, dict[str, Any]]:
+        return {name: await self._nodes.report(name) for name in sorted(self.members)}
+
     async def _deploy(self, planned: Round, operator: DistributedActorSystem, bank: Bank) -> None:
         """The first voter with the new version leads for a while, and then one with the old version. So old
         code meets accounts that new code has written."""
@@ -177,7 +208,8 @@ class Cluster:
             advertise=self._proxies[name],
             persistence_dir=str(self._nodes.folder / name) if self._has_disks else None,
             replace_lost_disks=name in FIRST,  # the other leaders leave that to the operator
-            snapshot_every=200,
+            max_store_size=self.store_limit,
+            snapshot_every=100_000 if self.store_limit else 200,  # the limit causes enough snapshots
             kept_entries=50,
         )
         self._network.serve(name, address)
@@ -252,14 +284,20 @@ class Cluster:
 
 
 async def run(
-    folder: Path, plan: Iterable[Round], *, has_disks: bool = True, calm_seconds: float = 0.0, seed: int = 0
+    folder: Path,
+    plan: Iterable[Round],
+    *,
+    has_disks: bool = True,
+    calm_seconds: float = 0.0,
+    seed: int = 0,
+    store_limit: int | None = None,
 ) -> None:
     """Forms a cluster and carries out the plan. Raises CheckError."""
     network = Network(Trace(keep=False), Random(0))
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(network.close)
         nodes = await stack.enter_async_context(Nodes("transfers", folder))
-        cluster = Cluster(nodes, network, has_disks=has_disks)
+        cluster = Cluster(nodes, network, has_disks=has_disks, store_limit=store_limit)
         await cluster.form()
         operator = await stack.enter_async_context(nodes.client(cluster.addresses))
         client = await stack.enter_async_context(connect(cluster.seeds, cluster=folder.name))
@@ -269,7 +307,15 @@ async def run(
             await bank.progress()
             if calm_seconds:
                 await _stay_calm(folder, calm_seconds)
+            churn = None
+            if store_limit:
+                ballast = Ballast(client, store_limit)
+                async with cluster.stable_leader():
+                    await ballast.fill()
+                churn = group.create_task(ballast.churn(seed))
             await _carry_out(plan, cluster, nodes, operator, bank)
+            if churn is not None:
+                churn.cancel()
             bank.is_stopping = True
         for name in sorted(cluster.members):
             await bank.audit(partial(operator.ref("auditor", node=name).ask, None, timeout=SETTLE_SECONDS))
@@ -301,7 +347,13 @@ async def _carry_out(
     reports = [await nodes.report(OUTSIDER)]
     for planned in plan:
         began = time.monotonic()
-        done, pause = await cluster.round(planned, operator, bank)
+        if cluster.store_limit:
+            async with cluster.stable_leader(planned.down | planned.wiped):
+                done, pause = await cluster.round(planned, operator, bank)
+            async with cluster.stable_leader():
+                await cluster.wait_for_snapshots()
+        else:
+            done, pause = await cluster.round(planned, operator, bank)
         every += done
         pauses.append(pause)
         reports.append(await nodes.report(OUTSIDER))
@@ -316,11 +368,25 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add("--busy", action="store_true", help="tolerate delays, for use on an overloaded machine")
     add("--rolling", action="store_true", help="inject no faults except graceful leader restarts")
     add("--memory", action="store_true", help="run nodes without disks")
+    add("--store-limit", type=int, metavar="MIB", help="set max_store_size, and store ten times as much data")
 
 
 async def stress(options: argparse.Namespace, folder: Path, rounds: Rounds) -> None:
     """Runs the workload. Raises CheckError."""
     has_disks = not options.memory
     plan = rolling_restart() if options.rolling else draw_plan(options.seed, has_disks=has_disks)
+    store_limit = None
+    if options.store_limit is not None:
+        if options.store_limit < 1 or options.memory or options.rolling:
+            raise CheckError("--store-limit must be positive, and cannot be used with --memory or --rolling")
+        store_limit = options.store_limit << 20
+        plan = kills_and_replacements(options.seed)
     calm_seconds = 0.0 if options.busy else CALM_SECONDS
-    await run(folder, rounds.take(plan), has_disks=has_disks, calm_seconds=calm_seconds, seed=options.seed)
+    await run(
+        folder,
+        rounds.take(plan),
+        has_disks=has_disks,
+        calm_seconds=calm_seconds,
+        seed=options.seed,
+        store_limit=store_limit,
+    )
