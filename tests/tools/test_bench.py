@@ -107,7 +107,7 @@ def test_the_chart_shows_the_fastest_first() -> None:
 
 def test_the_chart_and_the_limits_are_written_from_the_results(tmp_path: Path) -> None:
     """So no figure in them is edited by hand. A run of one group keeps the others."""
-    names = (publish.RESULTS, publish.CHART, publish.PAGE)
+    names = (publish.RESULTS, publish.CHART, publish.PAGE, publish.CAPACITY_PAGE)
     for name in names:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
@@ -119,7 +119,7 @@ def test_the_chart_and_the_limits_are_written_from_the_results(tmp_path: Path) -
     assert changed() == []
     result = Result("client", "transfer", 64, {"Casty": [sample(400, leader=1)], "PostgreSQL": [sample(100)]})
     publish.publish({"client": publish.section_of([result], [], ["a note"])}, tmp_path)
-    assert changed() == list(names)
+    assert changed() == [publish.RESULTS, publish.CHART, publish.PAGE]
     limits = (tmp_path / publish.PAGE).read_text(encoding="utf-8")
     assert "64 at a time | 400 | 2.5 ms | 2.5 ms | 1.3 ms |" in limits and "| local ask |" in limits
 
@@ -272,6 +272,18 @@ def test_a_short_run_measures_everything(
         assert all(len(one["cpu_seconds"]) == roles for one in each["systems"].values())
     assert [each["value"] for each in told["targets"]] == 6 * [None]
     assert [each["value"] is not None for each in told["figures"]] == [sys.platform == "linux"]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_small_run_of_the_large_store_and_the_sizes_gives_each_figure(tmp_path: Path) -> None:
+    file = tmp_path / "a.json"
+    command = [*COMMAND, "large", "sizes", "--keys=50000", "--rounds=1", "--json", str(file)]
+    ended = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert ended.returncode == 0, ended.stderr
+    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    assert [each["target"] for each in figures if each["target"]] == [0.1, 1.1, 0.5, 600]
+    assert all(each["value"] > 0 for each in figures)
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from bench import deploy_wait, failover, overload, overload_chart, replicated, targets
+from bench import deploy_wait, failover, large_store, overload, overload_chart, replicated, sizes, targets
 from bench.chart import Section
 from bench.compare import GROUPS, Comparison
 from bench.publish import publish, section_of
@@ -29,7 +29,7 @@ from conformance.harness.process_reaper import ProcessReaper
 
 EXIT_INTERRUPTED: Final = 130
 NODES: Final = (1, 3, 5, 7)
-NAMES: Final = (*GROUPS, *replicated.GROUPS, "failover", "overload")
+NAMES: Final = (*GROUPS, *replicated.GROUPS, "failover", "overload", "large", "sizes")
 DESCRIPTION: Final = """\
 Measures the speed of Casty, beside other projects (--peers) and another version (--baseline).
 
@@ -50,6 +50,8 @@ The other groups run only if you name them, and take some minutes. They compare 
                --only=deploy); and how the complete pass delays messages
   jobs         the time of many jobs, the cost of a backlog, and fairness between keys
   overload     goodput and latency under open-loop load of up to three times capacity (one second a round)
+  large        one member whose store exceeds its memory limit; needs 7 GB of memory and 25 GB of disk
+  sizes        the memory and disk space of an order, an idempotency key and a tombstone
 
 All systems take turns, so that other programs on the machine slow all of them. The figures are medians of the
 rounds. "Casty is 2 × (1.8 to 2.1)" means twice as fast: the median of the ratios in each round, with quartiles.
@@ -88,6 +90,13 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="number of actors or waiting jobs; a tenth as many rows and timers (default: %(default)s)",
     )
     add(
+        "--keys",
+        type=positive,
+        default=large_store.KEYS,
+        metavar="N",
+        help="number of keys in the large store; its memory limit scales with it (default: %(default)s)",
+    )
+    add(
         "--clients",
         type=positive,
         default=targets.IDLE_CLIENTS,
@@ -102,7 +111,9 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     add("--json", type=Path, metavar="FILE", help="write all samples to this file")
     add(
-        "--publish", action="store_true", help="write the measured groups into the README's chart and limits.md"
+        "--publish",
+        action="store_true",
+        help="write the measured groups into the README's chart and the manual",
     )
     parsed = parser.parse_args(arguments)
     if unknown := [group for group in parsed.groups if group not in NAMES]:
@@ -117,6 +128,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         )
     if "failover" in parsed.groups and parsed.nodes == 1:
         parser.error("the group failover needs a cluster that survives its leader: use --nodes=3 or more")
+    if parsed.keys < large_store.KEYS_MIN:
+        parser.error(f"--keys: {parsed.keys} is too few for a large store; use {large_store.KEYS_MIN} or more")
     if parsed.tls and parsed.peers:
         parser.error("--tls: the peers are measured without TLS, so leave out --peers")
     if parsed.uvloop and find_spec("uvloop") is None:
@@ -185,6 +198,10 @@ class Run:
                 await self._measure_overload(options)
             elif group == "failover":
                 await self._measure_failover()
+            elif group == "large":
+                await large_store.measure(self.parsed.keys, rounds, partial(self.note, group))
+            elif group == "sizes":
+                await sizes.measure(partial(self.note, group))
             elif group == "check":
                 await self._measure_check()
             else:

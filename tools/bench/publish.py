@@ -1,4 +1,4 @@
-"""Store the published results, and generate the README chart and the numbers in limits.md from them."""
+"""Store the published results, and generate the README chart and the numbers in the manual from them."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from bench.table import shown, title_of
 RESULTS: Final = "tools/bench/published.json"
 CHART: Final = "casty/docs/figures/speed.svg"
 PAGE: Final = "casty/docs/reference/limits.md"
+CAPACITY_PAGE: Final = "casty/docs/operations/capacity.md"
 BLOCK: Final = re.compile(r"(<!-- bench: ([a-z ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A part of a page that is written from the results. It names its function in `block_of`, and groups."""
 
@@ -41,15 +42,16 @@ def _bar_of(result: Result, name: str) -> Bar:
 
 
 def publish(measured: Mapping[str, Section], root: Path = ROOT) -> None:
-    """Replaces these groups in the results, keeps the others, and writes the chart and the page."""
+    """Replaces these groups in the results, keeps the others, and writes the chart and the pages."""
     sections: dict[str, Section] = json.loads((root / RESULTS).read_text(encoding="utf-8")) | measured
-    page = BLOCK.sub(
-        lambda found: found[1] + "".join(f"{line}\n" for line in block_of(found[2], sections)) + found[3],
-        (root / PAGE).read_text(encoding="utf-8"),
-    )
+    for page in (root / PAGE, root / CAPACITY_PAGE):
+        text = BLOCK.sub(
+            lambda found: found[1] + "".join(f"{line}\n" for line in block_of(found[2], sections)) + found[3],
+            page.read_text(encoding="utf-8"),
+        )
+        page.write_text(text, encoding="utf-8")
     (root / RESULTS).write_text(json.dumps(sections, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
     (root / CHART).write_text(chart_of(sections), encoding="utf-8")
-    (root / PAGE).write_text(page, encoding="utf-8")
 
 
 def block_of(marker: str, sections: Mapping[str, Section]) -> Iterator[str]:

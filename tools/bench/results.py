@@ -37,12 +37,15 @@ class Figure(NamedTuple):
     title: str
     value: float | None
     """None if it was not measured."""
-    target: float
+    target: float | None
+    """None if the figure is only informative."""
     unit: str
     is_minimum: bool = False
     """Whether the target is the lowest value that is good enough, and not the highest."""
 
     def __str__(self) -> str:
+        if self.target is None:
+            return f"{self.title:<72}{self.value:>9,.2f} {self.unit}"
         if self.value is None:
             return f"{self.title:<72}{'':>14}target {self.target:g}: not measured"
         is_met = self.value >= self.target if self.is_minimum else self.value <= self.target
