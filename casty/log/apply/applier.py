@@ -155,6 +155,10 @@ class Applier:
         else:
             self._backlog.add(item)
 
+    def limit_memory(self, needs_flush: Callable[[], bool]) -> None:
+        """Make entries wait for a snapshot whenever `needs_flush` returns True."""
+        self.needs_flush = needs_flush
+
     def flush(self) -> bool:
         """Request a snapshot if there is anything new to save, and return whether one is in progress.
 

@@ -68,8 +68,7 @@ class Health(MeshObserver):
         """Number of ticks since Raft started."""
         self.is_ready = True
         """False until the compatibility check confirms that this version can read the stored data."""
-        self.store_limit: Callable[[], int | None] = lambda: None
-        """Returns the store size that this member can hold, or None if it has no limit."""
+        self._store_limit: Callable[[], int | None] = lambda: None
         self._code: int | None = None
         self._space: tuple[int | None, int | None] | None = None
         """The arguments of the last `report`."""
@@ -94,6 +93,10 @@ class Health(MeshObserver):
         A member with no state machine at all stores the log by design, and does not count as blocked.
         """
         return self._applier.missing if self._applier.is_active else None
+
+    def report_store_limit(self, limit: Callable[[], int | None]) -> None:
+        """Include `limit()` in each report: the store size that this member can hold, or None for any size."""
+        self._store_limit = limit
 
     def record_check(self, code: int | None, *, is_ready: bool) -> None:
         """Record the result of this member's compatibility check.
@@ -142,7 +145,7 @@ class Health(MeshObserver):
             room=None if room is None else max(0, room),
             shortfall=None if room is None or room >= 0 else -room,
             margin=margin,
-            max_store_size=self.store_limit(),
+            max_store_size=self._store_limit(),
             unready=not self.is_ready or None,
             code=self._code,
         )

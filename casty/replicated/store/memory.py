@@ -39,8 +39,8 @@ class StoreMemory:
         self._store = store
         self._ample_bytes = self.limit - int(INDEX_SHARE_MAX * self.limit)
         """A map below this size fits whatever the size of its index, which keeps the common check cheap."""
-        host.applier.needs_flush = lambda: self.needs_flush(store.data, APPLY_SHARE)
-        host.health.store_limit = self.data_limit
+        host.applier.limit_memory(lambda: self.needs_flush(store.data, APPLY_SHARE))
+        host.health.report_store_limit(self.data_limit)
 
     def obstacle(self) -> str | None:
         """Return the reason why no snapshot can be expected to free memory, or None if one can."""

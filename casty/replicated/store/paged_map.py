@@ -28,12 +28,14 @@ class PagedMap(OrderedMap):
 
     is_paged: ClassVar[bool] = True
 
-    def __init__(self, file: SortedFile, changes: SortedMap, hidden: RankSet, *, holds_file: bool) -> None:
+    def __init__(
+        self, file: SortedFile, changes: SortedMap, hidden: RankSet, *, holds_file: bool, hidden_bytes: int = 0
+    ) -> None:
         self.file = file
         self.changes = changes
         self.size = changes.size
         self._hidden = hidden
-        self._hidden_bytes = 0
+        self._hidden_bytes = hidden_bytes
         self._holds_file = holds_file
         if holds_file:
             file.retain()
@@ -55,9 +57,13 @@ class PagedMap(OrderedMap):
         return bool(self.changes) or self._hidden.first_missing(0, self.file.key_count) is not None
 
     def copy(self) -> PagedMap:
-        other = PagedMap(self.file, self.changes.copy(), self._hidden.copy(), holds_file=True)
-        other._hidden_bytes = self._hidden_bytes
-        return other
+        return PagedMap(
+            self.file,
+            self.changes.copy(),
+            self._hidden.copy(),
+            holds_file=True,
+            hidden_bytes=self._hidden_bytes,
+        )
 
     def uncached(self) -> PagedMap:
         return PagedMap(self.file.for_scan(), self.changes, self._hidden, holds_file=False)
@@ -116,7 +122,7 @@ class PagedMap(OrderedMap):
     def parts(self, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False) -> Iterator[Part]:
         changed = self.changes.parts(start, stop, reverse=reverse)
         merged = _merge(self._stored_parts(start, stop, reverse=reverse), changed, reverse=reverse)
-        yield next(merged, ([], []))
+        yield next(merged, (list[bytes](), list[bytes]()))
         yield from merged
 
     def update(self, items: Mapping[bytes, bytes | None]) -> None:
