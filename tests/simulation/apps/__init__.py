@@ -11,6 +11,8 @@ and incidents, and `health` checks the cluster after each one. `run` ties these 
   `delivery_events` has the scenarios.
 - Progress: `load` has floods, full disks and leases whose holder is gone. `hostile` is an actor that loops or
   ends the process, and `hostile_actors` has its events. `hostile_clients` attacks the admission layer.
+- Data larger than memory: `paging` has growth, crashes during snapshots and damaged files, and `store_model`
+  compares each member's store with one that stays in memory.
 - `application` has the apply callback, a singleton and ordinary actors.
 
 The even seeds also have clients. `casty.testing.history` checks messages, commands and reads, as it does

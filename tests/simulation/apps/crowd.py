@@ -65,6 +65,8 @@ class Crowd(ReplicatedActor[Message]):
                     await ctx.ref(receiver).send(sent)
             case ["put", int(key), int(size)]:
                 self.rows[key] = bytes(size)
+            case ["zeros"]:
+                ctx.reply(self._count_zeros())
             case ["clear"]:
                 self.rows.clear()
             case ["stop"]:
@@ -72,6 +74,13 @@ class Crowd(ReplicatedActor[Message]):
             case _:
                 pass
         ctx.reply(self.count + len(self.rows))
+
+    def _count_zeros(self) -> int:
+        """Read all rows. Like careless user code, it turns a failed read into an answer."""
+        try:
+            return sum(row.count(0) for row in self.rows.values())
+        except Exception:
+            return -1
 
     def _work(self, kind: str, steps: int = 1) -> None:
         self.process.loop.work(steps * WORK_SECONDS)

@@ -23,6 +23,7 @@ from casty.replicated.store.state_machine import TIME_BYTES, Batch, Writes
 from casty.testing.recorder import wrap
 from casty.values.packing import pack
 from tests.simulation.apps.accounts import Run
+from tests.simulation.apps.store_model import StoreModel
 
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
@@ -54,6 +55,9 @@ class Engine(PipelineObserver):
         """The stamps of the batches with runs that are not applied yet."""
         self._futile = 0
         self._on_refusal: Callable[[], object] | None = None
+        self._model: StoreModel | None = None
+        if self._world.plan.paging is not None and not node.is_stranger:
+            self._model = StoreModel(node, self._store)
         self._pipeline.subscribe(self)
         self._store.subscribe(self._note_batch)
         wrap(self._pipeline, "commit", self._commit)
@@ -144,6 +148,8 @@ class Engine(PipelineObserver):
         if self._node.is_stranger:
             return
         self._world.books.proposed[batch.revision] = runs
+        if self._model is not None:
+            self._model.note_proposal(batch.revision, self._pipeline.pending)
         while self._open and self._open[0] <= self._store.revision:
             self._open.popleft()
         if runs:

@@ -25,6 +25,7 @@ from tests.simulation.apps import (
     hostile_clients,
     load,
     new_clusters,
+    paging,
 )
 from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.application import LEASE_SECONDS, POISON
@@ -478,6 +479,7 @@ EVENTS: dict[str, Callable[[World], None]] = {
         *(cut_off, silent_leader, load.flood, load.full_disks, load.orphan, overload),
         *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.stranger),
         *(bank.conflicts, bank.rush, bank.upgrade, bank.lost_workers, hostile_clients.intruder),
+        *(paging.outgrow, paging.torn_snapshots, paging.bad_index, paging.bad_block),
         *(delivery_events.backlog, delivery_events.interruptions),
         *(delivery_events.new_limits, delivery_events.held_slots),
         *(

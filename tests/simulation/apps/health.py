@@ -69,7 +69,8 @@ class Listener(TraceHandler):
             if not world.counts["hostile act: crash"] or " for hostile/" not in text:
                 world.violate("no harmless message is set aside", text)
         elif record.levelno >= logging.ERROR:
-            if not host.disk.has_failed and not any(part in text for part in EXPECTED_ERRORS):
+            has_bad_disk = host.disk.has_failed or host is world.damaged
+            if not has_bad_disk and not any(part in text for part in EXPECTED_ERRORS):
                 world.violate("no errors are logged", f"{text}: {record.exc_info and record.exc_info[1]!r}")
         elif record.levelno >= logging.WARNING and world.is_quiet and _is_about_others(record):
             world.violate("healthy nodes warn of nothing", text)

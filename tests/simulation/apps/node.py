@@ -68,7 +68,7 @@ class Node(Program):
         """The calls whose sent orders became dead letters."""
         self.is_served = False
         """Whether one of its calls has succeeded. Then it knows its cluster."""
-        self.may_fail = False
+        self.may_fail = host is world.damaged
         """Whether Raft has a reason to end here, besides the disk."""
         self.has_crashed = False
         """Whether its process has ended in this iteration of its loop."""
@@ -98,6 +98,7 @@ class Node(Program):
 
     def _new_system(self) -> DistributedActorSystem:
         world, plan = self.world, self.world.plan
+        must_fit_in_memory = plan.paging is None and self.host in world.store_limits
         system = DistributedActorSystem(
             self.host.address,
             PORT,
@@ -109,7 +110,7 @@ class Node(Program):
             join_only=self.host in world.joiners,
             election_timeout=0.5,
             heartbeat_interval=0.15,
-            snapshot_every=plan.snapshot_every,
+            snapshot_every=None if must_fit_in_memory else plan.snapshot_every,
             kept_entries=plan.kept_entries,
             skip_entries=world.skips,
             max_store_size=world.store_limits.get(self.host),

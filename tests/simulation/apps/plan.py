@@ -53,6 +53,14 @@ OF_DELIVERIES = ("backlog", "interruptions")
 OF_DELIVERIES_WITH_DISKS = ("new limits", "held slots")
 """Some seeds have one event of these two lists."""
 
+OF_PAGING = ("outgrow", "torn snapshots", "bad index", "bad block")
+"""A paged seed begins with one of these. No faults strike meanwhile."""
+PAGED_ROUNDS = 2
+"""A paged seed keeps only this many of its other events, because its many snapshots are slow to simulate."""
+HOLD_SNAPSHOTS = ("slow apply", "slow snapshot")
+AMPLE_BYTES = 4 << 20
+"""The memory limit of seeds in which a callback holds up snapshots, so that no write is refused."""
+
 KEEP_MEMORY = ("pause", "pause the leader", "split", "isolate the leader", "one way", "reset", "half open")
 """The faults that end no process. Others could take the data of a cluster without disks."""
 
@@ -65,12 +73,14 @@ EVENTS = (
     *OF_LIGHTS,
     *OF_DELIVERIES,
     *OF_DELIVERIES_WITH_DISKS,
+    *OF_PAGING,
     "lost workers",
     "overload",
     *HOSTILE,
     *HOSTILE_WITH_DISKS,
 )
-PARTS = tuple(dict.fromkeys((*USERS, *CALLS, *EVENTS, *FAULTS, "light clients", "walls", "late callback")))
+SETUPS = ("light clients", "walls", "late callback", "paging")
+PARTS = tuple(dict.fromkeys((*USERS, *CALLS, *EVENTS, *FAULTS, *SETUPS)))
 """What `--without` can leave out, and `--only-with` can ask for."""
 
 
@@ -78,6 +88,18 @@ class Round(NamedTuple):
     event: str
     faults: tuple[str, ...]
     """The kinds of faults that strike meanwhile."""
+
+
+class Paging(NamedTuple):
+    """Sizes so small that the store of a simulated application is paged."""
+
+    members: int
+    """How many members have the memory limit. The others keep their store in memory."""
+    memory_bytes: int
+    flush_bytes: int
+    """The size of the changes at which a member takes a snapshot."""
+    block_bytes: int
+    cache_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +132,7 @@ class Plan:
     """The `concurrency_per_key` and `rate_limit` of deliveries, before and after the event "new limits"."""
     has_threads_on_member: bool = False
     """Whether the threaded delivery worker is the one on a member, rather than the one on a client."""
+    paging: Paging | None = None
 
     @property
     def has_deliveries(self) -> bool:
@@ -124,6 +147,8 @@ class Plan:
         """Those of `PARTS` that it has."""
         flags = {"light clients": self.lights, "walls": self.has_walls, "late callback": not self.has_callback}
         found = {name for name, is_set in flags.items() if is_set}
+        if self.paging is not None:
+            found.add("paging")
         return found.union(self.work, *((event, *faults) for event, faults in self.rounds))
 
 
@@ -184,4 +209,27 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         rounds.insert(after_restores, draw_round((*OF_DELIVERIES, *OF_DELIVERIES_WITH_DISKS * has_disks)))
     job_limits = zip(rng.sample((1, 2, None), 2), rng.sample((2.5, 4.0, 50.0), 2), strict=True)
     plan = replace(plan, job_limits=tuple(job_limits), has_threads_on_member=rng.random() < 0.5)
+    if has_disks and plan.snapshot_every is not None and rng.random() < 0.65:
+        paging, rounds = _draw_paging(rng, plan.size, rounds)
+        if "paging" in without:
+            without = (*without, *OF_PAGING)
+        else:
+            plan = replace(plan, paging=paging)
     return replace(plan, rounds=tuple(each for each in rounds if each.event not in without))
+
+
+def _draw_paging(rng: Random, size: int, rounds: list[Round]) -> tuple[Paging, list[Round]]:
+    """Draw the sizes of a paged seed, and the rounds that replace the given ones."""
+    possible = [each for each in rounds if each.event != "full store"]
+    kept = [possible[place] for place in sorted(rng.sample(range(len(possible)), PAGED_ROUNDS))]
+    holds_snapshots = any(each.event in HOLD_SNAPSHOTS for each in kept)
+    flush_bytes = rng.choice((12_000, 40_000))
+    paging = Paging(
+        members=rng.choice((1, size, size)),
+        memory_bytes=AMPLE_BYTES if holds_snapshots else 2 * flush_bytes,
+        flush_bytes=flush_bytes,
+        block_bytes=rng.choice((300, 1000, 4000)),
+        cache_bytes=rng.choice((16_000, 1 << 20)),
+    )
+    events = [event for event in OF_PAGING if size > 1 or event != "bad block"]
+    return paging, [Round(rng.choice(events), ()), *kept]

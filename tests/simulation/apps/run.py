@@ -9,10 +9,10 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from casty.testing.sim.faults import Faults
-from tests.simulation.apps import bank, health
+from tests.simulation.apps import bank, health, paging
 from tests.simulation.apps.application import LEASE_SECONDS
 from tests.simulation.apps.events import EVENTS
-from tests.simulation.apps.plan import HARMLESS, Round, draw_plan
+from tests.simulation.apps.plan import HARMLESS, OF_PAGING, Round, draw_plan
 from tests.simulation.apps.world import Broken, World
 
 
@@ -29,7 +29,7 @@ def run_seed(seed: int, without: Collection[str] = ()) -> Outcome:
     """Runs one seed. A broken guarantee is returned in the outcome, not raised."""
     world = World(draw_plan(seed, without))
     world.note(str(world.plan))
-    with health.Listener(world):
+    with health.Listener(world), paging.tiny_sizes(world.plan.paging):
         try:
             with contextlib.suppress(Broken):
                 _live(world)
@@ -68,7 +68,9 @@ def _live(world: World) -> None:
 def _live_through(world: World, round_: Round, number: int) -> None:
     """One event with its faults, until the cluster serves again."""
     event, kinds = round_
-    if event in HARMLESS and not kinds:
+    if event in OF_PAGING:
+        health.become_healthy(world)
+    elif event in HARMLESS and not kinds:
         health.become_healthy(world)
         world.wait(LEASE_SECONDS)  # a lease that is lost from now on has no excuse
     else:

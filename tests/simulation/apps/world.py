@@ -16,6 +16,7 @@ from random import Random
 from typing import Any, NoReturn
 
 from casty import CastyError, DistributedActorSystem, StorageError, UnusableStorageError
+from casty.base.sorted_map import SortedMap
 from casty.testing.history import History
 from casty.testing.sim.clock import Clock
 from casty.testing.sim.computers import Computers
@@ -81,6 +82,8 @@ class World(Computers[Node]):
         self.joiners: list[Host] = []
         self.skips: list[str] = []
         self.store_limits: dict[Host, int] = {}
+        if plan.paging is not None:
+            self.store_limits = dict.fromkeys(self.members[: plan.paging.members], plan.paging.memory_bytes)
         self.stranger: Host | None = None
         self.kept_down: list[Host] = []
         self.worker_hosts = [self.members[0], self.clients[0]] if "jobs" in plan.work else []
@@ -110,6 +113,8 @@ class World(Computers[Node]):
         self.jumps_until = 0.0
         """Until then, the time of the store may jump."""
         self.may_lack_types = False
+        self.damaged: Host | None = None
+        """The member whose snapshot has a corrupt block."""
         self.is_quiet = False
         """Nothing has happened for a while, so no node has a reason to warn of others."""
         self.unreadable_until = 0.0
@@ -121,6 +126,8 @@ class World(Computers[Node]):
         self.commands = History()
         self.books = Books(self.history)
         self.deliveries = Deliveries(self)
+        self.stores = {b"": SortedMap()}
+        """In a paged seed, the content of the store at each revision."""
         self.positions: dict[int, tuple[LogPosition, int]] = {}
         """By log index: where each command was applied, and how many commands its ledger had then."""
         self.holders: dict[str, tuple[Node, Lease]] = {}
@@ -161,6 +168,8 @@ class World(Computers[Node]):
         if error is None:
             return
         self.failures.append(str(error))
+        if program.host is self.damaged and isinstance(error, StorageError):
+            return
         has_excuse = program.may_fail or program.host.disk.has_failed or self.may_lack_types
         if not isinstance(error, StorageError) or isinstance(error, UnusableStorageError) or not has_excuse:
             self.violate("a node ends only for a reason", f"{program.name}: {error!r}")
