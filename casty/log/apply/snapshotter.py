@@ -112,8 +112,7 @@ class Snapshotter:
         self.failure = ""
         """Why the last snapshot failed; empty if it did not."""
         self.failures = 0
-        self.on_idle: Callable[[], None] = lambda: None
-        """Called when a snapshot has succeeded or failed, unless another one is already requested."""
+        self._idle_listeners: list[Callable[[], None]] = []
         self._refusal = refusal
         self._calls = calls
         self._schedule = schedule
@@ -216,7 +215,12 @@ class Snapshotter:
         if self.failure:
             self.failures += 1
         if not self.is_busy:
-            self.on_idle()
+            for listener in self._idle_listeners:
+                listener()
+
+    def on_idle(self, listener: Callable[[], None]) -> None:
+        """Call `listener` whenever a snapshot succeeds or fails, unless another one is already requested."""
+        self._idle_listeners.append(listener)
 
     def _log_failure(self, snapshot: asyncio.Future[bool]) -> None:
         error = snapshot.exception() if not snapshot.cancelled() else None

@@ -111,7 +111,7 @@ class Pager:
     def attach(self, host: RaftHost) -> None:
         """Finish the setup with the host, which needs the pager in order to be created."""
         self._host = host
-        host.applier.snapshotter.on_idle = self._on_snapshot_ended
+        host.applier.snapshotter.on_idle(self._on_snapshot_ended)
         self._store.subscribe(self._on_writes)
         self._node.on_tick(self._flush_if_needed)
 

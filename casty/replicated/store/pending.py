@@ -32,6 +32,11 @@ class View:
         self.began = Millis(0)
         """When the current leader started running transactions."""
 
+    def refresh(self, data: OrderedMap, now: Millis) -> None:
+        """Switch to a newer state, so that a long scan does not keep an old snapshot file open."""
+        self.data = data
+        self.now = now
+
     def new_revision(self) -> bytes:
         """Allocate the next revision. Only a writable view can do so."""
         raise RuntimeError("a read-only view cannot issue a revision; check `is_read_only` first")

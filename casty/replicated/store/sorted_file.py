@@ -41,17 +41,17 @@ class SortedFile:
 
     __slots__ = ("_cache", "_source", "index", "key_count")
 
-    def __init__(self, index: BlockIndex, source: Source) -> None:
+    def __init__(self, index: BlockIndex, source: Source, cache_bytes: int | None = None) -> None:
+        if cache_bytes is None:
+            cache_bytes = CACHE_BYTES
         self.index = index
         self.key_count = index.ranks[-1]
         self._source = source
-        self._cache = BlockCache(CACHE_BYTES, lambda number: index.decoded_bytes(number, number + 1))
+        self._cache = BlockCache(cache_bytes, lambda number: index.decoded_bytes(number, number + 1))
 
     def for_scan(self) -> SortedFile:
         """Return a reader of the same file with a small cache of its own, so that it evicts no hot blocks."""
-        other = SortedFile(self.index, self._source)
-        other._cache.bytes_max //= SCAN_CACHE_DIVISOR
-        return other
+        return SortedFile(self.index, self._source, CACHE_BYTES // SCAN_CACHE_DIVISOR)
 
     def retain(self) -> None:
         """Keep the file open until a matching call of `release`."""

@@ -318,8 +318,7 @@ class CompatibilityCheck(MeshObserver):
         """
         time = self._node.loop.time
         began = time()
-        view.data = self._store.data.uncached()
-        view.now = self._store.time
+        view.refresh(self._store.data.uncached(), self._store.time)
         for number, _ in enumerate(steps, 1):
             if number == TURN_STEPS or time() >= began + TURN_SECONDS:
                 return time() - began
