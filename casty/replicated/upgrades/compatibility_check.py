@@ -16,6 +16,7 @@ next start.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import sys
 from collections.abc import Iterable, Iterator
@@ -28,7 +29,7 @@ from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.sorted_map import SortedMap
 from casty.base.version import __version__
-from casty.errors import ActorNotFoundError, CastyError, SerializationError
+from casty.errors import ActorNotFoundError, CastyError, SerializationError, StorageError
 from casty.log.calls.log_service import checked
 from casty.log.host import RaftHost
 from casty.network.connection import Connection
@@ -241,6 +242,10 @@ class CompatibilityCheck(MeshObserver):
         return self._needs_all or (late >= 0 and may_differ and bool(self._written or self._last_scan.keys))
 
     async def _run(self) -> None:
+        with contextlib.suppress(StorageError):  # a damaged block has stopped the node, which reports it
+            await self._run_due_passes()
+
+    async def _run_due_passes(self) -> None:
         if self._needs_all and not await self._catch_up():
             return
         if self.changes and not self._has_passed and not self._has_checked_changes:
