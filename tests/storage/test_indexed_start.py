@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
 from contextlib import closing
 from pathlib import Path
 from zlib import crc32
 
 import pytest
 
+from casty.cli.admin.backup import run_offline
+from casty.cli.exit_status import EXIT_CONFIG
 from casty.errors import UnusableStorageError
 from casty.storage.files import FileStorage
 from casty.storage.open_snapshot import IndexFile
@@ -35,3 +38,19 @@ def test_a_start_reads_the_state_of_the_callback_but_not_the_store(tmp_path: Pat
         pytest.raises(UnusableStorageError, match="corrupt"),
     ):
         storage.load()
+
+
+def test_recover_refuses_damage_that_a_start_skips(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """[ACTOR-105]: the copy gets a new checksum, which would hide the damage forever."""
+    directory = tmp_path / "data"
+    write = compact(1, b"STORE")
+    assert write.snapshot is not None
+    with closing(FileStorage.open(directory, ME)) as storage:
+        storage.load()
+        storage.write([append(1, *commands(1)), write])
+        storage.save_index(write.snapshot, IndexFile(0, len(b"STORE"), crc32(b"STORE"), b""))
+    [path] = directory.glob("*.snap")
+    flip(path, path.read_bytes().index(b"STORE"))
+    assert run_offline(Namespace(command="recover", directory=str(directory), yes=True)) == EXIT_CONFIG
+    assert f"{path.name}: corrupt" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == [directory]

@@ -229,6 +229,8 @@ def _recover(arguments: argparse.Namespace) -> int:
         found = store.load(CHUNK_BYTES)
         if not found.last_index:
             raise UnusableStorageError(f"{data_dir}: has no log to recover; choose another node's directory")
+        if found.snapshot is not None:
+            store.verify_snapshot(found.snapshot)  # the copy gets a new checksum, which would hide any damage
         print(
             f"{arguments.directory}: node {store.node_id} has the log up to entry {found.last_index:,}.\n"
             "Entries that only other nodes stored will be lost. Uncommitted entries may take effect.\n"
