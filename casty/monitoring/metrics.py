@@ -176,11 +176,7 @@ def collect_actor_metrics(registry: Registry, stored: Mapping[type, int]) -> Sam
 def collect_node_metrics(parts: Parts) -> Sample:
     """Collect all of a node's metrics. Call this in the node's event loop, after `measure`."""
     node = parts.node
-    data = parts.engine.store.data
-    stored = Counter[type]()
-    for name, actor_class in parts.engine.registry.classes.items():
-        key = store_keys.actor_key(name)
-        stored[actor_class.kind] += data.count(key + b"/") + (data.get(key) is not None)
+    stored = _count_stored_actors(parts)
     sample = collect_actor_metrics(node.registry, stored) | {"node_ready": parts.probe.health().is_ready}
     if not node.is_running:
         return sample
@@ -198,6 +194,17 @@ def collect_node_metrics(parts: Parts) -> Sample:
     sample["certificate_expiry_timestamp_seconds"] = now.get("expires") or {}
     sample["certificate_warning_timestamp_seconds"] = now.get("warns") or {}
     return sample | _collect_member(parts, now) | _collect_jobs(now.get("jobs", {})) | _collect_disk(parts, now)
+
+
+def _count_stored_actors(parts: Parts) -> Counter[type]:
+    data = parts.engine.store.data
+    stored = Counter[type]()
+    if data.is_paged and parts.raft_host.raft is None:
+        return stored  # the file is closed or damaged
+    for name, actor_class in parts.engine.registry.classes.items():
+        key = store_keys.actor_key(name)
+        stored[actor_class.kind] += data.count(key + b"/") + (data.get(key) is not None)
+    return stored
 
 
 def _collect_member(parts: Parts, now: Mapping[str, Any]) -> Sample:

@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from casty import DistributedActorSystem, StoreFullError
+from casty.cluster.system import parts_of
+from casty.monitoring.metrics import collect_node_metrics, measure
 from casty.replicated.store import blocks, pager, sorted_file
 from casty.testing import Cluster
 from casty.testing.sim.files import File
@@ -185,3 +187,15 @@ async def test_bad_block_stops_a_follower(cluster: Cluster, key: int) -> None:
     await check_paged_and_equal(cluster)
     assert follower not in cluster.systems
     assert list(files_of(cluster, follower, ".snap")) == [name]
+
+
+async def test_metrics_outlive_the_file(cluster: Cluster) -> None:
+    """A program may still be scraped after its node has stopped."""
+    system = await cluster.start(3, setup, max_store_size=LIMIT)
+    await fill(system)
+    leader = await cluster.leader()
+    parts = parts_of(cluster.systems[leader])
+    measure(parts.node.registry, parts)
+    damage_value(cluster, leader, 3)
+    await system.ref("it/3", Scripted).ask(put(b""), timeout=30)
+    assert not collect_node_metrics(parts)["node_ready"]
