@@ -12,6 +12,7 @@ A source whose step ran long is throttled for an equal time, which leaves half o
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from enum import Enum, auto
@@ -144,7 +145,9 @@ class Scheduler:
                 steps_left -= self._run_turn(next(iter(turns)), now + TURN_SECONDS)
         finally:  # also after a KeyboardInterrupt
             for observer in self._observers:
-                observer.slice_ends()
+                # A damaged block has already stopped the node, but the other observers must still clean up.
+                with contextlib.suppress(StorageError):
+                    observer.slice_ends()
             self._is_due = False
         if self._throttled:
             self._worked_at = time()

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import pytest
 
-from casty import Client
+from casty import Client, StorageError
 from casty.replicated.scheduling.scheduler import (
     SLICE_SECONDS,
     SLICE_STEPS,
@@ -162,3 +162,20 @@ async def test_a_client_with_slow_messages_leaves_half_of_the_time(cluster: Clus
         while not flood.done():
             await other.ref("it/fast").ask(ADD)
         assert await other.ref("it/fast").ask(COUNT) > 200
+
+
+def test_slice_ends_for_every_observer_despite_a_damaged_block() -> None:
+    ended: list[SliceObserver] = []
+
+    class Reader(SliceObserver):
+        def slice_ends(self) -> None:
+            ended.append(self)
+            raise StorageError("corrupt")
+
+    bench = Bench(0)
+    readers = [Reader(), Reader()]
+    for reader in readers:
+        bench.scheduler.subscribe(reader)
+    bench.add(Kind.QUERIES, 0, 1)
+    bench.run()
+    assert ended == readers
