@@ -36,6 +36,13 @@ class Failure:
             for listener in self._listeners:
                 listener(error)
 
+    def set_error_and_notify_soon(self, error: StorageError, loop: asyncio.AbstractEventLoop) -> None:
+        """Record the error at once, but run the listeners in the next iteration of the event loop."""
+        if self.error is None:
+            self.error = error
+            for listener in self._listeners:
+                loop.call_soon(listener, error)
+
     def crash(self, what: str, error: BaseException) -> None:
         """Stop Raft after a disk error or a bug, because continuing could corrupt replicated state."""
         if isinstance(error, StorageError):

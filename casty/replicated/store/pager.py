@@ -273,13 +273,16 @@ class Pager:
         return PagedMap.of(SortedFile(index, source))
 
     def _fail(self, storage: FileStorage, file: OpenSnapshot, what: str) -> NoReturn:
-        """Stop Raft and only then raise, because user code may catch the error (ACTOR-105)."""
+        """Fail the node and only then raise, because user code may catch the error (ACTOR-105)."""
         error = StorageError(f"{file.path}: {what}; {REMEDY}")
         storage.distrust_index(file.snapshot)
         try:
-            asyncio.get_running_loop()
+            running = asyncio.get_running_loop()
         except RuntimeError:  # this is the thread that saves a snapshot
             self._node.loop.call_soon_threadsafe(self._node.failure.set_error, error)
         else:
-            self._node.failure.set_error(error)
+            if running is self._node.loop:
+                self._node.failure.set_error(error)
+            else:  # inside `receive`, which hides the event loop that stopping Raft needs
+                self._node.failure.set_error_and_notify_soon(error, self._node.loop)
         raise error

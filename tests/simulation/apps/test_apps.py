@@ -28,6 +28,15 @@ def test_clients_get_what_is_guaranteed(seed: int) -> None:
     assert outcome.counts["commands committed"] > 0 or not plan.draw_plan(seed).has_callback
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_a_leader_stops_cleanly_when_an_actor_reads_a_bad_block() -> None:
+    """[ACTOR-105]"""
+    first, *others = plan.draw_plan(94).rounds
+    assert first.event == "bad block"
+    assert run_seed(94, [each.event for each in others]).failure is None
+
+
 def test_plans_draw_all_users_and_events() -> None:
     plans = [plan.draw_plan(seed) for seed in range(100)]
     assert {name for each in plans for name in each.work} == {*work.USERS, *plan.CALLS}
