@@ -23,7 +23,7 @@ from typing import Final
 from casty.base import platform
 from casty.base.futures import fail, settle
 from casty.base.timer import Timer
-from casty.errors import CastyError, DiskFullError, NotExecutedError
+from casty.errors import CastyError, DiskFullError, NotExecutedError, StorageError
 from casty.log.apply.applier import FLUSH_POLL_SECONDS
 from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.log.calls.log_service import UnsupportedError
@@ -185,7 +185,10 @@ class Pipeline(SliceObserver):
         elif self._host.applier.in_store.value < first_index:
             self._begin_after(first_index)
         else:
-            self._copy_store()
+            try:
+                self._copy_store()
+            except StorageError:  # a damaged block, which has already stopped the node
+                self._drop()
 
     def _begin_later(self) -> None:
         self._pause.set(self._node.loop, self._node.loop.time() + PAUSE_SECONDS)
