@@ -12,7 +12,8 @@ from casty.errors import UnusableStorageError
 
 REMEDY: Final = (
     "if a majority of the other members works, move this node's directory away, start it with an empty one, "
-    "and run `casty members replace`; if not, see `casty recover --help` and `casty restore --help`"
+    "and run `casty members replace`; if not, see `casty recover --help` and `casty restore --help`. "
+    "A single or embedded node must be restored from a backup"
 )
 
 
