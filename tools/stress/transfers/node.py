@@ -195,6 +195,7 @@ async def serve(
         return {
             "term": raft.status().term if raft else 0,
             "is_leader": system.is_leader,
+            "is_ready": system.health().is_ready,
             "committed": raft.commit_index if raft else 0,
             "snapshot": snapshot.last_included_index if snapshot else 0,
             "store": own[0] if own else "",

@@ -162,12 +162,16 @@ class Cluster:
             raise CheckError(f"the leader did not fail, but an election raised the term from {old} to {new}")
 
     async def wait_for_snapshots(self) -> None:
-        """Wait until every member has a snapshot that was begun after this call."""
+        """Wait until every member is ready, and has a snapshot that was begun after this call.
+
+        A new member that won an election during its first compatibility check would transfer leadership
+        (ACTOR-96), and `stable_leader` would blame a snapshot for the new term.
+        """
         reports = await self._reports()
         index = max(report["committed"] for report in reports.values())
         async for _ in polls(lambda: f"expected snapshots after entry {index}, but got {reports}"):
             reports.update(await self._reports())
-            if all(report["snapshot"] > index for report in reports.values()):
+            if all(report["is_ready"] and report["snapshot"] > index for report in reports.values()):
                 return
 
     async def _reports(self) -> dict[str, dict[str, Any]]:
