@@ -102,6 +102,8 @@ class World:
             subclasses: list[type] = type.__subclasses__(kind)
             return [each for each in subclasses if each.__module__ not in MODULES or each in loaded]
 
+        # The shop example has the same module name, and its tests may run later in this process.
+        shadowed = {name: sys.modules[name] for name in MODULES if name in sys.modules}
         for program in self.programs:
             program.load()
         logging.disable(logging.CRITICAL)
@@ -116,6 +118,7 @@ class World:
             STEPS.clear()
             for name in MODULES:
                 del sys.modules[name]
+            sys.modules.update(shadowed)
 
     def set_up(self, system: DistributedActorSystem) -> None:
         program = self.member
