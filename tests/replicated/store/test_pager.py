@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from casty import DistributedActorSystem, StoreFullError
-from casty.cluster.system import parts_of
 from casty.monitoring.metrics import collect_node_metrics, measure
 from casty.replicated.store import blocks, pager, sorted_file
 from casty.testing import Cluster
 from casty.testing.sim.files import File
+from tests.cluster.inside import node_parts
 from tests.replicated.inside import store_of
 from tests.replicated.scripts import STOP, Context, Do, Scripted, do, read, setup
 
@@ -194,7 +194,7 @@ async def test_metrics_outlive_the_file(cluster: Cluster) -> None:
     system = await cluster.start(3, setup, max_store_size=LIMIT)
     await fill(system)
     leader = await cluster.leader()
-    parts = parts_of(cluster.systems[leader])
+    parts = node_parts(cluster.systems[leader])
     measure(parts.node.registry, parts)
     damage_value(cluster, leader, 3)
     await system.ref("it/3", Scripted).ask(put(b""), timeout=30)
