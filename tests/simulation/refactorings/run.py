@@ -103,7 +103,7 @@ class World:
             return [each for each in subclasses if each.__module__ not in MODULES or each in loaded]
 
         # The shop example has the same module name, and its tests may run later in this process.
-        shadowed = {name: sys.modules[name] for name in MODULES if name in sys.modules}
+        shadowed = [(name, sys.modules[name]) for name in MODULES if name in sys.modules]
         for program in self.programs:
             program.load()
         logging.disable(logging.CRITICAL)
