@@ -6,6 +6,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import StrEnum
+from time import monotonic
 from typing import Any, Final
 
 from conformance.wire.frame import Frame
@@ -54,7 +55,8 @@ class ExpectationFailed(AssertionError):
     `frame` and its bytes from `start` to `end` show the failure, if a frame does. `seconds` is the time limit
     that ended, if the node was too late. `is_cut_off`: the node closed the connection on which the case waited.
     `rules` are the rules that it certainly breaks, and `candidates` those that may have caused it. Without
-    both, `conformance.suite.blame` decides.
+    both, `conformance.suite.blame` decides. `is_safety_violation` marks behavior that is wrong under any
+    timing, which fails the case even if the suite stalled.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class ExpectationFailed(AssertionError):
         seconds: float = 0.0,
         rules: tuple[str, ...] = (),
         candidates: tuple[str, ...] = (),
+        is_safety_violation: bool = False,
     ) -> None:
         if min(len(expected), len(got)) > _ALIKE_MIN:
             expected, got = _from_the_difference(expected, got)
@@ -78,6 +81,8 @@ class ExpectationFailed(AssertionError):
         self.start = start
         self.end = end
         self.seconds = seconds
+        self.detected_at = monotonic()
+        self.is_safety_violation = is_safety_violation
         self.rules = rules
         self.candidates = candidates
         self.is_cut_off = False
@@ -125,6 +130,10 @@ class Inconclusive(Exception):
     """A check reached its limit without a result. The text is the reason."""
 
 
+class Stalled(Inconclusive):
+    """A trial of the model failed after a stall of the suite, and its rerun had no result either."""
+
+
 class HarnessError(Exception):
     """An error of the suite or of this machine, not of the node."""
 
@@ -156,6 +165,10 @@ class Outcome:
     artifacts: str = ""
     """The folder with the artifacts; empty if they were not kept."""
     notes: list[str] = field(default_factory=list)
+    stalled: bool = False
+    """Whether the case is INCONCLUSIVE because the suite stalled."""
+    reruns: list[str] = field(default_factory=list)
+    """Why the case, or a trial of the model, was rerun: the stall and the result that was discarded."""
     steps: list[str] = field(default_factory=list)
     """The last messages before the failure, oldest first."""
     rules: list[str] = field(default_factory=list)

@@ -131,7 +131,9 @@ def expect_linearizable(history: list[Operation], trace: Trace, folder: Path, sc
     if verdict.result is Result.INCONCLUSIVE:
         raise Inconclusive(f"the history is {verdict.text}")
     few = "; ".join(map(str, verdict.operations[:8]))
-    raise ExpectationFailed("a linearizable history (KV-2, COMMIT-4)", f"{verdict.text}. Of these: {few}")
+    raise ExpectationFailed(
+        "a linearizable history (KV-2, COMMIT-4)", f"{verdict.text}. Of these: {few}", is_safety_violation=True
+    )
 
 
 def expect_kept(history: list[Operation], final: Mapping[str, object]) -> None:
@@ -145,12 +147,18 @@ def expect_kept(history: list[Operation], final: Mapping[str, object]) -> None:
             if done.op == "append":
                 count = str(value or "").split().count(str(done.argument).strip())
                 if not (done.outcome == "ok") <= count <= (done.outcome != "failed"):
-                    raise ExpectationFailed(f"{done} to be in the final value {_times(done)}", f"{count} times")
+                    raise ExpectationFailed(
+                        f"{done} to be in the final value {_times(done)}",
+                        f"{count} times",
+                        is_safety_violation=True,
+                    )
         acked = sum(done.argument for done in own if done.op == "incr" and done.outcome == "ok")
         open_ = sum(done.argument for done in own if done.op == "incr" and done.outcome == "unknown")
         if any(done.op == "incr" for done in own) and not acked <= _number(value) <= acked + open_:
             raise ExpectationFailed(
-                f"{key} to be between {acked} (the acknowledged count) and {acked + open_}", repr(value)
+                f"{key} to be between {acked} (the acknowledged count) and {acked + open_}",
+                repr(value),
+                is_safety_violation=True,
             )
 
 

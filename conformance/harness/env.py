@@ -9,8 +9,9 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from conformance._protocol import PING_DEAD_SECONDS
 from conformance.harness.cluster import Cluster
-from conformance.harness.lag import EXCUSE, LagMeter
+from conformance.harness.lag import LagMeter
 from conformance.harness.node.contract import Launch
 from conformance.harness.node.fork_server import ForkServer
 from conformance.harness.node.node import Node
@@ -52,6 +53,11 @@ class CaseEnv:
         self.untested: list[str] = []
         """What had to happen for a verdict, and did not. Such a case may still fail, but it cannot pass."""
         self.is_check_deferred = False
+        self.lag = LagMeter(self._timeouts_in_effect)
+        self.reruns: list[str] = []
+        """Why trials within this case were rerun."""
+        self._has_peers = False
+        self._step_timeouts: list[float] = []
         self._networks: list[Network] = []
 
     @property
@@ -66,17 +72,25 @@ class CaseEnv:
 
     @asynccontextmanager
     async def in_time(self, seconds: float) -> AsyncGenerator[None]:
-        """For steps that test something only if they take less than `seconds`, such as those during a sync.
+        """Marks steps that test something only if they take less than `seconds`, such as those during a sync.
 
-        If the suite itself loses most of that time, the case cannot pass. A node may take as long as it likes.
+        If the suite stalls relative to that timeout, the case cannot pass. The node may take any time.
         """
-        async with LagMeter() as lag:
+        start = self.lag.checkpoint()
+        self._step_timeouts.append(seconds)
+        try:
             yield
-            lost = lag.most_lost(seconds)
-        self.require(
-            lost < 0.75 * seconds,
-            f"{EXCUSE} delayed by {lost:.1f} s during steps that must finish in {seconds:g} s",
-        )
+            stall = self.lag.stall_since(start, seconds)
+        finally:
+            self._step_timeouts.remove(seconds)
+        self.require(not stall, f"some steps had to finish within {seconds:g} s")
+
+    def _timeouts_in_effect(self) -> set[float]:
+        """Returns the timeouts, in seconds, that could expire if the suite stalled now."""
+        timeouts = {self.timeout, PING_DEAD_SECONDS, *self._step_timeouts}
+        if self._has_peers or len(self.nodes) > 1:  # a node on its own needs no heartbeats from the suite
+            timeouts.update(node.launch.election_ms / 1000 for node in self.nodes if node.runs)
+        return timeouts
 
     def missing_evidence(self) -> str:
         """Why the case cannot pass; empty if it can. Each kind of fault that it has caused must have acted."""
@@ -159,6 +173,7 @@ class CaseEnv:
     def add_peer(self, peer: Peer) -> None:
         """Marks the peer as simulated in the trace, and closes it at the end."""
         self.trace.append(Marked(self.trace.now(), peer.node_id, "scripted", ""))
+        self._has_peers = True
         self.closing.push_async_callback(peer.close)
 
     async def scripted(

@@ -1,94 +1,112 @@
-"""Measures the suite's own scheduling lag, so that nodes are not blamed for timeouts it causes."""
+"""Detects stalls of the suite, so that a node is not blamed for reacting to them.
+
+The suite simulates a node's peers and relays a cluster's frames. While it does not run, a correct node may
+step down, start an election or disconnect. The suite has *stalled* if its event loop was late for more than
+`STALL_FRACTION` of one of the timeouts that were in effect. See "Stalls" in the README.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from types import TracebackType
-from typing import Final, Self
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Generator
+from contextlib import contextmanager
+from time import monotonic
+from typing import Final, NamedTuple
 
-from conformance._protocol import PING_DEAD_SECONDS
 from conformance.outcome import ExpectationFailed
 
-TICK_SECONDS: Final = 0.05
-LOST_SHARE: Final = 0.2
-"""If the suite was late for more than this part of a time limit, it cannot say that the node broke it."""
+TICK_SECONDS: Final = 0.02
+"""The interval between measurements. A delay is underestimated by at most this much."""
+STALL_FRACTION: Final = 0.75
+"""Heartbeats are normally a quarter of a timeout apart, so a shorter delay does not make the timeout expire."""
 
-EXCUSE: Final = "the suite itself was"
-"""Begins each excuse."""
+
+class _Delay(NamedTuple):
+    """A period in which the event loop was late, and the timeouts in effect at its end, in seconds."""
+
+    start: float
+    end: float
+    timeouts: Collection[float]
 
 
 class LagMeter:
-    """A task that should run every `TICK_SECONDS`, and notes how much later it runs.
+    """Records when the event loop runs late, and finds the stalls among those delays.
 
-    The event loop is late if the machine has no CPU time for the suite, or if the suite computes for long.
+    Args:
+        timeouts: Returns the timeouts that are currently in effect, in seconds.
     """
 
-    def __init__(self) -> None:
-        self._late: deque[tuple[float, float]] = deque(maxlen=10_000)
-        """When the task ran late, and by how many seconds."""
-        self._due = 0.0
-        """When it should run next."""
-        self._task: asyncio.Task[None] | None = None
+    def __init__(self, timeouts: Callable[[], Collection[float]]) -> None:
+        self._timeouts = timeouts
+        self._delays: list[_Delay] = []
+        self._due = math.inf
+        self._timer: asyncio.TimerHandle | None = None
 
-    async def __aenter__(self) -> Self:
-        self._due = _now()
-        self._task = asyncio.create_task(self._run())
-        return self
+    @contextmanager
+    def measuring(self) -> Generator[None]:
+        """Measures the running event loop during the block."""
+        self._tick()
+        try:
+            yield
+        finally:
+            self.stop()
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+    def stop(self) -> None:
+        """Stops measuring, and keeps the delays recorded so far."""
+        self._due = math.inf
+        if self._timer is not None:
+            self._timer.cancel()
 
-    def lost(self, seconds: float) -> float:
-        """How many of the last `seconds` the event loop did not run when it should have."""
-        now = _now()
-        overdue = max(0.0, now - self._due)
-        return min(seconds, overdue + sum(late for at, late in self._late if at > now - seconds))
+    def checkpoint(self) -> float:
+        """Records the delay in progress, if there is one, and returns the current time."""
+        now = monotonic()
+        if now - self._due > TICK_SECONDS / 5:  # timers are slightly late even on an idle machine
+            self._delays.append(_Delay(self._due, now, self._timeouts()))
+            self._due = now
+        return now
 
-    def most_lost(self, seconds: float) -> float:
-        """The most that the event loop has lost in any `seconds` since the start."""
-        ends = [at for at, _ in self._late]
-        sums = (sum(late for at, late in self._late if end - seconds < at <= end) for end in ends)
-        return max([self.lost(seconds), *sums])
+    def stall_before(self, failure: ExpectationFailed | None) -> str:
+        """Describes the first stall that could explain a failure, or returns an empty string.
 
-    def excuse(self, failure: ExpectationFailed, timeout: float) -> str:
-        """Why this failure proves nothing about the node; empty if it does.
-
-        Only a failure because of a time limit can be excused. If it names no limit, `timeout` is the limit. A
-        node also has a limit: it may close a connection on which the suite was silent for too long (PEER-9).
+        Only delays that ended before the failure count. That leaves out the computation that detected the
+        failure, and all shrinking and cleanup. If `failure` is None, all delays count.
         """
-        silent = self.lost(PING_DEAD_SECONDS)
-        if failure.is_cut_off and silent > PING_DEAD_SECONDS / 2:
-            return f"{EXCUSE} silent for {silent:.1f} s, so the node was allowed to disconnect: {failure}"
-        limit = time_limit(failure, timeout)
-        lost = self.lost(limit)
-        if lost <= LOST_SHARE * limit:
+        if failure is not None and failure.is_safety_violation:
             return ""
-        return f"{EXCUSE} late by {lost:.1f} s of {limit:.1f} s: {failure}"
+        end = math.inf if failure is None else failure.detected_at
+        for delay in self._ended_between(-math.inf, end):
+            for timeout in sorted(delay.timeouts):
+                if stall := self._stall_at(delay.end, timeout):
+                    return stall
+        if failure is not None and failure.seconds:
+            return self._stall_at(end, failure.seconds)
+        return ""
 
-    async def _run(self) -> None:
-        while True:
-            self._due = _now() + TICK_SECONDS
-            await asyncio.sleep(TICK_SECONDS)
-            if (late := _now() - self._due) > TICK_SECONDS / 5:
-                self._late.append((_now(), late))
+    def stall_since(self, start: float, timeout: float) -> str:
+        """Describes the first stall relative to `timeout` since a checkpoint, or returns an empty string."""
+        for delay in self._ended_between(start, self.checkpoint()):
+            if stall := self._stall_at(delay.end, timeout):
+                return stall
+        return ""
 
+    def _stall_at(self, end: float, timeout: float) -> str:
+        """Describes the stall in the `timeout` seconds before `end`, or returns an empty string."""
+        start = end - timeout
+        delays = self._ended_between(start, end)
+        lost = sum(delay.end - max(delay.start, start) for delay in delays)
+        if lost <= STALL_FRACTION * timeout:
+            return ""
+        total = sum(delay.end - delay.start for delay in delays)
+        return f"the suite stalled for {total:.2f} s while a timeout of {timeout:.3g} s was in effect"
 
-def _now() -> float:
-    return asyncio.get_running_loop().time()
+    def _ended_between(self, start: float, end: float) -> list[_Delay]:
+        first = bisect_right(self._delays, start, key=lambda delay: delay.end)
+        last = bisect_right(self._delays, end, key=lambda delay: delay.end)
+        return self._delays[first:last]
 
-
-def time_limit(failure: BaseException, timeout: float) -> float:
-    """The time limit whose end caused the failure, in seconds; 0 if it has another cause."""
-    cause: BaseException | None = failure
-    while cause is not None:
-        if isinstance(cause, ExpectationFailed) and cause.seconds:
-            return cause.seconds
-        if isinstance(cause, TimeoutError):
-            return timeout
-        cause = cause.__context__
-    return 0.0
+    def _tick(self) -> None:
+        # Unlike a task, a callback runs before the tasks that the same loop iteration wakes with late input.
+        self._due = self.checkpoint() + TICK_SECONDS
+        self._timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)

@@ -320,6 +320,7 @@ class Play:
             got = f"the node exited with status {self.stage.node.process.status}"
             raise ExpectationFailed(expected, got, candidates=rules)
         if time.monotonic() > began + limit:
+            self.stage.env.lag.checkpoint()  # the time may have passed since this task last yielded
             raise ExpectationFailed(expected, f"not within {limit:.1f} s", seconds=limit, candidates=rules)
         await self.stage.wait(POLL_SECONDS)
         self.read_arrivals()
@@ -580,5 +581,7 @@ def judging(received: Received) -> Generator[None]:
         yield
     except Violation as broken:
         got = broken.got or summary(received.message)
+        failure = received.failure(broken.expected, got, broken.field)
+        failure.is_safety_violation = True  # the model allows for any delay of the suite
         with blaming(broken.rule):
-            raise received.failure(broken.expected, got, broken.field) from None
+            raise failure from None

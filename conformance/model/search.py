@@ -11,15 +11,15 @@ from itertools import groupby, pairwise
 from typing import Final
 
 from conformance.harness.env import CaseEnv
-from conformance.harness.lag import LagMeter
 from conformance.harness.node.prerequisites import missing
 from conformance.model.basics import Violation
 from conformance.model.plan import Dice, Plan, Weights, draw, shrink, with_outage
 from conformance.model.play import Abandoned, Play, Story
 from conformance.model.stage import Stage
 from conformance.model.steps import EVIDENCE, KINDS, following
-from conformance.outcome import ExpectationFailed, Inconclusive
+from conformance.outcome import ExpectationFailed, Inconclusive, Stalled
 from conformance.trace.excerpt import folded
+from conformance.trace.invariants import Checker
 from conformance.trace.store import Trace
 from conformance.wire.describe import summary
 from conformance.wire.message import Entry, Message, decode, encode
@@ -31,7 +31,7 @@ SHRINK_SECONDS: Final = 25.0
 IMPATIENT_SECONDS: Final = 1.0
 """The time limit of a wait while a plan is shrunk. The result must fail with the full limit, too."""
 REPLAYS: Final = 5
-"""How often a plan is played if it is stored (the timing of a node differs), or if the suite is late."""
+"""How many times a saved plan is tried, because the timing of a node varies."""
 STORY_MAX: Final = 40
 STEPS_FOR_AN_OUTAGE: Final = 100
 """A short play with slow syncs and a power cut is due after so many steps."""
@@ -49,8 +49,8 @@ class Result:
     reached: set[str] = field(default_factory=set[str])
     """The kinds of the steps that have done what they are for."""
     failure: ExpectationFailed | None = None
-    excuse: str = ""
-    """Why a time limit that has ended proves nothing. The play then shows nothing at all."""
+    stall: str = ""
+    """If the trial failed after the suite stalled, describes both. `failure` is then None."""
 
 
 class Search:
@@ -72,6 +72,7 @@ class Search:
         Raises `ExpectationFailed` for the smallest failure, and `Inconclusive` if the time ends before that.
         """
         env, settings = self._env, self._env.settings
+        env.lag.stop()  # each trial has its own meter, since a stall cannot affect the nodes of later trials
         if settings.model_plan:
             for _ in range(REPLAYS):
                 self._report(await self._decided(Plan.from_json(settings.model_plan)))
@@ -113,20 +114,23 @@ class Search:
         return time.monotonic() < self._began + self._env.settings.model_limit
 
     async def _decided(self, plan: Plan) -> Result:
-        """Plays the plan until it has a result that a late suite cannot explain. Raises `Inconclusive` if not.
+        """Runs a trial, and reruns it once if it fails after the suite stalled.
 
         Another plan is no substitute: this one may be the only one in which the node hangs.
+
+        Raises:
+            Stalled: The rerun also failed after a stall, or the search ran out of time during it.
         """
-        excuse = ""
-        for _ in range(REPLAYS):
-            result = await self._play(plan, self._env.timeout, self._has_time)
-            is_whole = result.failure is not None or self._has_time()
-            if not result.excuse and (is_whole or not excuse):
-                return result
-            excuse = result.excuse or excuse
-            if not is_whole:
-                break
-        raise Inconclusive(f"a trial was inconclusive because {excuse}")
+        first = await self._play(plan, self._env.timeout, self._has_time)
+        if not first.stall:
+            return first
+        self._env.reruns.append(f"in trial {self._plays}, {first.stall}")
+        second = await self._play(plan, self._env.timeout, self._has_time)
+        if second.stall:
+            raise Stalled(second.stall)
+        if second.failure is None and not self._has_time():
+            raise Stalled("the search ran out of time while rerunning a trial")
+        return second
 
     async def _play(self, plan: Plan, patience: float, has_time: Callable[[], bool] = lambda: True) -> Result:
         """Plays with a new node."""
@@ -135,7 +139,7 @@ class Search:
         folder.mkdir(parents=True)
         env = CaseEnv(outer.settings, Trace(), folder, str(plan.seed), outer.fork_server)
         result, played = Result(plan, env), 0
-        async with LagMeter() as lag:
+        with env.lag.measuring():
             try:
                 play = await _begin(Stage(env, plan), plan, patience, result)
                 for step in plan.steps:
@@ -148,14 +152,20 @@ class Search:
                 await play.inspect()
             except Violation as broken:
                 got = broken.got or "the opposite"
-                result.failure = ExpectationFailed(broken.expected, got, rules=(broken.rule,))
+                result.failure = ExpectationFailed(
+                    broken.expected, got, rules=(broken.rule,), is_safety_violation=True
+                )
             except ExpectationFailed as failure:
-                result.excuse = lag.excuse(failure, env.timeout)
-                result.failure = None if result.excuse else failure
+                result.failure = failure
             except Abandoned:
                 result.events.append("play abandoned")
             finally:
                 await env.close()
+        if result.failure is not None:
+            stall = env.lag.stall_before(result.failure)
+            if stall and not _breaks_invariant(env.trace):
+                result.stall = f"{stall}; {result.failure}"
+                result.failure = None
         if result.failure is None:
             shutil.rmtree(folder)
         result.plan = replace(plan, steps=plan.steps[:played])
@@ -201,7 +211,7 @@ class Search:
         story = folded(story)
         cut = [f"… {len(story) - STORY_MAX} earlier events"] * (len(story) > STORY_MAX)
         result.failure.steps = cut + story[-STORY_MAX:]
-        result.failure.seconds = 0.0  # the play has checked that the suite was not late
+        result.failure.seconds = 0.0  # a timeout in a trial does not make the case's own rules suspects
         raise result.failure
 
     def _count(self, result: Result) -> None:
@@ -227,6 +237,13 @@ class Search:
                 for event, count in sorted(self._events.items())
             ),
         ]
+
+
+def _breaks_invariant(trace: Trace) -> bool:
+    checker = Checker()
+    for record in trace:
+        checker.feed(record)
+    return any(not violation.harness for violation in checker.violations)
 
 
 async def _begin(stage: Stage, plan: Plan, patience: float, result: Result) -> Play:

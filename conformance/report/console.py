@@ -21,7 +21,7 @@ _COLOUR: Final = {
 _SHOWN_IN_FULL: Final = (State.FAIL, State.NONSTRICT, State.XPASS, State.INCONCLUSIVE, State.HARNESS_ERROR)
 _LABELS: Final = (
     "rule", "given", "when", "expect", "wanted", "got", "reason", "note", "why", "hint", "kept",
-    "again",
+    "again", "rerun",
 )  # fmt: skip
 _WIDTH_MIN: Final = 60
 _QUIET_STEP: Final = 25
@@ -77,6 +77,10 @@ class Console:
             reason = f"  ({printable(outcome.reason)})" if outcome.reason else ""
             state = self._paint(f"{outcome.state:<11}", _COLOUR[outcome.state])
             self._say(f"{state} {case.id:<5} {case.title}  {outcome.seconds:.2f}s{reason}")
+        if outcome.state not in _SHOWN_IN_FULL:
+            for rerun in outcome.reruns:
+                self._clear()
+                self._say(f"{case.id} was rerun ({outcome.state}): {printable(rerun)}\n")
         self._progress()
         seen = self._states.total()
         if not self._live and not self._verbose and seen % _QUIET_STEP == 0 and seen < self._selected:

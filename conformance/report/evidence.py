@@ -48,6 +48,8 @@ class Evidence:
             )
         if outcome["hexdump"]:
             yield f"<h3>{text(outcome['frame'])}</h3><pre>{_carets(outcome['hexdump'])}</pre>"
+        for rerun in outcome.get("reruns", ()):
+            yield f"<p><b>Rerun</b>: {text(rerun)}</p>"
         # The nodes' last output comes below, in full.
         notes = [note.rstrip() for note in outcome["notes"] if not (outcome["artifacts"] and " said: " in note)]
         if notes:

@@ -143,6 +143,8 @@ def _entry(id: str, case: Json, outcomes: list[Json], evidence: Evidence) -> Ite
     yield f'<details class="entry" id="{id}" {_data(id, case, state)}{is_open}><summary>{pill(state)}'
     yield f'<span class="id mono">{id}</span><span class="what">{text(case["title"])}</span>'
     remarks = [case["level"]] if case["level"] != "core" else []
+    if any(outcome.get("reruns") for outcome in outcomes):
+        remarks.append("rerun")
     remarks += [case["layer"], f"{seconds:.2f} s" + (f" ({len(outcomes)}×)" if len(outcomes) > 1 else "")]
     yield f'<span class="aside">{" · ".join(remarks)}</span></summary><div class="inside">'
     yield _clauses(case, "given", "when", "expect", "why", "hint")

@@ -96,6 +96,8 @@ def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
     yield from (f"{' ' * _INDENT}{line}" for line in outcome.hexdump.splitlines())
     if outcome.reason:
         yield _part("reason", outcome.reason, width)
+    for rerun in outcome.reruns:
+        yield _part("rerun", rerun, width)
     for note in outcome.notes:
         yield _part("note", note, width)
     if is_about_them or case.layer is Layer.LIVE:

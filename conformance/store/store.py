@@ -359,7 +359,7 @@ class Store:
             raise Inconclusive(f"{len(writes)} writes were acknowledged, and a verdict needs {WRITES_MIN}{why}")
 
     def _failure(self, rule: str, expected: str, got: str, verdict: Verdict) -> ExpectationFailed:
-        failure = ExpectationFailed(expected, got, rules=(rule,))
+        failure = ExpectationFailed(expected, got, rules=(rule,), is_safety_violation=rule == "DICT-1")
         failure.steps = findings.steps(self.history, verdict, self.env.trace)
         for node in self.nodes:
             self.env.notes += [f"{node.name} said: {line[:300]}" for line in last_words(node.log, 2) if line]

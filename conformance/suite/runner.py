@@ -16,10 +16,18 @@ from conformance._rules import RULES
 from conformance.case import Case, Layer, Level
 from conformance.harness import process_reaper as reaper
 from conformance.harness.env import CaseEnv
-from conformance.harness.lag import EXCUSE, LagMeter
 from conformance.harness.node.fork_server import ForkServer
 from conformance.harness.node.prerequisites import missing
-from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State, Unsupported
+from conformance.outcome import (
+    ExpectationFailed,
+    HarnessError,
+    Inconclusive,
+    Outcome,
+    Skip,
+    Stalled,
+    State,
+    Unsupported,
+)
 from conformance.store.sandbox import run_in_sandbox
 from conformance.suite import artifacts, interruption
 from conformance.suite.blame import blame
@@ -38,13 +46,14 @@ STRAY_SECONDS: Final = 1.0
 def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkServer | None = None) -> Outcome:
     """Runs a case against the command in the settings. Errors of the node are in the outcome, not raised.
 
-    The fork server makes the first process of the case, if `may_fork` allows it. A case that has no result
-    because the suite was late runs once more.
+    The fork server makes the first process of the case, if `may_fork` allows it. If the case fails after
+    the suite stalled, it is rerun once. The model reruns only the affected trial, and does so itself.
     """
     outcome = _run_once(case, settings, repeat, fork_server)
-    if outcome.state is State.INCONCLUSIVE and outcome.reason.startswith(EXCUSE):
-        first, outcome = outcome, _run_once(case, settings, repeat, fork_server)
-        outcome.notes.append(f"this is the second attempt; in the first, {first.reason}")
+    if outcome.stalled and not outcome.reruns:
+        first = outcome
+        outcome = _run_once(case, settings, repeat, fork_server)
+        outcome.reruns.append(f"in the first attempt, {first.reason}")
     return outcome
 
 
@@ -112,30 +121,35 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
     bound = case.limit(env.settings)
     limit = asyncio.timeout(bound)
     strays: list[str] = []
-    lag, watchdog = LagMeter(), Watchdog(env, case.seconds)
+    watchdog = Watchdog(env, case.seconds)
+    failure: ExpectationFailed | None = None
     try:
-        async with lag, limit, watchdog.watching():
-            await case.run(env)
-    except ExpectationFailed as failure:
-        _fail(case, outcome, env, failure, lag.excuse(failure, env.timeout))
+        with env.lag.measuring():
+            async with limit, watchdog.watching():
+                await case.run(env)
+    except ExpectationFailed as error:
+        failure = error
+        _fail(case, outcome, env, failure)
     except Skip as reason:
         outcome.state, outcome.reason = State.SKIP, str(reason)
     except Unsupported as reason:
         outcome.state, outcome.reason = State.UNSUPPORTED, str(reason)
     except Inconclusive as reason:
         outcome.state, outcome.reason = State.INCONCLUSIVE, str(reason)
+        outcome.stalled = isinstance(reason, Stalled)
     except Exception as error:
         if isinstance(error, TimeoutError) and limit.expired() and case.profile == "store":
             outcome.state = State.INCONCLUSIVE  # DICT-2 has its own limit
             outcome.reason = f"the case did not finish within {bound:.0f} s; is the adapter slow? Try --scale"
         elif isinstance(error, TimeoutError) and limit.expired():
-            late = ExpectationFailed(f"the case to finish within {bound:.0f} s", "a timeout", seconds=bound)
-            _fail(case, outcome, env, late, lag.excuse(late, env.timeout))
+            failure = ExpectationFailed(f"the case to finish within {bound:.0f} s", "a timeout", seconds=bound)
+            _fail(case, outcome, env, failure)
         else:
             _blame_harness(outcome, error)
     finally:
         outcome.seen = len(env.trace)
         outcome.notes += env.notes
+        outcome.reruns += env.reruns
         try:
             await env.close()
         except Exception as error:
@@ -145,6 +159,22 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
                 [] if case.profile == "store" else await _end_strays(env, mark)
             )  # they end with the sandbox
     _look_back(case, env, outcome, watchdog, strays)
+    if outcome.state in (State.FAIL, State.INCONCLUSIVE) and not outcome.invariant:
+        _apply_stall(outcome, env.lag.stall_before(failure))
+
+
+def _apply_stall(outcome: Outcome, stall: str) -> None:
+    """Makes the outcome INCONCLUSIVE if the suite stalled. The evidence is kept, but no rule is blamed."""
+    if not stall:
+        return
+    result = outcome.reason or f"expected {outcome.expected}, got {outcome.got}"
+    outcome.state = State.INCONCLUSIVE
+    outcome.stalled = True
+    outcome.reason = f"{stall}; {result}"
+    outcome.expected = ""
+    outcome.got = ""
+    outcome.rules = []
+    outcome.candidates = []
 
 
 async def _end_strays(env: CaseEnv, mark: str) -> list[str]:
@@ -210,12 +240,9 @@ def _apply_level_and_baseline(case: Case, settings: Settings, outcome: Outcome) 
             outcome.state, outcome.reason = State.XPASS, f"the baseline expects this case to fail: {reason}"
 
 
-def _fail(case: Case, outcome: Outcome, env: CaseEnv, failure: ExpectationFailed, excuse: str = "") -> None:
-    """Notes the failure, or that it proves nothing because of this `excuse`."""
+def _fail(case: Case, outcome: Outcome, env: CaseEnv, failure: ExpectationFailed) -> None:
+    """Records a failure in the outcome, with the rules it breaks and the frames that show it."""
     trace, nodes = env.trace, {node.node_id for node in env.nodes}
-    if excuse:
-        outcome.state, outcome.reason = State.INCONCLUSIVE, excuse
-        return
     outcome.state, outcome.expected, outcome.got = State.FAIL, failure.expected, failure.got
     outcome.rules, outcome.candidates = blame(case, failure, trace)
     outcome.record = _index(trace, failure.frame) if failure.frame is not None else -1

@@ -18,7 +18,6 @@ import pytest
 
 from conformance.case import Case, load
 from conformance.harness.env import CaseEnv
-from conformance.harness.lag import LagMeter
 from conformance.outcome import Outcome
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
@@ -134,12 +133,8 @@ def _marked(mark: Mark) -> list[tuple[int, str]]:
 
 
 def ignore_lag(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For a case that must run into a timeout: on a busy machine, the suite would call that inconclusive."""
-
-    def lost(_meter: LagMeter, _seconds: float) -> float:
-        return 0.0
-
-    monkeypatch.setattr(LagMeter, "lost", lost)
+    """Turns off stall detection, so that a case that must fail is never INCONCLUSIVE on a busy machine."""
+    monkeypatch.setattr("conformance.harness.lag.monotonic", lambda: 0.0)
 
 
 def until(condition: Callable[[], object], what: str, seconds: float = 100.0) -> None:

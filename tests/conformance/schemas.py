@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 _TYPES: Final[dict[str, type | tuple[type, ...]]] = {
-    "object": dict, "array": list, "string": str, "integer": int, "number": (int, float),
+    "object": dict, "array": list, "string": str, "boolean": bool, "integer": int, "number": (int, float),
 }  # fmt: skip
 _SAID_ONLY: Final = {"$schema", "$defs", "title", "description"}
 

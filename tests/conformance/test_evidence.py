@@ -38,7 +38,8 @@ def test_a_network_fault_must_affect_a_frame(tmp_path: Path) -> None:
         await cluster.put("k", 1)
 
     outcome = outcome_of(run, tmp_path)
-    assert (outcome.state, outcome.reason) == (State.INCONCLUSIVE, "the fault Drop did not affect any frame")
+    assert outcome.state is State.INCONCLUSIVE
+    assert outcome.reason.endswith("the fault Drop did not affect any frame")
 
 
 @pytest.mark.needs("strace")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +12,6 @@ import pytest
 from conformance.case import Level, load
 from conformance.cli import main
 from conformance.harness import process_reaper as reaper
-from conformance.harness.connection import Inbox
 from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State
 from conformance.suite.executor import Exit, Run
@@ -109,25 +107,6 @@ def test_the_verdict_names_what_decided() -> None:
     undecided = Run(outcomes(State.INCONCLUSIVE))
     assert verdict("x/1", undecided, Exit.INCONCLUSIVE).endswith("INCONCLUSIVE E-01")
     assert "no result about the node" in verdict("x/1", undecided, Exit.INTERRUPTED)
-
-
-@pytest.mark.parametrize(("blocked", "state"), [(0.25, State.INCONCLUSIVE), (0.0, State.FAIL)])
-def test_a_late_suite_does_not_blame_the_node(
-    tmp_path: Path, blocked: float, state: State, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A time limit proves nothing if the suite itself did not run for a part of that time."""
-    if not blocked:
-        ignore_lag(monkeypatch)
-
-    async def wait_in_vain(_: CaseEnv) -> None:
-        inbox = Inbox("a connection", 0.5)
-        asyncio.get_running_loop().call_soon(time.sleep, blocked)
-        await inbox.receive("PING")
-
-    outcome = play(wait_in_vain, tmp_path)
-    assert outcome.state is state
-    assert ("the suite itself was late" in outcome.reason) is bool(blocked)
-    assert any("second attempt" in note for note in outcome.notes) is bool(blocked)
 
 
 @pytest.mark.parametrize(

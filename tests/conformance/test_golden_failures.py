@@ -20,7 +20,7 @@ from conformance.case import load
 from conformance.outcome import Outcome
 from conformance.report.text import failure
 from conformance.suite.runner import run_case
-from tests.conformance.nodes import casty, fake_node, settings_for
+from tests.conformance.nodes import casty, fake_node, ignore_lag, settings_for
 from tests.mutants.table import SUITE
 from tests.mutants.table import load as mutants
 
@@ -93,7 +93,10 @@ def _alike(text: str, *, keeps_last_words: bool) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "case_id"), MUTANTS)
-def test_failure_output_matches_the_golden_text(tmp_path: Path, name: str, case_id: str) -> None:
+def test_failure_output_matches_the_golden_text(
+    tmp_path: Path, name: str, case_id: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ignore_lag(monkeypatch)
     outcome = played(name, case_id, tmp_path)
     assert told(name, case_id, outcome) == golden(name, case_id).read_text(encoding="utf-8")
 

@@ -1,39 +1,208 @@
-"""`LagMeter`: a failure that the suite itself has caused proves nothing about the node."""
+"""A case that fails after the suite stalled is rerun, unless the failure is a safety violation."""
 
 from __future__ import annotations
 
 import asyncio
+import io
+import time
+from dataclasses import replace
+from pathlib import Path
+from random import Random
 
 import pytest
 
-from conformance._protocol import PING_DEAD_SECONDS
-from conformance.harness.lag import LagMeter
-from conformance.outcome import ExpectationFailed
+from conformance.case import load
+from conformance.cases.steps import lead
+from conformance.harness.clients import expect_kept, expect_linearizable
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.node import Node
+from conformance.model.basics import Violation
+from conformance.model.plan import draw
+from conformance.model.play import Abandoned
+from conformance.model.stage import Stage
+from conformance.outcome import ExpectationFailed, State
+from conformance.report.console import Console
+from conformance.report.evidence import Evidence
+from conformance.suite.runner import run_case
+from tests.conformance.nodes import casty, play, settings_for
+from tests.conformance.test_cluster import did
+from tests.conformance.test_verdicts import conflict
 
-SLOW = ExpectationFailed("an answer", "nothing for 4 s", seconds=4.0)
-WRONG = ExpectationFailed("success true", "success false")
-CUT_OFF = ExpectationFailed("an answer", "the connection n2→n1 was closed by the node")
-CUT_OFF.is_cut_off = True
+
+class Clock:
+    """The clock of the lag meter. It advances only when a test says so, however busy the machine is."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+
+    async def stall(self, seconds: float) -> None:
+        """Advances the clock, and lets the meter notice."""
+        self.now += seconds
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    monkeypatch.setattr("conformance.harness.lag.monotonic", lambda: clock.now)
+    monkeypatch.setattr("conformance.outcome.monotonic", lambda: clock.now)
+    monkeypatch.setattr("conformance.harness.lag.TICK_SECONDS", 0)
+    return clock
+
+
+@pytest.mark.parametrize("id", ["E-01", "Z-01"], ids=["case", "model trial"])
+@pytest.mark.parametrize(
+    ("attempts", "state"),
+    [
+        (["fail"], State.FAIL),
+        (["stall"], State.PASS),
+        (["stall fail", "stall"], State.PASS),
+        (["stall fail", "fail"], State.FAIL),
+        (["stall fail", "stall fail"], State.INCONCLUSIVE),
+        (["stall conflict fail"], State.FAIL),
+        (["stall fail", "stall conflict fail"], State.FAIL),
+    ],
+)
+def test_a_failure_after_a_stall_is_rerun_once(
+    id: str, attempts: list[str], state: State, clock: Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remaining = list(attempts)
+
+    async def run(env: CaseEnv) -> None:
+        events = remaining.pop(0)
+        if "stall" in events:
+            await clock.stall(60)
+        if "conflict" in events:
+            for record in conflict():
+                env.trace.append(record)
+        if "fail" in events:
+            raise ExpectationFailed("a result", "NOT_LEADER")
+
+    async def trial(stage: Stage) -> None:
+        (stage.env.folder / "nodes").mkdir(exist_ok=True)
+        await run(stage.env)
+        raise Abandoned
+
+    case = load()[id]
+    if case.group == "model":
+        monkeypatch.setattr(Stage, "begin", trial)
+        monkeypatch.setattr(CaseEnv, "add_peer", lambda *_: None)  # the conflict is between real nodes
+        monkeypatch.setattr("conformance.model.search.REPLAYS", 1)
+        outcome = play(case.run, tmp_path, case, model_plan=any_plan())
+    else:
+        outcome = play(run, tmp_path)
+    assert (outcome.state, remaining) == (state, []), outcome
+    assert outcome.stalled is (state is State.INCONCLUSIVE)
+    assert len(outcome.reruns) == len(attempts) - 1
+
+    console = io.StringIO()
+    Console(load(), 1, verbose=False, stream=console).show(outcome)
+    page = "".join(Evidence(tmp_path).of(replace(outcome, artifacts="").as_dict(), {}))
+    for report in (console.getvalue(), page):
+        assert (", the suite stalled for 60.00 s" in report) is bool(outcome.reruns)
+
+
+def any_plan() -> str:
+    return draw(Random(0), [({"append": 1.0}, 1)], batches=0, may_trace=False).to_json()
 
 
 @pytest.mark.parametrize(
-    ("failure", "late", "is_excused"),
+    ("election_ms", "wait", "delays", "stalled"),
     [
-        (SLOW, 0.5, False),
-        (SLOW, 1.0, True),
-        (WRONG, 60.0, False),
-        (CUT_OFF, PING_DEAD_SECONDS / 2, False),
-        (CUT_OFF, PING_DEAD_SECONDS, True),
+        (400, 0, [0.29], False),
+        (400, 0, [0.31], True),
+        (400, 0, [0.16, 0.16], True),
+        (30_000, 0, [3.7], False),
+        (30_000, 0, [3.8], True),  # the idle timeout of a connection
+        (30_000, 1, [0.7], False),
+        (30_000, 1, [0.8], True),
     ],
-    ids=["almost in time", "late", "another cause", "not silent for long", "silent"],
 )
-async def test_a_failure_is_excused_if_the_suite_may_have_caused_it(
-    failure: ExpectationFailed, late: float, is_excused: bool, monkeypatch: pytest.MonkeyPatch
+def test_a_stall_is_relative_to_the_timeouts_in_effect(
+    election_ms: int, wait: float, delays: list[float], stalled: bool, clock: Clock, tmp_path: Path
 ) -> None:
-    """The event loop did not run for `late` seconds before the failure."""
-    now = 0.0
-    monkeypatch.setattr("conformance.harness.lag._now", lambda: now)
-    async with LagMeter() as lag:
-        await asyncio.sleep(0)
-        now += late
-        assert bool(lag.excuse(failure, timeout=10.0)) is is_excused
+    async def run(env: CaseEnv) -> None:
+        env.node(env.launch(election_ms=election_ms))
+        env.peer("n2")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Node, "runs", True)
+            for seconds in delays:
+                await clock.stall(seconds)
+        raise ExpectationFailed("a result", "none", seconds=wait)
+
+    assert play(run, tmp_path).state is (State.INCONCLUSIVE if stalled else State.FAIL)
+
+
+def test_the_election_timeout_of_a_node_without_peers_does_not_count(clock: Clock, tmp_path: Path) -> None:
+    async def run(env: CaseEnv) -> None:
+        env.node(env.launch(size=1, election_ms=200))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Node, "runs", True)
+            await clock.stall(1)
+        raise ExpectationFailed("an error", "a result")
+
+    assert play(run, tmp_path).state is State.FAIL
+
+
+def test_analysis_and_cleanup_are_not_stalls(clock: Clock, tmp_path: Path) -> None:
+    async def run(_: CaseEnv) -> None:
+        clock.now += 60
+        try:
+            raise ExpectationFailed("a result", "none", seconds=10)
+        finally:
+            await clock.stall(60)
+
+    outcome = play(run, tmp_path)
+    assert (outcome.state, outcome.reruns) == (State.FAIL, [])
+
+
+@pytest.mark.parametrize("mistake", ["wrong read", "lost append", "lost increment"])
+def test_a_wrong_history_fails_despite_a_stall(mistake: str, clock: Clock, tmp_path: Path) -> None:
+    async def run(env: CaseEnv) -> None:
+        await clock.stall(60)
+        if mistake == "wrong read":
+            expect_linearizable([did("get", "k", None, value=2)], env.trace, env.folder, 1.0)
+        elif mistake == "lost append":
+            expect_kept([did("append", "k", "a ")], {"k": ""})
+        else:
+            expect_kept([did("incr", "k", 1)], {"k": 0})
+
+    outcome = play(run, tmp_path)
+    assert (outcome.state, outcome.reruns) == (State.FAIL, [])
+
+
+def test_a_message_that_the_model_forbids_fails_despite_a_stall(
+    clock: Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def trial(stage: Stage) -> None:
+        (stage.env.folder / "nodes").mkdir(exist_ok=True)
+        await clock.stall(60)
+        raise Violation("VOTE-3", "a denial", got="a vote")
+
+    monkeypatch.setattr(Stage, "begin", trial)
+    case = load()["Z-01"]
+    outcome = play(case.run, tmp_path, case, model_plan=any_plan())
+    assert (outcome.state, outcome.reruns) == (State.FAIL, [])
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_leader_may_step_down_while_the_suite_is_stalled(tmp_path: Path) -> None:
+    attempts = 0
+
+    async def run(env: CaseEnv) -> None:
+        nonlocal attempts
+        attempts += 1
+        if attempts == 1:
+            _, n2, n3 = await lead(env)
+            n2.acks_heartbeats = False
+            n3.acks_heartbeats = False
+            n2.requests.skip()
+            asyncio.get_running_loop().call_soon(time.sleep, 0.5)
+            await n2.requests.receive("PRE_VOTE_REQUEST")
+            raise ExpectationFailed("n1 to remain the leader", "a PRE_VOTE_REQUEST")
+
+    outcome = run_case(replace(load()["R-62"], run=run), settings_for(casty(), tmp_path))
+    assert (outcome.state, attempts) == (State.PASS, 2), outcome
+    assert "a timeout of 0.4 s" in outcome.reruns[0]

@@ -48,7 +48,7 @@ def test_steps_that_the_suite_plays_too_late_are_not_evidence(
     stalls: list[int], is_late: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0
-    monkeypatch.setattr("conformance.harness.lag._now", lambda: now)
+    monkeypatch.setattr("conformance.harness.lag.monotonic", lambda: now)
     monkeypatch.setattr("conformance.harness.lag.TICK_SECONDS", 0)
 
     async def run(env: CaseEnv) -> None:
@@ -60,7 +60,7 @@ def test_steps_that_the_suite_plays_too_late_are_not_evidence(
 
     outcome = play(run, tmp_path)
     assert outcome.state is (State.INCONCLUSIVE if is_late else State.PASS)
-    assert ("second attempt" in "".join(outcome.notes)) is is_late
+    assert bool(outcome.reruns) is is_late
 
 
 def test_another_error_proves_nothing(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ from pathlib import Path
 
 from casty.cli.console import program
 from casty.cli.node.services import CAPABILITIES
-from conformance.case import Layer, load
+from conformance.case import Case, Layer, load
 from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.fork_server import ForkServer
 from conformance.outcome import HarnessError, Outcome, State
@@ -183,12 +183,21 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
         else:
             with closing(fork_server):
                 outcomes = tuple(
-                    _checked(mutant, run_case(cases[id], settings, fork_server=fork_server)) for id in ids
+                    _checked(mutant, _run_patiently(cases[id], settings, fork_server)) for id in ids
                 )
         result = Result(mutant, outcomes, time.monotonic() - began)
         if any(outcome.artifacts for outcome in result.wrong):
             cleanup.pop_all()  # the library stays, too: repro.sh needs it
     return result
+
+
+def _run_patiently(case: Case, settings: Settings, fork_server: ForkServer) -> Outcome:
+    """Runs a case, and repeats it with longer timeouts if stalls of the suite leave it without a verdict."""
+    for factor in (1, 2, 4):
+        outcome = run_case(case, replace(settings, scale=factor * settings.scale), fork_server=fork_server)
+        if not outcome.stalled:
+            break
+    return outcome
 
 
 def _checked(mutant: Mutant, outcome: Outcome) -> Outcome:

@@ -44,6 +44,17 @@ def test_a_failure_must_blame_the_broken_rule(rule: str, remarks: list[str]) -> 
 
 
 @pytest.mark.extended
+def test_a_stalled_case_is_repeated_with_longer_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    def run_case(case: Case, settings: Settings, **_: object) -> Outcome:
+        if settings.scale == 4.0:
+            return Outcome(case.id, State.INCONCLUSIVE, 0.0, "", stalled=True)
+        return Outcome(case.id, State.FAIL, 0.0, "")
+
+    monkeypatch.setattr("tests.mutants.__main__.run_case", run_case)
+    assert run(Mutant("bug", (), killed_by=("E-01",)), 4.0).killers == ("E-01",)
+
+
+@pytest.mark.extended
 def test_a_mutant_that_cannot_be_imported_is_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Mutant, "changed", lambda _: {"errors.py": "1 / 0"})
     result = run(Mutant("broken", (), killed_by=("E-01",)), 4.0)
