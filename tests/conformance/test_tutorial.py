@@ -1,0 +1,171 @@
+"""The tutorial "Build a Raft node": its listings, frames, commands and bugs are all read from the page."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from conformance._protocol import TYPE_NAMES
+from conformance.case import load
+from conformance.suite.selection import select
+from conformance.wire.message import Server, decode, encode, encode_configuration, message
+from tests.conformance.nodes import Ended, case_runner, conformance_run
+from tests.support import ROOT
+
+PAGE = (ROOT / "conformance" / "TUTORIAL.md").read_text(encoding="utf-8")
+COMMAND = re.compile(r"\$ \./tools/dev conformance run (.+) -- python (\S+)\n")
+FRAME = re.compile(r"^(n\d) → n\d +(\w+) +(.*(?:\n +.*)*)", re.MULTILINE)
+
+
+def blocks(language: str, text: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class Step:
+    """A step of the tutorial. Its bug replaces `correct_line` in `script` with `buggy_line`."""
+
+    text: str
+    cases: list[str]
+    script: str
+    correct_line: str
+    buggy_line: str
+    report: str
+
+    @classmethod
+    def parse(cls, text: str) -> Step:
+        [(cases, script)] = COMMAND.findall(text)
+        [diff] = blocks("diff", text)
+        removed, added = diff.splitlines()
+        return cls(text, cases.split(), script, removed[1:], added[1:], blocks("text", text)[-1])
+
+    @property
+    def failing_case(self) -> str:
+        return self.report.split()[1]
+
+
+STEPS = [Step.parse(section) for section in PAGE.split("\n## ") if section.startswith("Step ")]
+each_step = pytest.mark.parametrize("step", STEPS, ids=lambda step: Path(step.script).stem)
+
+
+def assemble(step: Step, folder: Path) -> Path:
+    """Save the listings up to this step, as a reader would, and return the step's script."""
+    (folder / "mynode").mkdir()
+    for earlier in STEPS[: STEPS.index(step) + 1]:
+        for listing in blocks("python", earlier.text):
+            name = listing.splitlines()[0].removeprefix("# ")
+            (folder / name).write_text(listing, encoding="utf-8")
+    return folder / step.script
+
+
+def run_suite(cases: list[str], script: Path) -> Ended:
+    return conformance_run(script.parent / "results", cases, [sys.executable, str(script)])
+
+
+def with_bytes(value: Any) -> Any:
+    """Replace the placeholders in angle brackets with binary values."""
+    match value:
+        case dict():
+            return {name: with_bytes(item) for name, item in value.items()}
+        case list():
+            return [with_bytes(item) for item in value]
+        case "<empty>":
+            return b""
+        case "<configuration>":
+            return encode_configuration(bytes(16), [Server("n2", with_bytes("<store 2>"))])
+        case str() if value.startswith("<"):
+            return value.encode().ljust(16)
+        case _:
+            return value
+
+
+@each_step
+def test_the_example_frames_are_valid(step: Step) -> None:
+    frames = FRAME.findall(step.text)
+    assert len(frames) == step.text.count("→") > 0
+    for sender, kind, payload in frames:
+        fields = with_bytes(json.loads(re.sub(r"<.*?>", r'"\g<0>"', payload)))
+        if kind == "PEER_LIST":
+            kind += ".hello" if "version" in fields else ".peers"
+        decoded = decode(encode(message(kind, sender, **fields)))
+        assert decoded.fields.keys() == fields.keys()
+
+
+def test_the_annotated_bytes_are_a_ping() -> None:
+    digits = [line.partition("  ")[0] for line in blocks("text", PAGE)[0].splitlines()]
+    assert bytes.fromhex("".join(digits)) == encode(message("PING", "n2", id=7, pong=False)).encode()
+
+
+def test_the_text_gives_the_number_of_every_frame_type() -> None:
+    stated = {name: int(number) for name, number in re.findall(r"\*\*(\w+)\*\* \(type (\d+)\)", PAGE)}
+    used = {kind for _, kind, _ in FRAME.findall(PAGE)}
+    assert stated == {name: number for number, name in TYPE_NAMES.items() if name in used}
+
+
+def test_each_of_the_five_commands_selects_the_case_that_finds_its_bug() -> None:
+    assert len(STEPS) == 5
+    for step in STEPS:
+        assert step.failing_case in [case.id for case in select(load().values(), step.cases)]
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+def test_the_finished_node_follows_restarts_and_leads(tmp_path: Path) -> None:
+    """R-24 uses the code of all five steps."""
+    script = assemble(STEPS[-1], tmp_path)
+    run = case_runner([sys.executable, str(script)], tmp_path)
+    assert run("R-24") == "PASS"
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@each_step
+def test_the_step_passes_its_cases(step: Step, tmp_path: Path) -> None:
+    ended = run_suite(step.cases, assemble(step, tmp_path))
+    assert ended.status == 0, ended.out + ended.err
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_finished_node_passes_the_earlier_steps(tmp_path: Path) -> None:
+    cases = [case for step in STEPS[:-1] for case in step.cases]
+    ended = run_suite(cases, assemble(STEPS[-1], tmp_path))
+    assert ended.status == 0, ended.out + ended.err
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@each_step
+def test_the_bug_fails_with_the_quoted_report(step: Step, tmp_path: Path) -> None:
+    script = assemble(step, tmp_path)
+    code = script.read_text(encoding="utf-8")
+    assert code.count(step.correct_line) == 1
+    script.write_text(code.replace(step.correct_line, step.buggy_line), encoding="utf-8")
+    ended = run_suite([step.failing_case], script)
+    assert ended.status == 1, ended.out + ended.err
+    unwrapped = " ".join(ended.out.split())
+    for line in step.report.splitlines():
+        assert " ".join(line.removesuffix("…").split()) in unwrapped, ended.out
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_listings_are_strictly_typed(tmp_path: Path) -> None:
+    script = assemble(STEPS[-1], tmp_path)
+    done = subprocess.run(
+        [sys.executable, "-m", "mypy", "--strict", script.name],
+        cwd=script.parent,
+        env=os.environ | {"MYPYPATH": str(ROOT / "tools" / "typings")},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
