@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 from uuid import UUID
 
@@ -26,6 +28,7 @@ __all__ = [
     "details",
     "encoded_text",
     "escaped",
+    "expanded_values",
     "hexdump",
     "id_text",
     "job_text",
@@ -42,6 +45,19 @@ _ITEMS_MAX = 6
 _DEPTH_MAX = 4
 _SAID_CHARACTERS_MAX = 160
 _CURSOR_BYTES = 40
+_EXPANDED_DEPTH_MAX = 64  # Keeps hostile input within Python's recursion limit.
+
+_is_expanded = ContextVar("is_expanded", default=False)
+
+
+@contextmanager
+def expanded_values() -> Generator[None]:
+    """Format nested values, lists and strings in full inside the block, instead of abbreviating them."""
+    token = _is_expanded.set(True)
+    try:
+        yield
+    finally:
+        _is_expanded.reset(token)
 
 
 def summary(message: Message) -> str:
@@ -61,7 +77,8 @@ def details(message: Message) -> str:
 
 def said(value: object, depth: int = 0) -> str:
     """A value in a few words: ``shop.orders:Add(amount=2)``, ``[1, 2, … 7 more]``, with strs escaped."""
-    if depth == _DEPTH_MAX:
+    is_expanded = _is_expanded.get()
+    if depth == (_EXPANDED_DEPTH_MAX if is_expanded else _DEPTH_MAX):
         return "…"
     match value:
         case Dataclass("casty:Error", {"value": [str(tag), str(why), _, attributes]}) if is_dict(attributes):
@@ -85,13 +102,24 @@ def said(value: object, depth: int = 0) -> str:
         case _ if is_dict(value):
             pairs = (f"{said(key, depth + 1)}: {said(item, depth + 1)}" for key, item in value.items())
             text = "{" + _listed(pairs, len(value)) + "}"
-        case bytes():
-            text = f"bin {value[:8].hex()}{'…' * (len(value) > 8)} ({len(value):,} bytes)"
-        case None | bool() | int() | float() | str():
-            text = shown(value)
+        case None | bool() | int() | float() | str() | bytes():
+            text = _scalar_text(value)
         case _:
             text = escaped(str(value))
-    return text if len(text) <= _SAID_CHARACTERS_MAX else text[:_SAID_CHARACTERS_MAX] + "…"
+    if is_expanded or len(text) <= _SAID_CHARACTERS_MAX:
+        return text
+    return text[:_SAID_CHARACTERS_MAX] + "…"
+
+
+def _scalar_text(value: object) -> str:
+    match value:
+        case bytes():
+            head = value if _is_expanded.get() else value[:8]
+            return f"bin {head.hex()}{'…' * (head != value)} ({len(value):,} bytes)"
+        case str() if _is_expanded.get():
+            return repr(value)
+        case _:
+            return shown(value)
 
 
 def encoded_text(data: bytes, depth: int = 0) -> str:
@@ -109,6 +137,8 @@ def _field(name: str, value: object, depth: int) -> str:
 
 
 def _listed(items: Iterable[str], count: int) -> str:
+    if _is_expanded.get():
+        return ", ".join(items)
     shown_items = [item for _, item in zip(range(_ITEMS_MAX), items, strict=False)]
     more = [f"… {count - _ITEMS_MAX:,} more"] if count > _ITEMS_MAX else []
     return ", ".join(shown_items + more)

@@ -133,9 +133,12 @@ def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     parser.add_argument(
         "--show-payload",
         type=_count,
+        nargs="?",
+        const=sys.maxsize,
         metavar="N",
-        help="maximum width of the fields on each line, in characters",
+        help="expand nested and long values, up to N characters per line (default: no limit)",
     )
+    parser.add_argument("--writes", action="store_true", help="list the writes of each batch in text output")
     return parser
 
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from conformance import _protocol as p
 from conformance.trace.record import Closed, Marked, Opened
-from conformance.wire.describe import details, hexdump, tree
+from conformance.wire.describe import details, expanded_values, hexdump, tree
 from conformance.wire.frame import Frame
 from conformance.wire.problem import PayloadError
 from conformance.wire.replicas import batch_lines
@@ -52,7 +52,9 @@ class Style:
     times: str = "rel"
     """rel: since the start of the input. abs: date and time. delta: since the line before."""
     characters_max: int | None = None
-    """The most characters of fields in a line."""
+    """If set, values are expanded, and the fields on each line are truncated to this many characters."""
+    writes: bool = False
+    """Whether to list the writes of batches even below detail level 2."""
 
 
 class Lines:
@@ -67,6 +69,10 @@ class Lines:
     def lines(self, event: Event) -> Iterator[str]:
         """The lines of one event; none if it belongs to a higher level of detail."""
         match event:
+            case Seen() if self._style.characters_max is not None:
+                with expanded_values():
+                    lines = list(self._frame(event))
+                yield from lines
             case Seen():
                 yield from self._frame(event)
             case Trouble():
@@ -102,8 +108,8 @@ class Lines:
             yield from self._excerpt(frame, decoded)
         if detail >= 2:
             yield from self._fields(frame)
-            if decoded is not None and not isinstance(decoded, PayloadError):
-                yield from (f"            {self._cut(line)}" for line in batch_lines(decoded))
+        if (detail >= 2 or self._style.writes) and not isinstance(event.decoded, PayloadError):
+            yield from (f"            {self._cut(line)}" for line in batch_lines(event.decoded))
         if detail >= 3:
             yield from self._bytes(frame)
 

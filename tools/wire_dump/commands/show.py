@@ -21,7 +21,7 @@ LISTED_MAX = 65_536
 
 def style_of(parsed: argparse.Namespace) -> Style:
     """The style that the command line, the terminal and NO_COLOR select."""
-    return Style(is_coloured(parsed.color), parsed.detail, parsed.times, parsed.show_payload)
+    return Style(is_coloured(parsed.color), parsed.detail, parsed.times, parsed.show_payload, parsed.writes)
 
 
 def show(parsed: argparse.Namespace) -> int:
