@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any, Final
 
 from conformance._protocol import EXT_NAMES, EXT_RAW, TYPE_NAMES
+from conformance.wire.describe import said
+from conformance.wire.extension import Collection, Dataclass, EnumMember, NamedMember
 from conformance.wire.frame import Frame
 from conformance.wire.msgpack_reader import Node, PackedError, read
-from conformance.wire.msgpack_writer import Ext, Pairs, Raw, is_dict, is_list, pack
+from conformance.wire.msgpack_writer import Ext, Pairs, Raw, is_dict, is_list, is_set, is_tuple, pack
 from wire_dump.errors import JsonError
+from wire_dump.read.requests import collection_items, decode_fields
 
 EXACT_MAX: Final = 1 << 53
 """Many JSON parsers round larger integers."""
@@ -64,6 +68,45 @@ def payload_object(payload: bytes) -> Any:
         return _object(payload, read(payload), 0)
     except PackedError:
         return {"$raw": payload.hex()}
+
+
+def readable_object(value: Any, level: int = 0) -> Any:
+    """Convert a decoded user value to JSON for people and scripts. `frame_of` does not read this form."""
+    if level > LEVELS_MAX:
+        return "…"
+    match value:
+        case Dataclass(tag):
+            value = {"$type": tag} | decode_fields(value)
+        case EnumMember(tag, member):
+            value = {"$type": tag, "value": member}
+        case NamedMember(tag, name):
+            value = {"$type": tag, "name": name}
+        case Collection():
+            value = collection_items(value)
+        case _:
+            pass
+    if is_dict(value):
+        if all(isinstance(key, str) for key in value):
+            return {key: readable_object(item, level + 1) for key, item in value.items()}
+        return {"$map": readable_object(list(value.items()), level + 1)}
+    if is_list(value) or is_tuple(value) or is_set(value):
+        return [readable_object(item, level + 1) for item in value]
+    return _readable_scalar(value)
+
+
+def _readable_scalar(value: object) -> Any:
+    match value:
+        case bytes():
+            return {"$bin": value.hex()}
+        case int() if abs(value) > EXACT_MAX:
+            # Python refuses to write thousands of decimal digits.
+            return {"$int": hex(value) if value.bit_length() > 1024 else str(value)}
+        case float() if not math.isfinite(value):
+            return {"$f64": repr(value)}
+        case None | int() | float() | str():
+            return value
+        case _:
+            return said(value)
 
 
 def _object(data: bytes, node: Node, level: int) -> Any:

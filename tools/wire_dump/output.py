@@ -9,8 +9,9 @@ from conformance.console import json_text
 from conformance.trace.record import Closed, Marked, Opened
 from conformance.wire.problem import PayloadError
 from wire_dump.errors import UsageError
-from wire_dump.json_frames import frame_object
+from wire_dump.json_frames import frame_object, readable_object
 from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.requests import decode_items
 from wire_dump.read.traces import Clock
 from wire_dump.select.fields import ABOUT, SPECIFIED, is_known, shown
 from wire_dump.text import Lines, Style, printable
@@ -61,8 +62,14 @@ def _object(event: Event) -> dict[str, Any] | None:
             head |= {"src": event.source, "dst": event.target, "size": event.size, "offset": event.offset}
             if event.fate != "passed":
                 head |= {"fate": event.fate, "detail": event.detail}
-            if isinstance(problem := event.decoded, PayloadError):
-                return head | frame | {"error": error_object(problem)}
+            if event.actors:
+                head["actors"] = event.actors
+            message = event.decoded
+            if isinstance(message, PayloadError):
+                return head | frame | {"error": error_object(message)}
+            items = decode_items(message)
+            if items:
+                head[message.kind.lower()] = readable_object(items)
             return head | frame
         case Trouble():
             wrong: dict[str, Any] = {"offset": event.offset, "expected": event.expected, "got": event.got}

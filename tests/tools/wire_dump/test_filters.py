@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from datetime import date
+from decimal import Decimal
+from uuid import UUID
+
 import pytest
 
 from conformance.wire.frame import Frame
 from conformance.wire.message import encode, message
 from conformance.wire.structs import Entry
-from conformance.wire.value import Dataclass
+from conformance.wire.value import Dataclass, EnumMember, pack
 from tests.conformance.valid_messages import built
 from tests.tools.wire_dump.samples import hello
 from wire_dump.errors import FilterError
 from wire_dump.read.events import Seen, Trouble
+from wire_dump.select.actors import ActorTracker
 from wire_dump.select.fields import ABOUT, ALIASES, SPECIFIED, shown, values
 from wire_dump.select.filters import parse
 
@@ -21,6 +26,21 @@ ASK = encode(message("ASK_REQ", "$kv", id=1, message={"op": "put", "key": "x", "
 ADD = encode(message("ACTOR_MSG", "counter", message=Dataclass("shop:Add", {"amount": 2.5})))
 VOTE = encode(message("VOTE_RESPONSE", "n2", term=3, request_term=3, seq=1, vote_granted=True))
 HELLO = Frame(4, b"n1", hello("n1")[9:])
+ORDER = Dataclass(
+    "shop:Order",
+    {
+        "note?": pack("gift"),
+        "id": UUID(int=1),
+        "day": date(2026, 1, 2),
+        "price": Decimal("0.1"),
+        "size": EnumMember("shop:Size", "large"),
+        "tags": {"a", "b"},
+        "rows": {7: "tea"},
+    },
+)
+QUERY = encode(message("REQUESTS", "", requests=pack(["query", b"", 0, [[5, "cell/k3", pack(ORDER), None]]])))
+STATUS = encode(message("ASK_REQ", "$jobs/shop:Pay", id=1, message=["status"]))
+REPLY = encode(message("RESPONSES", "", responses=pack([[5, "ok", pack(7)]])))
 WRONG = Frame(8, b"n2", b"\x80")
 
 
@@ -49,7 +69,7 @@ HOLDS = [
     ("match_index!=5", APPEND, False),
     ("vote_granted", VOTE, True),
     ("vote_granted==true", VOTE, True),
-    ("vote_granted==1", VOTE, False),
+    ("message.deep.a==true", ASK, False),
     ('message.op~"^p.t$"', ASK, True),
     ("message.deep.a==2", ASK, True),
     ("message.deep.b==2", ASK, False),
@@ -64,19 +84,54 @@ HOLDS = [
     ("fate=='passed'", VOTE, True),
     ('error=="BAD_PAYLOAD" and rule', WRONG, True),
     ("error", VOTE, False),
-    ('term<"a"', VOTE, False),
     ("message==nil", ASK, False),
     ("term==003", APPEND, True),
+    ('requests contains "cell/k3"', QUERY, True),
+    ('requests contains "cell/k4"', QUERY, False),
+    ('requests ~ "cell/k[0-9]" and requests.kind == "query" and id == 5', QUERY, True),
+    ("requests.context", QUERY, False),
+    ('actor == "cell/k3" and actor == "cell"', QUERY, True),
+    ('actor == "cell/k" or job', QUERY, False),
+    ('job == "shop:Pay" and job == "Pay"', STATUS, True),
+    ('job == "other:Pay"', STATUS, False),
+    ('message == "shop:Order" and message contains "gif" and message.note == "gift"', QUERY, True),
+    ('message.id ~ "-0+1$" and message.day > "2026-01-01" and message.price == 0.1', QUERY, True),
+    ('message.size == "large" and message.tags == 2 and message.rows.7 == "tea"', QUERY, True),
+    ('responses.status == "ok" and value == 7', REPLY, True),
+    ('entries contains "noop" and entries.data == "x"', APPEND, True),
+    ('type ~ "^VOTE" and not entries', VOTE, True),
+    ("(type == AE or type == VR) and vote_granted", VOTE, True),
+    ('kind == "PEER_LIST" and store_id contains "6E31"', HELLO, True),
+    ("payload.offset == 0 and offset == 64", built("INSTALL_SNAPSHOT_REQ", offset=0), True),
 ]
 
 
 @pytest.mark.parametrize(("text", "frame", "expected"), HOLDS)
 def test_expressions_match_the_right_frames(text: str, frame: Frame, expected: bool) -> None:
     """By the table in `filters`."""
-    assert parse(text)(seen(frame)) is expected
+    assert parse(text)(ActorTracker().label(seen(frame))) is expected
 
 
 WRONGS = {
+    'term<"a"': ("can never match: term is an unsigned integer", 5),
+    'term!="3"': ("term is an unsigned integer", 6),
+    "term<0": ("term is an unsigned integer", 5),
+    "term in (1, 1.5)": ("term is an unsigned integer", 12),
+    "term contains 1": ("term is an unsigned integer", 14),
+    "term==nil": ("term is an unsigned integer", 6),
+    "vote_granted==1": ("vote_granted is true or false", 14),
+    "src==1": ("put the value in quotes", 5),
+    "src~1": ("expected a regular expression in quotes", 4),
+    "type==256": ("a number up to 255", 6),
+    'entries=="x"': ("use contains", 9),
+    'entries.kind=="batch"': ('one of "members", "noop", "command"', 14),
+    'store_id=="6e31"': ("use contains for a part", 10),
+    "term==src": ("incompatible types", 6),
+    "match_index==leader_commit": ("no frame type has both fields", 13),
+    "type==AE and vote_granted": ("no frame type fits both sides", 13),
+    "term.x": ("there is no field term.x", 0),
+    "voters": ("there is no field voters", 0),
+    "node_id": ("did you mean peers.node_id or members.node_id?", 0),
     "trm>3": ("did you mean term?", 0),
     "entries.index>3": ("there is no field entries.index; entries have term, kind, data", 0),
     "term>": ("expected a value", 5),

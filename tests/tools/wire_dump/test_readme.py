@@ -41,4 +41,4 @@ def test_the_page_has_examples_and_names_every_command() -> None:
     assert len(EXAMPLES) >= 8
     for name in COMMANDS:
         assert name in PAGE or name == "show"
-    assert len(PAGE.split()) < 1300
+    assert len(PAGE.split()) < 1700

@@ -20,6 +20,7 @@ from wire_dump.output import writer
 from wire_dump.read.events import Event, Seen
 from wire_dump.read.input import Input
 from wire_dump.read.sources import Kind, open_source, source_of
+from wire_dump.select.actors import ActorTracker
 from wire_dump.select.redaction import parse_marks, redacted
 from wire_dump.select.selection import Watch
 
@@ -31,7 +32,7 @@ def decode(parsed: argparse.Namespace) -> int:
     else:
         source = source_of(Input(io.BytesIO(" ".join(parsed.hex).encode())), kind=Kind.HEX)
     watch, broken = Watch(source), list[int]()
-    events = _watched(watch.over(source.events), broken)
+    events = _watched(ActorTracker().label_all(watch.over(source.events)), broken)
     marks = parse_marks(parsed.redact)
     out = writer(parsed.output, style_of(parsed), source.clock)
     write(redacted(events, marks) if marks else events, out)

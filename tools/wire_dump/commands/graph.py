@@ -12,6 +12,7 @@ from conformance.trace.timeline import build_timeline
 from wire_dump.commands.show import status_of
 from wire_dump.errors import UsageError
 from wire_dump.read.events import Event, Seen, records
+from wire_dump.select.actors import ActorTracker
 from wire_dump.select.filters import parse
 from wire_dump.select.selection import opened
 
@@ -26,7 +27,7 @@ def graph(parsed: argparse.Namespace) -> int:
     parsed.since = parsed.filter = parsed.count = None  # hidden frames also show who leads
     with opened(parsed) as (source, watch):
         timeline = build_timeline(
-            records(asked.over(source.events)),
+            records(asked.over(ActorTracker().label_all(source.events))),
             since=asked.since,
             until=parsed.until,
             everything=parsed.everything,

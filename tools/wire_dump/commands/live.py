@@ -29,6 +29,7 @@ from wire_dump.output import Writer, writer
 from wire_dump.read.events import Event, Seen, records
 from wire_dump.read.naming import Names, Naming
 from wire_dump.read.traces import Clock, Converter
+from wire_dump.select.actors import ActorTracker, needs_actors
 from wire_dump.select.filters import Filter, parse
 from wire_dump.select.redaction import parse_marks, redacted
 from wire_dump.select.selection import filtered
@@ -99,6 +100,7 @@ class Tap:
         self._converter = Converter()
         self._naming = Naming(Names())
         self._wanted: Filter | None = parse(parsed.filter) if parsed.filter is not None else None
+        self._actors = ActorTracker() if needs_actors(parsed.filter, parsed.output) else None
         self._marks = parse_marks(parsed.redact)
         self._trace = Trace(_checked(parsed.trace), keep=False)
         self._trace.append(Marked(0.0, None, LIVE_MARK, "earlier frames are missing"))
@@ -145,6 +147,8 @@ class Tap:
 
     def _pass_on(self, events: Iterable[Event]) -> None:
         """Shows the events. An error of the output ends the program, but must not break a relay."""
+        if self._actors is not None:
+            events = self._actors.label_all(events)
         try:
             for event in events:
                 self._one(event)

@@ -27,6 +27,8 @@ class Seen:
     number: int = 0
     fate: Fate = "passed"
     detail: str = ""
+    actors: tuple[str, ...] = ()
+    """The addresses of the actors that the frame concerns, as found by `ActorTracker`."""
     _decoded: Message | PayloadError | None = field(default=None, repr=False, compare=False)
     _size: int | None = field(default=None, repr=False, compare=False)
 
@@ -40,6 +42,8 @@ class Seen:
         self._size = self.size
         self.frame = frame
         self._decoded = None
+        # An address may itself be sensitive, so keep only the one that the header shows anyway.
+        self.actors = tuple(actor for actor in self.actors if actor.encode() == frame.name)
 
     @property
     def decoded(self) -> Message | PayloadError:

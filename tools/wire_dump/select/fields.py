@@ -7,15 +7,24 @@ values: `entries.kind`, `message.op`. For a list, the values of all elements are
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any, Final, get_args
 
-from conformance._protocol import SHAPES, STRUCTS, TYPE_NAMES
+from conformance._protocol import SHAPES, STRUCTS, TYPE_NAMES, Field
+from conformance.trace.record import Fate
 from conformance.wire.describe import said
-from conformance.wire.extension import NamedMember
+from conformance.wire.extension import Collection, NamedMember
+from conformance.wire.message import Message
 from conformance.wire.msgpack_writer import is_dict, is_list, is_set, is_tuple
 from conformance.wire.problem import PayloadError
 from conformance.wire.value import Dataclass, EnumMember, Ref
 from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.requests import (
+    QUEUE_PREFIX,
+    REQUEST_FIELDS,
+    collection_items,
+    decode_fields,
+    decode_items,
+)
 
 ABOUT: Final = {
     "number": "the frame's number in the input, from 1",
@@ -26,6 +35,8 @@ ABOUT: Final = {
     "type": "the type: its name, alias or number",
     "kind": 'the type with its form, such as "PEER_LIST.hello"',
     "name": "the frame's name: an actor's or the sender's",
+    "actor": "the addresses of the actors that it concerns",
+    "job": "the classes of the jobs that it concerns",
     "size": "the frame's total size in bytes",
     "offset": "the frame's offset in the stream of its direction",
     "fate": "what the proxy did with it: passed, dropped, held …",
@@ -34,18 +45,58 @@ ABOUT: Final = {
 }
 """Names that every frame has a value for, and those of its error."""
 
-SPECIFIED: Final = frozenset(
-    field.name for fields in (*SHAPES.values(), *STRUCTS.values()) for field in fields
-) | {"message"}
-"""The fields of payloads and of the structs in them."""
+SPECIFIED: Final = frozenset(field.name for fields in SHAPES.values() for field in fields)
+"""The top-level fields of payloads."""
 
-INNER: Final = {
-    field.name: tuple(inner.name for inner in STRUCTS[struct])
-    for fields in (*SHAPES.values(), *STRUCTS.values())
-    for field in fields
-    if (struct := field.kind.removeprefix("list<").removesuffix(">")) in STRUCTS
+_KINDS: Final = {*SHAPES, *(TYPE_NAMES.get(number, f"type {number}") for number in range(256))}
+_STATUSES: Final = (
+    *("ok", "rejected", "failed", "expired", "outdated", "early", "unchanged"),
+    *("not_executed", "overloaded", "invalid", "disk_full", "unsupported", "uncertain"),
+)
+"""The statuses of a response (SESSION-3)."""
+
+_TOP_LEVEL: Final = (
+    *(Field(name, "u64") for name in ("number", "conn", "size", "offset")),
+    *(Field(name, "str") for name in ("src", "dst", "name", "actor", "job", "error", "rule")),
+    Field("time", "float"),
+    Field("type", "u8"),
+    Field("kind", "str", choices=tuple(sorted(_KINDS))),
+    Field("fate", "str", choices=get_args(Fate.__value__)),
+    *(field for fields in SHAPES.values() for field in fields),
+)
+
+INNER: Final[dict[str, tuple[Field, ...]]] = {
+    **{field.name: STRUCTS[field.kind[5:-1]] for field in _TOP_LEVEL if field.kind.startswith("list<")},
+    "requests": (
+        Field("kind", "str", choices=tuple(REQUEST_FIELDS)),
+        *(Field(name, "u63") for name in ("id", "first_open", "serial", "after", "budget", "token")),
+        *(Field(name, "str") for name in ("address", "name", "key")),
+        *(Field(name, "value") for name in ("message", "context")),
+        *(Field(name, "bin") for name in ("session", "known", "cursor")),
+        Field("up_to_date", "bool"),
+    ),
+    "responses": (
+        Field("id", "u63"),
+        Field("status", "str", choices=_STATUSES),
+        Field("value", "value"),
+        Field("error", "value"),
+        Field("text", "str"),
+        Field("version", "bin"),
+    ),
+    # The frame's own size and offset shadow those of a snapshot chunk.
+    "payload": (Field("size", "u63"), Field("offset", "u63")),
 }
-"""By field, the fields of the structs in it. Other fields hold users' values."""
+"""The fields that may follow a name and a dot."""
+
+_ALSO_IN: Final = {
+    "id": ("REQUESTS", "RESPONSES"),
+    "message": ("ACTOR_MSG", "REQUESTS"),
+    "value": ("RESPONSES",),
+    "text": ("RESPONSES",),
+}
+"""The other frames in which the field names of ASK_REQ and ASK_RES have the same meaning."""
+
+ALL_TYPES: Final = frozenset(range(256))
 
 ALIASES: Final = {
     "MSG": "ACTOR_MSG",
@@ -72,26 +123,68 @@ TYPES: Final = {name: type for type, name in TYPE_NAMES.items()} | {
 }
 
 
-def is_known(name: str) -> bool:
-    """Whether frames can have a field with this name."""
+def definitions(name: str) -> list[Field]:
+    """Return the definitions of a field, which may differ between frame types. An unknown name has none."""
     first, *rest = name.split(".")
+    scope: Iterable[Field] = _TOP_LEVEL
     if first in INNER and rest:
-        return len(rest) == 1 and rest[0] in INNER[first]
-    return first in SPECIFIED or (first in ABOUT and first == name)
+        scope = INNER[first]
+        first, *rest = rest
+    return [field for field in scope if field.name == first and (not rest or field.kind == "value")]
+
+
+def frame_types(name: str) -> frozenset[int]:
+    """Return the types of the frames that can have a field."""
+    first = name.removeprefix("payload.").partition(".")[0]
+    if name in ("actor", "job"):
+        kinds = ["MSG", "LQ", "LR", "ASK", "ANS", "AE", "REQUESTS", "RESPONSES"]
+    elif name in ABOUT:
+        return ALL_TYPES
+    elif name.startswith("requests."):
+        kinds = ["REQUESTS"]  # In a hello, `requests` is a number.
+    else:
+        kinds = [kind for kind, fields in SHAPES.items() if any(field.name == first for field in fields)]
+        kinds += _ALSO_IN.get(first, ())
+    return frozenset(TYPES[kind.partition(".")[0]] for kind in kinds)
+
+
+def is_known(name: str) -> bool:
+    """Return whether frames can have a field with this name."""
+    return bool(definitions(name))
 
 
 def values(event: Event, name: str) -> list[Any]:
-    """All values of the field; empty if the event does not have it."""
+    """Return all values of a field, or an empty list if the event does not have it."""
+    if name == "actor":
+        return list(event.actors) if isinstance(event, Seen) else []
+    if name == "job":
+        actors = values(event, "actor")
+        return [actor.removeprefix(QUEUE_PREFIX) for actor in actors if actor.startswith(QUEUE_PREFIX)]
     if name in ABOUT:
         found = _about(event, name)
         if found is not None or name not in SPECIFIED:
             return [] if found is None else [found]
     if not isinstance(event, Seen) or isinstance(message := event.decoded, PayloadError):
         return []
-    first, *rest = name.split(".")
+    return _payload_values(message, name)
+
+
+def _payload_values(message: Message, name: str) -> list[Any]:
+    first, *rest = name.removeprefix("payload.").split(".")
+    found: list[Any]
     if first not in message.fields:
-        return []
-    found = [message.fields[first]]
+        if first not in _ALSO_IN:
+            return []
+        found = [item[first] for item in decode_items(message) if first in item]
+    elif first in ("requests", "responses") and rest:
+        # On the wire, nil stands for an absent key, context or cursor.
+        found = [
+            item
+            for item in decode_items(message)
+            if rest[0] in ("message", "value") or item.get(rest[0]) is not None
+        ]
+    else:
+        found = [message.fields[first]]
     for step in rest:
         found = [value for holder in found for value in _within(holder, step)]
     return found
@@ -139,12 +232,15 @@ def _about_frame(event: Seen, name: str) -> Any:
 
 def _within(holder: Any, step: str) -> Iterable[Any]:
     """The values of the field `step` in `holder`."""
+    if isinstance(holder, Collection):
+        holder = collection_items(holder)
     if is_dict(holder):
-        return [holder[step]] if step in holder else []
+        return [value for key, value in holder.items() if _text(key) == step]
+    if isinstance(holder, Dataclass):
+        fields = decode_fields(holder)
+        if step in fields:
+            return [fields[step]]
     if isinstance(holder, Dataclass | EnumMember | NamedMember | Ref):
-        inner = getattr(holder, "fields", None)
-        if is_dict(inner) and step in inner:
-            return [inner[step]]
         return [getattr(holder, step)] if hasattr(holder, step) and not step.startswith("_") else []
     if (names := getattr(holder, "_fields", None)) is not None:  # a named tuple
         return [getattr(holder, step)] if step in names else []

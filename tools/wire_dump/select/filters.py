@@ -10,19 +10,22 @@
 A field alone matches if the frame has it and it is not false. A comparison does not match if the frame lacks
 the field or the values cannot be compared. A list is compared with a number by its length. If a field has
 several values, one that matches is enough, but for `!=` all must differ. `~` searches for a regular expression.
+`contains` and `~` search at any depth. A comparison that the type of its field rules out is an error,
+and so is a conjunction whose sides apply to different types of frames.
 """
 
 from __future__ import annotations
 
-import operator
 import re
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from difflib import get_close_matches
-from typing import Any, Final, NamedTuple, NoReturn, cast
+from typing import Any, Final, NamedTuple, NoReturn
 
 from wire_dump.errors import FilterError
 from wire_dump.read.events import Event
-from wire_dump.select.fields import ABOUT, INNER, SPECIFIED, TYPES, is_known, values
+from wire_dump.select.comparisons import SEARCHES, are_comparable, compare, explain_mismatch
+from wire_dump.select.fields import ABOUT, ALL_TYPES, INNER, SPECIFIED, TYPES, frame_types, is_known, values
 
 type Filter = Callable[[Event], bool]
 
@@ -57,7 +60,21 @@ class _Field(NamedTuple):
     name: str
 
 
-type _Value = _Field | str | int | float | bool | re.Pattern[str] | None
+type _Value = _Field | str | int | float | bool | None
+
+
+@dataclass(frozen=True, slots=True)
+class _Condition:
+    matches: Filter
+    types: frozenset[int]
+    """The types of the frames that might match."""
+
+
+def _any_of(parts: Sequence[_Condition]) -> _Condition:
+    if len(parts) == 1:
+        return parts[0]
+    types = frozenset(each for part in parts for each in part.types)
+    return _Condition(lambda event: any(part.matches(event) for part in parts), types)
 
 
 class _Parser:
@@ -71,7 +88,7 @@ class _Parser:
         found = self._expression()
         if self._token.kind != "end":
             self._fail("expected and, or, or the end")
-        return found
+        return found.matches
 
     def _cut(self) -> Sequence[_Token]:
         tokens: list[_Token] = []
@@ -106,7 +123,7 @@ class _Parser:
     def _fail(self, expected: str) -> NoReturn:
         raise FilterError(self._text, self._token.at, expected)
 
-    def _expression(self) -> Filter:
+    def _expression(self) -> _Condition:
         self._nesting += 1
         if self._nesting > NESTING_MAX:
             self._fail(f"more than {NESTING_MAX} levels of parentheses")
@@ -114,22 +131,32 @@ class _Parser:
         while self._take("or"):
             parts.append(self._conjunction())
         self._nesting -= 1
-        return parts[0] if len(parts) == 1 else lambda event: any(part(event) for part in parts)
+        return _any_of(parts)
 
-    def _conjunction(self) -> Filter:
+    def _conjunction(self) -> _Condition:
         parts = [self._negation()]
+        types = parts[0].types
         while self._take("and"):
+            start = self._token.at
             parts.append(self._negation())
-        return parts[0] if len(parts) == 1 else lambda event: all(part(event) for part in parts)
+            types &= parts[-1].types
+            if not types:
+                problem = "this can never match: no frame type fits both sides of 'and'; did you mean 'or'?"
+                raise FilterError(self._text, start, problem)
+        if len(parts) == 1:
+            return parts[0]
+        return _Condition(lambda event: all(part.matches(event) for part in parts), types)
 
-    def _negation(self) -> Filter:
+    def _negation(self) -> _Condition:
         inverted = False
         while self._take("not"):
             inverted = not inverted
         inner = self._comparison()
-        return (lambda event: not inner(event)) if inverted else inner
+        if inverted:
+            return _Condition(lambda event: not inner.matches(event), ALL_TYPES)
+        return inner
 
-    def _comparison(self) -> Filter:
+    def _comparison(self) -> _Condition:
         if self._take("("):
             inner = self._expression()
             if not self._take(")"):
@@ -138,18 +165,43 @@ class _Parser:
         name = self._field().name
         for symbol in _COMPARISONS:
             if self._take(symbol):
-                return self._set(name) if symbol == "in" else _compared(name, symbol, self._value(symbol, name))
-        return lambda event: any(value is not False for value in values(event, name))
+                return self._set(name) if symbol == "in" else self._operand(name, symbol)
+        return _Condition(
+            lambda event: any(value is not False for value in values(event, name)), frame_types(name)
+        )
 
-    def _set(self, name: str) -> Filter:
+    def _operand(self, name: str, symbol: str) -> _Condition:
+        """Parse the right side of a comparison, and reject it if the field can never match it."""
+        token = self._token
+        if symbol == "~" and token.kind != "string":
+            self._fail("expected a regular expression in quotes")
+        if name == "type" and symbol in SEARCHES:
+            name = "kind"  # A type is a number, but its name can be searched.
+        wanted = self._value(symbol, name)
+        positive = "==" if symbol == "!=" else symbol
+        types = frame_types(name)
+        reason = None
+        if not isinstance(wanted, _Field):
+            reason = explain_mismatch(name, positive, wanted)
+        elif not are_comparable(name, positive, wanted.name):
+            reason = f"the fields {name} and {wanted.name} have incompatible types"
+        elif types.isdisjoint(frame_types(wanted.name)):
+            reason = "no frame type has both fields"
+        if reason is not None:
+            raise FilterError(self._text, token.at, f"{name} {positive} {token.text} can never match: {reason}")
+        if name == "type" and symbol == "==" and isinstance(wanted, int):
+            types = frozenset({wanted})
+        return _Condition(_compared(name, symbol, wanted), types)
+
+    def _set(self, name: str) -> _Condition:
         if not self._take("("):
             self._fail("expected an opening parenthesis and values")
-        choices = [_compared(name, "==", self._value("==", name))]
+        choices = [self._operand(name, "==")]
         while self._take(","):
-            choices.append(_compared(name, "==", self._value("==", name)))
+            choices.append(self._operand(name, "=="))
         if not self._take(")"):
             self._fail("expected a comma or a closing parenthesis")
-        return lambda event: any(choice(event) for choice in choices)
+        return _any_of(choices)
 
     def _field(self) -> _Field:
         token = self._token
@@ -158,8 +210,12 @@ class _Parser:
         if not is_known(token.text):
             close = get_close_matches(token.text, [*ABOUT, *sorted(SPECIFIED)], 1)
             hint = f"; did you mean {close[0]}?" if close else ""
-            if (holder := token.text.partition(".")[0]) in INNER:
-                hint = f"; {holder} have {', '.join(INNER[holder])}"
+            paths = [f"{outer}.{token.text}" for outer in INNER if is_known(f"{outer}.{token.text}")]
+            if paths:
+                hint = f"; did you mean {' or '.join(paths)}?"
+            holder = token.text.partition(".")[0]
+            if holder in INNER:
+                hint = f"; {holder} have {', '.join(field.name for field in INNER[holder])}"
             if token.text in TYPES:
                 hint = f"; write type=={token.text}"
             self._fail(f"there is no field {token.text}{hint}")
@@ -200,7 +256,7 @@ class _Parser:
         text = re.sub(r"\\(.)", r"\1", token.text[1:-1]) if symbol != "~" else token.text[1:-1]
         if symbol == "~":
             try:
-                return re.compile(text)
+                return re.compile(text).pattern
             except re.error as error:
                 raise FilterError(
                     self._text, token.at + 1 + (error.pos or 0), f"invalid regular expression: {error.msg}"
@@ -212,16 +268,6 @@ class _Parser:
         return text
 
 
-_ORDERS: Final[dict[str, Callable[[Any, Any], bool]]] = {
-    "==": operator.eq,
-    "<": operator.lt,
-    "<=": operator.le,
-    ">": operator.gt,
-    ">=": operator.ge,
-    "contains": lambda whole, part: part in whole,
-}
-
-
 def _compared(name: str, symbol: str, wanted: _Value) -> Filter:
     if symbol == "!=":
         equal = _compared(name, "==", wanted)
@@ -229,21 +275,19 @@ def _compared(name: str, symbol: str, wanted: _Value) -> Filter:
 
     def holds(event: Event) -> bool:
         others = values(event, wanted.name) if isinstance(wanted, _Field) else [wanted]
-        return any(_fits(value, symbol, other) for value in values(event, name) for other in others)
+        found = _candidates(event, name) if symbol == "==" else values(event, name)
+        return any(compare(value, symbol, other) for value in found for other in others)
 
     return holds
 
 
-def _fits(value: Any, symbol: str, wanted: Any) -> bool:
-    if isinstance(value, bytes) and isinstance(wanted, str | re.Pattern):
-        value = value.hex()
-    if isinstance(wanted, re.Pattern):
-        return isinstance(value, str) and cast("re.Pattern[str]", wanted).search(value) is not None
-    if isinstance(value, list | tuple | dict) and isinstance(wanted, int) and symbol != "contains":
-        value = len(cast("Any", value))
-    if isinstance(value, bool) is not isinstance(wanted, bool) and symbol != "contains":
-        return False  # true is not 1
-    try:
-        return bool(_ORDERS["==" if symbol == "~" else symbol](value, wanted))
-    except TypeError:
-        return False
+def _candidates(event: Event, name: str) -> list[Any]:
+    """Return the values of a field, with the short forms that a filter may use for them."""
+    found = values(event, name)
+    if name == "job":
+        return found + [job.rpartition(":")[2] for job in found]
+    if name == "actor":
+        return found + [actor.partition("/")[0] for actor in found]
+    if name == "kind":
+        return found + [kind.partition(".")[0] for kind in found]
+    return found

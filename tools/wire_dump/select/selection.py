@@ -11,6 +11,7 @@ from conformance.console import complain
 from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.read.naming import parse_names
 from wire_dump.read.sources import Kind, Source, open_source
+from wire_dump.select.actors import ActorTracker, needs_actors
 from wire_dump.select.filters import Filter, parse
 from wire_dump.select.redaction import parse_marks, redacted
 
@@ -71,7 +72,10 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, Watch]]:
     names = parse_names(arguments.names)
     source = open_source(arguments.file, kind=kind, resync=arguments.resync, names=names)
     watch = Watch(source)
-    events = within(watch.over(source.events), arguments.since, arguments.until)
+    events = watch.over(source.events)
+    if needs_actors(arguments.filter, getattr(arguments, "output", "")):
+        events = ActorTracker().label_all(events)
+    events = within(events, arguments.since, arguments.until)
     if wanted is not None:
         events = filtered(events, wanted)
     if marks:
