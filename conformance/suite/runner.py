@@ -35,6 +35,7 @@ from conformance.suite.settings import Settings
 from conformance.suite.watchdog import Watchdog
 from conformance.trace.excerpt import last_messages
 from conformance.trace.record import Sent
+from conformance.trace.snapshot_loops import describe_snapshot_loops
 from conformance.trace.store import Trace
 from conformance.wire.describe import hexdump, tree
 from conformance.wire.frame import Frame
@@ -222,6 +223,7 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
     if own := next((each for each in found if each.harness), None):
         outcome.state, outcome.reason = State.HARNESS_ERROR, f"{own.invariant}: {own.text}"
     if outcome.state is State.FAIL:
+        outcome.notes += describe_snapshot_loops(env.trace, {node.node_id for node in env.nodes})
         for node in env.nodes:
             words = filter(str.strip, node.last_words(3))
             outcome.notes += [f"{node.node_id} said: {line[:300]}" for line in words]
