@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from zlib import crc32
 
@@ -16,6 +16,7 @@ from conformance.harness.node.contract import Launch
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster, command
+from conformance.harness.timeout import input_timeout
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Configuration, Entry, Server, decode_configuration
 from conformance.wire.value import pack
@@ -180,6 +181,123 @@ async def lost_chunks_are_sent_again(env: CaseEnv) -> None:
         received = await n2.requests.receive("INSTALL_SNAPSHOT_REQ", offset=offset)
         n2.answer(received, last_included_index=4, offset=wanted, installed=False)
     await n2.requests.receive("INSTALL_SNAPSHOT_REQ", offset=0)
+
+
+@case("S-73", "SNAP-8", "LEADER-7", harm=Harm.LIVENESS, capabilities=INSPECTION)
+async def transfer_completes_after_a_reconnect(env: CaseEnv) -> None:
+    """A leader completes a snapshot transfer that a lost connection interrupted.
+
+    given: n1 leads and has compacted three values of 600,000 bytes. n2 has entry 1 and part of the snapshot
+    when: the connection is reset while the next chunk is in flight. n2 keeps its part
+    expect: the whole snapshot, whether n1 resumes the transfer or restarts it; then the next entry
+    why: otherwise one lost connection leaves n2 behind for as long as n1 leads
+    """
+    scripted, client = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    n2, _ = scripted.peers
+    receiver = SnapshotReceiver(scripted, n2, last=4)
+    await receiver.receive_part()
+    cut_requests(n2)
+    await receiver.receive_rest()
+    await receiver.expect_next_entry(client)
+
+
+@case("S-74", "SNAP-8", "LEADER-7", harm=Harm.LIVENESS, capabilities=INSPECTION)
+async def transfer_completes_after_the_follower_lost_its_part(env: CaseEnv) -> None:
+    """A leader completes a snapshot transfer to a follower that restarted and lost the chunks it had.
+
+    given: n1 leads and has compacted three values of 600,000 bytes. n2 has entry 1 and part of the snapshot
+    when: n2 restarts while the next chunk is in flight. It has lost its part, and asks for offset 0
+    expect: the whole snapshot, whether or not n1 first tries to resume the transfer; then the next entry
+    why: chunks need not be durable, so a leader that insists on its old offset never finishes
+    """
+    scripted, client = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    n2, _ = scripted.peers
+    scripted.announce()
+    receiver = SnapshotReceiver(scripted, n2, last=4)
+    await receiver.receive_part()
+    await receiver.restart()
+    await receiver.receive_rest()
+    await receiver.expect_next_entry(client)
+
+
+class SnapshotReceiver:
+    """A scripted follower that needs the snapshot up to index `last`, and requires the leader to make progress.
+
+    The leader may send chunks of any size at any offset. Only new bytes restart the timeout.
+    """
+
+    def __init__(self, scripted: ScriptedCluster, peer: Peer, *, last: int) -> None:
+        self._scripted = scripted
+        self._peer = peer
+        self._last = last
+        self._data = b""
+        peer.acks_heartbeats = False
+        peer.requests.skip()
+
+    async def receive_part(self) -> None:
+        """Store the first chunk, and leave the second one unanswered."""
+        self._store(await self._next_new_chunk())
+        await self._next_new_chunk()
+
+    async def restart(self) -> None:
+        """Reconnect with a new boot id, and without the chunks received so far."""
+        self._data = b""
+        await self._peer.restart()
+        await self._scripted.meet(self._peer, back=True)
+
+    async def receive_rest(self) -> None:
+        """Store chunks until the snapshot is installed."""
+        while self._peer.stored < self._last:
+            self._store(await self._next_new_chunk())
+
+    async def expect_next_entry(self, client: Client) -> None:
+        """Submit a command, and require the leader to replicate it to this follower."""
+        client.send_ask("$kv", {"op": "put", "key": "after", "value": 1})
+        await self._answer_until(
+            f"entry {self._last + 1}, which follows the installed snapshot",
+            lambda request: request.get("prev_log_index") == self._last and bool(request["entries"]),
+        )
+
+    async def _next_new_chunk(self) -> Received:
+        return await self._answer_until(
+            f"the snapshot's chunk at offset {len(self._data):,}",
+            lambda request: request.get("offset") == len(self._data) and bool(request["data"]),
+        )
+
+    def _store(self, chunk: Received) -> None:
+        check_chunk(self._scripted, chunk, self._last)
+        self._data += chunk["data"]
+        if chunk["done"]:
+            if crc32(self._data) != chunk["checksum"]:
+                raise chunk.failure("the checksum of the sent data", str(chunk["checksum"]), "checksum")
+            self._peer.stored = self._last
+        self._answer(chunk)
+
+    async def _answer_until(self, wanted: str, is_wanted: Callable[[Received], bool]) -> Received:
+        peer = self._peer
+        try:
+            async with input_timeout(peer.timeout):
+                while True:
+                    request = await peer.requests.receive("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
+                    if is_wanted(request):
+                        return request
+                    self._answer(request)
+        except TimeoutError:
+            raise ExpectationFailed(
+                f"{peer.node_id} to receive {wanted}", f"not within {peer.timeout:.1f} s", seconds=peer.timeout
+            ) from None
+
+    def _answer(self, request: Received) -> None:
+        """Respond with what this follower has, without storing anything."""
+        peer = self._peer
+        if request.kind == "INSTALL_SNAPSHOT_REQ":
+            is_installed = peer.stored >= self._last
+            peer.answer(request, last_included_index=self._last, offset=len(self._data), installed=is_installed)
+        elif request["prev_log_index"] > peer.stored:
+            peer.answer(request, success=False, match_index=0, conflict_index=peer.stored + 1)
+        else:
+            end = request["prev_log_index"] + len(request["entries"])
+            peer.answer(request, success=True, match_index=min(peer.stored, end))
 
 
 @case("S-54", "SNAP-13", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=INSPECTION)

@@ -97,10 +97,12 @@ async def mostly_a_state_machine(env: CaseEnv) -> None:
 
     given: a cluster of 1 to 7 voters. The suite simulates every server except n1
     when: commands are committed, and batches if n1 has the capability replicas. The state goes
-        through snapshots and restarts
-    expect: results, digests and snapshots match conformance/model/machine.py
+        through snapshots and restarts, and the receiver of a snapshot loses power during the transfer
+    expect: results, digests and snapshots match conformance/model/machine.py, and every transfer completes
     why: most bugs appear only after a particular sequence of ordinary events
     """
     following = FOLLOWING | {"replicate": 18, "append": 4, "compact": 4, "restart": 1.5}
-    leading = LEADING | {"quorum": 10, "command": 9, "compact": 4}
-    await Search(env).run([(following, 14), (leading, 9)], cuts=("cut_command",), batches=4, pace=20)
+    leading = LEADING | {"quorum": 10, "command": 9, "compact": 4, "interrupt_snapshot": 0.4}
+    await Search(env).run(
+        [(following, 14), (leading, 9)], cuts=("cut_command", "cut_snapshot"), batches=4, pace=20
+    )

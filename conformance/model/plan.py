@@ -17,9 +17,12 @@ from typing import Final, NamedTuple, Self
 TASTES: Final = (0.15, 1.0, 1.0, 3.0)
 """Each play multiplies each weight by one of these (swarm testing), so that rare events meet in some plays."""
 STEPS_MAX: Final = 160
-RESTARTING: Final = frozenset({"restart", "crash", "timeout", "straw_poll", "check_quorum"})
+RESTARTING: Final = frozenset(
+    {"restart", "crash", "timeout", "straw_poll", "check_quorum", "interrupt_snapshot"}
+)
 """The kinds of steps that may end the first process."""
 FLOODS: Final = ("flood", "flood_bytes")
+HEAVY: Final = (*FLOODS, "interrupt_snapshot")
 """These kinds make each later step slow, so only their sequel follows them."""
 
 SEQUELS: Final[Mapping[str, Sequence[str]]] = {
@@ -166,7 +169,7 @@ def draw(
                 kind = Dice(seed, str(len(steps))).weighted("kind", **weights)
                 sequel = rng.choice(SEQUELS.get(kind, [""])).split()
                 steps += [Step(each, rng.getrandbits(32)) for each in (kind, *sequel)]
-                if kind in FLOODS:
+                if kind in HEAVY:
                     length = min(length, len(steps) + 1)
     may_be_alone, is_traced = rng.random() < 0.15, may_trace and rng.random() < 0.15
     return Plan(

@@ -17,13 +17,13 @@ from conformance.model.plan import Dice, Plan, Weights, draw, shrink, with_outag
 from conformance.model.play import Abandoned, Play, Story
 from conformance.model.stage import Stage
 from conformance.model.steps import EVIDENCE, KINDS, following
+from conformance.model.world import large_entries
 from conformance.outcome import ExpectationFailed, Inconclusive, Stalled
 from conformance.trace.excerpt import folded
 from conformance.trace.invariants import Checker
 from conformance.trace.store import Trace
 from conformance.wire.describe import summary
-from conformance.wire.message import Entry, Message, decode, encode
-from conformance.wire.value import pack
+from conformance.wire.message import Message, decode, encode
 
 PLAN_FILE: Final = "plan.json"
 SHRINK_SECONDS: Final = 25.0
@@ -80,7 +80,7 @@ class Search:
         allowed = {name for name, kind in KINDS.items() if settings.caps.issuperset(kind.needs)}
         phases = [({kind: weights[kind] for kind in weights if kind in allowed}, n) for weights, n in phases]
         obstacle = missing(frozenset({"strace"}))
-        cuts = () if obstacle else cuts
+        cuts = () if obstacle else [kind for kind in cuts if kind in allowed]
         budget = round(pace * settings.model_seconds)
         unreached = {kind for weights, _ in phases for kind in weights} | {*cuts}
         outages = 0
@@ -255,8 +255,8 @@ async def _begin(stage: Stage, plan: Plan, patience: float, result: Result) -> P
     if has_voted:
         server.term, server.voted_for, server.leader, server.log = 1, leader.server, leader.server, (first,)
     reign.log += (play.world.members(Dice(plan.seed, "first"), 1, [peer.server for peer in play.peers]),)
-    for number in range(3 * plan.is_large):
-        reign.log += (Entry(1, "command", pack({"op": "put", "key": f"{number}", "value": bytes(400_000)})),)
+    if plan.is_large:
+        reign.log += large_entries(reign.term)
     play.world.commit(reign, len(reign.log))
     await following.catch_up(play, leader, reign)
     await play.fence()

@@ -164,10 +164,18 @@ class RaftServer:
             self._commit(index, "SNAP-7")
             self.events.append("old snapshot")
         elif self._assemble(request, answer):
-            is_known = term_at(self.log, index) == request["last_included_term"]
-            self.log, self.causes.log = (self.log, "SNAP-5") if is_known else (covered, "SNAP-6")
-            self._commit(index, self.causes.log)
-            self.events.append("snapshot of known entries" if is_known else "snapshot installed")
+            self.install(covered)
+
+    def install(self, covered: Log) -> None:
+        """Install a complete snapshot of the entries in `covered` (SNAP-5, SNAP-6)."""
+        if term_at(self.log, len(covered)) == covered[-1].term:
+            self.causes.log = "SNAP-5"
+            self.events.append("snapshot of known entries")
+        else:
+            self.log = covered
+            self.causes.log = "SNAP-6"
+            self.events.append("snapshot installed")
+        self._commit(len(covered), self.causes.log)
 
     def _assemble(self, request: Message, answer: Message) -> bool:
         """Returns whether this chunk completes its snapshot."""

@@ -24,6 +24,12 @@ STORE_KEYS: Final = (b"z", b"z\0", b"za", b"zb", b"z\xff")
 """In rising order. No leader gives them a meaning (REPLICA-6)."""
 
 
+def large_entries(term: int) -> Log:
+    """Return commands that make the state too large for a single snapshot chunk."""
+    commands = ({"op": "put", "key": f"{number}", "value": bytes(400_000)} for number in range(3))
+    return tuple(Entry(term, "command", pack(command)) for command in commands)
+
+
 @dataclass(slots=True)
 class Reign:
     """The leader of one term."""

@@ -24,7 +24,7 @@ from conformance.cases.model import CAMPAIGNING, FOLLOWING, LEADING, TIMERS
 from conformance.model.basics import Log, Violation, is_quorum, merged
 from conformance.model.leader import Leadership
 from conformance.model.machine import Machine
-from conformance.model.plan import FLOODS, SEQUELS, Dice, Plan, Step, draw, shrink
+from conformance.model.plan import HEAVY, SEQUELS, Dice, Plan, Step, draw, shrink
 from conformance.model.search import PLAN_FILE
 from conformance.model.server import RaftServer
 from conformance.model.steps import KINDS
@@ -141,7 +141,7 @@ def test_each_choice_depends_on_the_seed() -> None:
 
 
 def test_every_kind_of_step_is_drawn() -> None:
-    rare = {"cut_append", "cut_command", "cut_vote", *FLOODS}
+    rare = {"cut_append", "cut_command", "cut_snapshot", "cut_vote", *HEAVY}
     assert FOLLOWING.keys() | CAMPAIGNING.keys() | LEADING.keys() | TIMERS.keys() | rare == KINDS.keys()
     assert {
         kind for sequels in SEQUELS.values() for sequel in sequels for kind in sequel.split()

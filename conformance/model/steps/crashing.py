@@ -6,19 +6,23 @@ import asyncio
 import contextlib
 import shutil
 from pathlib import Path
+from zlib import crc32
 
 from conformance.harness.node.disk import SECTOR, files, has_io_uring, torn
 from conformance.harness.node.power_cut import complete, power_cuts, restore
 from conformance.harness.peer.peer import Peer
 from conformance.model.basics import Log, merged, require, shared
+from conformance.model.machine import Machine
 from conformance.model.plan import Dice
 from conformance.model.play import Play, judging
 from conformance.model.steps import following
 from conformance.outcome import ExpectationFailed, Unsupported
-from conformance.wire.message import Entry, Message
+from conformance.wire.message import Entry, Message, message
 from conformance.wire.value import pack
 
 REFUSED = "exit status 78"
+RESENDS_MAX = 3
+"""Requests to finish a transfer: one learns the offset, one finds the kept part torn, one starts over."""
 
 
 async def compact(play: Play, dice: Dice) -> None:
@@ -143,6 +147,55 @@ async def cut_vote(play: Play, dice: Dice) -> None:
         failure.rules = failure.rules if failure.seconds else ("PERSIST-1",)  # it has just voted rightly
         raise
     server.events.append("outage of a voter")
+
+
+async def cut_snapshot(play: Play, dice: Dice) -> None:
+    """Cut the power while the node receives or installs a snapshot, and then complete the transfer.
+
+    The node must restart with either the snapshot or the entries that it acknowledged (PERSIST-7).
+    """
+    if not play.stage.node.under:
+        return
+    server = play.server
+    peer, reign = await following.leader(play, dice, change=0.5)
+    await hear(play, peer, reign.term)
+    following.grow(play, dice, reign)
+    # The node lacks this entry, so the snapshot has to replace its log (SNAP-6).
+    reign.log += (Entry(reign.term, "command", pack(play.world.operation(dice, is_unique=True))),)
+    play.world.commit(reign, len(reign.log))
+    covered = reign.log
+    data = Machine(covered).snapshot()
+    fields = following.snapshot_fields(play, reign.term, covered) | {"size": len(data), "checksum": crc32(data)}
+
+    def chunk(start: int, end: int) -> Message:
+        part = {"offset": start, "data": data[start:end], "done": end == len(data)}
+        return message("INSTALL_SNAPSHOT_REQ", peer.node_id, **fields, **part)
+
+    half = len(data) // 2
+    play.send(peer, chunk(0, half), covered)
+    await play.finish()
+    sent = len(data) - dice.pick("unsent bytes", 0, 0, 0, 1)
+    rule = await _interrupt(play, dice, peer, chunk(half, sent))
+    await hear(play, peer, reign.term)
+    await find_log(play, peer, server.log, covered, rule)
+
+    # Any prefix of the data may have survived, so the model cannot predict the offset that the node wants.
+    offset = dice.pick("resume at", 0, half)
+    for attempt in range(1, RESENDS_MAX + 1):
+        resent = play.post(peer, chunk(offset, len(data)))
+        play.tell(f"{peer.node_id} continues the transfer with", resent.request)
+        answer = await play.answer_to(resent)
+        if answer["installed"]:
+            break
+        offset = answer["offset"]
+        with judging(answer):
+            require(offset <= sent, "SNAP-2", f"an offset within the {sent} bytes that were sent", "offset")
+            require(attempt < RESENDS_MAX, "SNAP-2", "the resent snapshot to be installed", "installed")
+    server.install(covered)
+    reign.log += (Entry(reign.term, "noop", b""),)
+    await play.inspect()
+    await following.catch_up(play, peer, reign)
+    server.events.append("outage during a snapshot transfer")
 
 
 async def tear(play: Play, dice: Dice) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from typing import Any
 from zlib import crc32
 
 from conformance._protocol import CHUNK_BYTES_MAX
@@ -123,6 +124,17 @@ async def overthrow(play: Play, dice: Dice) -> None:
     await catch_up(play, peer, world.elect(dice, play.server.term + 1, peer.node_id, world.committed))
 
 
+def snapshot_fields(play: Play, term: int, covered: Log) -> dict[str, Any]:
+    """Return the InstallSnapshot fields that give the leader's term and describe the entries in `covered`."""
+    return {
+        "term": term,
+        "last_included_index": len(covered),
+        "last_included_term": covered[-1].term,
+        "members": play.server.origin,
+        "configuration": covered[configuration_index(covered) - 1].data,
+    }
+
+
 async def snapshot(play: Play, dice: Dice) -> None:
     """A leader sends some chunks of a snapshot. A few are out of order, or belong to a damaged snapshot."""
     peer, reign = await leader(play, dice, change=0.15)
@@ -133,8 +145,7 @@ async def snapshot(play: Play, dice: Dice) -> None:
         reign.snapshot, reign.offset = max(2, reign.commit - dice.pick("older", 0, 0, 0, 1, 2, 4)), 0
     covered = reign.log[: reign.snapshot]
     data = Machine(covered).snapshot()
-    fields = {"term": reign.term, "last_included_index": len(covered), "last_included_term": covered[-1].term}
-    members = {"members": play.server.origin, "configuration": covered[configuration_index(covered) - 1].data}
+    fields = snapshot_fields(play, reign.term, covered)
     for number in range(dice.pick("chunks", 1, 2, 4, 4)):
         each = dice.part(number)
         flaw = each.weighted("flaw", none=12, offset=2, checksum=1, size=0.5, data=0.5, end=0.5)
@@ -149,7 +160,7 @@ async def snapshot(play: Play, dice: Dice) -> None:
         size = len(data) + (flaw == "size") * each.pick("size", -1, 1)
         whole = {"size": size, "checksum": crc32(data) ^ (flaw == "checksum")}
         chunk = {"offset": offset, "data": part, "done": is_last or flaw == "end"}
-        request = message("INSTALL_SNAPSHOT_REQ", peer.node_id, **fields, **members, **whole, **chunk)
+        request = message("INSTALL_SNAPSHOT_REQ", peer.node_id, **fields, **whole, **chunk)
         await _send(play, each, peer, request, covered)
         answer = None if play.in_flight else play.history[-1].answer
         reign.offset = (offset + len(part) if answer is None else answer["offset"]) % len(data)

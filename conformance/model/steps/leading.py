@@ -29,7 +29,7 @@ from conformance.model.play import Debt, Follower, Play, judging
 from conformance.model.steps import following
 from conformance.model.steps.campaigning import some_quorum, win
 from conformance.model.steps.crashing import compact, find_log, hear, kill, restart_hasty, start
-from conformance.model.world import KEYS
+from conformance.model.world import KEYS, large_entries
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import said
 
@@ -186,13 +186,20 @@ def _debt(play: Play, leadership: Leadership, group: Sequence[Peer]) -> Debt:
     return None
 
 
-async def _serve(play: Play, leadership: Leadership, group: Sequence[Peer]) -> None:
+async def _serve(
+    play: Play, leadership: Leadership, group: Sequence[Peer], *, until: Callable[[], bool] = lambda: False
+) -> None:
+    """Answer the requests to `group` until the leader has no work left, or `until` returns true."""
     play.tell(f"{names([peer.server for peer in group])} answer all requests")
     began, tried = time.monotonic(), set[object]()
     play.read_arrivals()
-    while (owed := _debt(play, leadership, group)) is not None:
-        places = {(peer, it.get("prev_log_index")) for peer in group for _, it in play.follower(peer).open}
-        if not places <= tried:  # a leader may go back by one entry for each heartbeat
+    while not until() and (owed := _debt(play, leadership, group)) is not None:
+        places = {
+            (peer, it.get("prev_log_index"), it.get("offset"))
+            for peer in group
+            for _, it in play.follower(peer).open
+        }
+        if not places <= tried:  # a leader may go back by one entry, or send one chunk, per heartbeat
             began, tried = time.monotonic(), tried | places
         if not _reply_to_all(play, leadership, group) and (play.may_step_down or owed[0] == "COMMIT-1"):
             await play.inspect()
@@ -442,6 +449,41 @@ async def straggle(play: Play, dice: Dice) -> None:
         await play.fence()
     await _serve(play, leadership, late)
     play.server.events.append("late follower")
+
+
+async def interrupt_snapshot(play: Play, dice: Dice) -> None:
+    """Cut a follower's power or connections in the middle of a transfer. It must still catch up (SNAP-8)."""
+    if play.plan.may_be_alone:
+        return
+    # A leader may wait two election timeouts before it resends a chunk, so they have to be short.
+    await restart_hasty(play, dice)
+    _, reign = await following.leader(play, dice)
+    reign.log += large_entries(reign.term)
+    await _make_voter(play, dice, play.peers)
+    leadership = await _healthy(play, dice, is_bare=True)
+    silent = [peer for peer in play.peers if not leadership.answered[peer.server]]
+    receiver = next((peer for peer in silent if peer.server in leadership.receivers()), None)
+    if receiver is None:
+        return
+    follower = play.follower(receiver)
+    follower.log = follower.log[:1]
+    group = [peer for peer in play.peers if peer is receiver or peer not in silent]
+
+    def has_part() -> bool:
+        return bool(follower.snapshot[1])
+
+    await play.inspect()  # waits until the large entries are applied
+    await compact(play, dice)
+    await _serve(play, leadership, group, until=has_part)
+    if not has_part():
+        return  # the leader had kept the entries, or has stepped down
+    loss = dice.pick("loss", "process", "process", "connections")
+    if loss == "process":
+        play.tell(f"the power of {receiver.node_id} fails, and its part of the snapshot is lost")
+        follower.snapshot = (0, b"")
+    await _reconnect(play, receiver, loss)
+    play.server.events.append("snapshot interrupted")
+    await _serve(play, leadership, group)
 
 
 async def read(play: Play, dice: Dice) -> None:
