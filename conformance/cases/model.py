@@ -14,7 +14,7 @@ from conformance.model.plan import FLOODS
 from conformance.model.search import Search
 
 SECONDS: Final = 150.0
-"""The time limit beside that of the search: the last wait, shrinking, and the last play."""
+"""The time limit beside that of the search: the last wait, shrinking, and the last trial."""
 
 FOLLOWING: Final = {
     "append": 10, "replicate": 2.5, "snapshot": 3, "vote": 4, "pre_vote": 1.5, "rival": 1.5, "late": 2,

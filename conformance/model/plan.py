@@ -15,7 +15,7 @@ from random import Random
 from typing import Final, NamedTuple, Self
 
 TASTES: Final = (0.15, 1.0, 1.0, 3.0)
-"""Each play multiplies each weight by one of these (swarm testing), so that rare events meet in some plays."""
+"""Each trial multiplies each weight by one of these (swarm testing), so that rare events sometimes coincide."""
 STEPS_MAX: Final = 160
 RESTARTING: Final = frozenset(
     {"restart", "crash", "timeout", "straw_poll", "check_quorum", "interrupt_snapshot"}
@@ -74,7 +74,7 @@ class Step(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """Everything that decides a play, except the timing of the node."""
+    """Everything that decides a trial, except the timing of the node."""
 
     seed: int
     peers: int
@@ -130,15 +130,15 @@ class Dice:
         return options[self.number(name, 0, len(options) - 1)]
 
     def shuffled[T](self, name: str, items: Iterable[T]) -> list[T]:
-        """The items in some order. They must come in the same order in each play."""
+        """The items in some order. They must come in the same order in each trial."""
         return [item for _, item in sorted(enumerate(items), key=lambda it: self.fraction(f"{name}{it[0]}"))]
 
     def chance(self, name: str, usual: float) -> bool:
-        """True with about this probability, by the taste of the play."""
+        """True with about this probability, by the taste of the trial."""
         return self.fraction(name) < min(0.9, usual * self._taste(name))
 
     def weighted(self, name: str, /, **weights: float) -> str:
-        """One of the keywords, by its weight and the taste of the play."""
+        """One of the keywords, by its weight and the taste of the trial."""
         tasted = {option: weight * self._taste(option) for option, weight in weights.items()}
         left = self.fraction(name) * sum(tasted.values())
         for option, weight in tasted.items():
@@ -201,7 +201,7 @@ async def shrink(
 ) -> Plan:
     """The smallest failing plan that is found in time.
 
-    `attempt` plays a plan, and returns its part up to the failure, or None. Short plans are cheap, so the last
+    `attempt` runs a plan, and returns its part up to the failure, or None. Short plans are cheap, so the last
     steps alone are tried first. Then halves are left out, quarters, and finally single steps.
     """
 

@@ -14,9 +14,9 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.node.prerequisites import missing
 from conformance.model.basics import Violation
 from conformance.model.plan import Dice, Plan, Weights, draw, shrink, with_outage
-from conformance.model.play import Abandoned, Play, Story
 from conformance.model.stage import Stage
 from conformance.model.steps import EVIDENCE, KINDS, following
+from conformance.model.trial import Abandoned, Story, Trial
 from conformance.model.world import large_entries
 from conformance.outcome import ExpectationFailed, Inconclusive, Stalled
 from conformance.trace.excerpt import folded
@@ -34,15 +34,15 @@ REPLAYS: Final = 5
 """How many times a saved plan is tried, because the timing of a node varies."""
 STORY_MAX: Final = 40
 STEPS_FOR_AN_OUTAGE: Final = 100
-"""A short play with slow syncs and a power cut is due after so many steps."""
+"""A short trial with slow syncs and a power cut is due after so many steps."""
 
 
 @dataclass(slots=True)
 class Result:
-    """What one play has shown."""
+    """What one trial has shown."""
 
     plan: Plan
-    """The steps that were played."""
+    """The steps that were run."""
     env: CaseEnv
     story: Story = field(default_factory=list[tuple[str, Message | None]])
     events: list[str] = field(default_factory=list[str])
@@ -54,11 +54,11 @@ class Result:
 
 
 class Search:
-    """The plays of one case."""
+    """The trials of one case."""
 
     def __init__(self, env: CaseEnv) -> None:
         self._env, self._began = env, time.monotonic()
-        self._plays = self._steps = 0
+        self._trials = self._steps = 0
         self._events = Counter[str]()
         self._after: defaultdict[str, set[str]] = defaultdict(set)
         self._triples = set[tuple[str, str, str]]()
@@ -66,7 +66,7 @@ class Search:
     async def run(
         self, phases: Sequence[tuple[Weights, int]], *, cuts: Sequence[str], batches: float, pace: float
     ) -> None:
-        """Plays `pace` steps for each of `--model-seconds`, and then the kinds that it has not reached.
+        """Runs `pace` steps for each of `--model-seconds`, and then the kinds that it has not reached.
 
         `cuts` are the kinds of steps in which the power fails, if this machine allows that.
         Raises `ExpectationFailed` for the smallest failure, and `Inconclusive` if the time ends before that.
@@ -87,8 +87,8 @@ class Search:
         while self._steps < budget or unreached:
             if not self._has_time():
                 kinds = f", but none of the kinds {', '.join(sorted(unreached))}" * bool(unreached)
-                played = f"{self._steps:,} of {budget:,} steps were played in {settings.model_limit:.0f} s"
-                raise Inconclusive(f"{played}{kinds}; is the machine busy? Try --scale")
+                progress = f"{self._steps:,} of {budget:,} steps were run in {settings.model_limit:.0f} s"
+                raise Inconclusive(f"{progress}{kinds}; is the machine busy? Try --scale")
             is_due = outages < self._steps // STEPS_FOR_AN_OUTAGE and self._steps < budget
             if due := sorted(unreached.intersection(cuts)) or (cuts if is_due else ()):
                 plan = draw(env.rng, phases, batches=batches, may_trace=True)
@@ -121,35 +121,37 @@ class Search:
         Raises:
             Stalled: The rerun also failed after a stall, or the search ran out of time during it.
         """
-        first = await self._play(plan, self._env.timeout, self._has_time)
+        first = await self._run_trial(plan, self._env.timeout, self._has_time)
         if not first.stall:
             return first
-        self._env.reruns.append(f"in trial {self._plays}, {first.stall}")
-        second = await self._play(plan, self._env.timeout, self._has_time)
+        self._env.reruns.append(f"in trial {self._trials}, {first.stall}")
+        second = await self._run_trial(plan, self._env.timeout, self._has_time)
         if second.stall:
             raise Stalled(second.stall)
         if second.failure is None and not self._has_time():
             raise Stalled("the search ran out of time while rerunning a trial")
         return second
 
-    async def _play(self, plan: Plan, patience: float, has_time: Callable[[], bool] = lambda: True) -> Result:
-        """Plays with a new node."""
-        outer, self._plays = self._env, self._plays + 1
-        folder = outer.folder / "plays" / str(self._plays)
+    async def _run_trial(
+        self, plan: Plan, patience: float, has_time: Callable[[], bool] = lambda: True
+    ) -> Result:
+        """Runs one trial with a new node."""
+        outer, self._trials = self._env, self._trials + 1
+        folder = outer.folder / "trials" / str(self._trials)
         folder.mkdir(parents=True)
         env = CaseEnv(outer.settings, Trace(), folder, str(plan.seed), outer.fork_server)
-        result, played = Result(plan, env), 0
+        result, steps_run = Result(plan, env), 0
         with env.lag.measuring():
             try:
-                play = await _begin(Stage(env, plan), plan, patience, result)
+                trial = await _begin(Stage(env, plan), plan, patience, result)
                 for step in plan.steps:
                     if not has_time():
                         break
-                    played += 1
-                    if await _take(play, step.kind, Dice(plan.seed, str(step.number))):
+                    steps_run += 1
+                    if await _take(trial, step.kind, Dice(plan.seed, str(step.number))):
                         result.reached.add(step.kind)
-                await play.finish()
-                await play.inspect()
+                await trial.finish()
+                await trial.inspect()
             except Violation as broken:
                 got = broken.got or "the opposite"
                 result.failure = ExpectationFailed(
@@ -158,7 +160,7 @@ class Search:
             except ExpectationFailed as failure:
                 result.failure = failure
             except Abandoned:
-                result.events.append("play abandoned")
+                result.events.append("trial abandoned")
             finally:
                 await env.close()
         if result.failure is not None:
@@ -168,7 +170,7 @@ class Search:
                 result.failure = None
         if result.failure is None:
             shutil.rmtree(folder)
-        result.plan = replace(plan, steps=plan.steps[:played])
+        result.plan = replace(plan, steps=plan.steps[:steps_run])
         return result
 
     async def _smallest(self, found: Result) -> Result:
@@ -181,7 +183,7 @@ class Search:
         async def attempt(plan: Plan) -> Plan | None:
             nonlocal best
             assert found.failure is not None
-            result = await self._play(plan, env.scaled(IMPATIENT_SECONDS), has_time)
+            result = await self._run_trial(plan, env.scaled(IMPATIENT_SECONDS), has_time)
             if result.failure is None or (result.failure.seconds and not found.failure.seconds):
                 return None
             best = result
@@ -189,19 +191,19 @@ class Search:
 
         await shrink(found.plan, attempt, has_time)
         if best is not found and best.failure is not None and best.failure.seconds:
-            best = await self._play(best.plan, env.timeout)
+            best = await self._run_trial(best.plan, env.timeout)
         best = found if best.failure is None else best
         env.notes.append(f"shrunk from {len(found.plan.steps)} to {len(best.plan.steps)} steps")
         return best
 
     def _report(self, result: Result) -> None:
-        """If the play has failed, makes its evidence that of the case, and raises the failure."""
+        """If the trial has failed, makes its evidence that of the case, and raises the failure."""
         env = self._env
         if result.failure is None:
             return
         (env.folder / PLAN_FILE).write_text(result.plan.to_json() + "\n", encoding="utf-8")
         (result.env.folder / "nodes").rename(env.folder / "nodes")
-        shutil.rmtree(env.folder / "plays")
+        shutil.rmtree(env.folder / "trials")
         for node in result.env.nodes:
             node.folder = env.folder / "nodes" / node.node_id
             env.nodes.append(node)
@@ -229,7 +231,7 @@ class Search:
         why = obstacle or "strace does not show how the node writes"
         disk = f"power cuts: {cuts}" if cuts else f"NO slow syncs or power cuts were tested: {why}"
         return [
-            f"{self._steps:,} steps in {self._plays} trials, {self._steps / seconds:.0f} per second;"
+            f"{self._steps:,} steps in {self._trials} trials, {self._steps / seconds:.0f} per second;"
             f" covered {len(self._events)} event kinds, {pairs:,} consecutive pairs and "
             f"{len(self._triples):,} triples; {disk}",
             *(
@@ -246,33 +248,33 @@ def _breaks_invariant(trace: Trace) -> bool:
     return any(not violation.harness for violation in checker.violations)
 
 
-async def _begin(stage: Stage, plan: Plan, patience: float, result: Result) -> Play:
+async def _begin(stage: Stage, plan: Plan, patience: float, result: Result) -> Trial:
     """The node becomes a member, and gets a configuration with the witness."""
     first, has_voted = await stage.begin()
-    play = Play(stage, plan, first, patience)
-    result.story, result.events = play.story, play.server.events
-    server, leader, reign = play.server, play.peers[0], play.world.reigns[0]
+    trial = Trial(stage, plan, first, patience)
+    result.story, result.events = trial.story, trial.server.events
+    server, leader, reign = trial.server, trial.peers[0], trial.world.reigns[0]
     if has_voted:
         server.term, server.voted_for, server.leader, server.log = 1, leader.server, leader.server, (first,)
-    reign.log += (play.world.members(Dice(plan.seed, "first"), 1, [peer.server for peer in play.peers]),)
+    reign.log += (trial.world.members(Dice(plan.seed, "first"), 1, [peer.server for peer in trial.peers]),)
     if plan.is_large:
         reign.log += large_entries(reign.term)
-    play.world.commit(reign, len(reign.log))
-    await following.catch_up(play, leader, reign)
-    await play.fence()
-    return play
+    trial.world.commit(reign, len(reign.log))
+    await following.catch_up(trial, leader, reign)
+    await trial.fence()
+    return trial
 
 
-async def _take(play: Play, name: str, dice: Dice) -> bool:
+async def _take(trial: Trial, name: str, dice: Dice) -> bool:
     """Returns whether the step has done what its kind is for."""
-    kind, events = KINDS[name], play.server.events
-    if play.in_flight and not kind.may_burst:
-        await play.finish()
-        await play.inspect()
-    if not play.caps.issuperset(kind.needs):
+    kind, events = KINDS[name], trial.server.events
+    if trial.in_flight and not kind.may_burst:
+        await trial.finish()
+        await trial.inspect()
+    if not trial.caps.issuperset(kind.needs):
         return False
-    play.read_arrivals()
+    trial.read_arrivals()
     before = len(events)
-    await kind.run(play, dice)
-    await play.inspect()
+    await kind.run(trial, dice)
+    await trial.inspect()
     return name not in EVIDENCE or any(event.startswith(EVIDENCE[name]) for event in events[before:])

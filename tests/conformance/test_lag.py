@@ -18,8 +18,8 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.node.node import Node
 from conformance.model.basics import Violation
 from conformance.model.plan import draw
-from conformance.model.play import Abandoned
 from conformance.model.stage import Stage
+from conformance.model.trial import Abandoned
 from conformance.outcome import ExpectationFailed, State
 from conformance.report.console import Console
 from conformance.report.evidence import Evidence

@@ -6,14 +6,14 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from conformance.model.plan import Dice
-from conformance.model.play import Play
 from conformance.model.steps import campaigning, crashing, following, leading
+from conformance.model.trial import Trial
 
 
 class Kind(NamedTuple):
     """What a step does, and the capabilities that it needs."""
 
-    run: Callable[[Play, Dice], Awaitable[None]]
+    run: Callable[[Trial, Dice], Awaitable[None]]
     needs: tuple[str, ...] = ()
     may_burst: bool = False
     """Whether it may begin while requests are in flight."""

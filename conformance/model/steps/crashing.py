@@ -14,8 +14,8 @@ from conformance.harness.peer.peer import Peer
 from conformance.model.basics import Log, merged, require, shared
 from conformance.model.machine import Machine
 from conformance.model.plan import Dice
-from conformance.model.play import Play, judging
 from conformance.model.steps import following
+from conformance.model.trial import Trial, judging
 from conformance.outcome import ExpectationFailed, Unsupported
 from conformance.wire.message import Entry, Message, message
 from conformance.wire.value import pack
@@ -25,20 +25,24 @@ RESENDS_MAX = 3
 """Requests to finish a transfer: one learns the offset, one finds the kept part torn, one starts over."""
 
 
-async def compact(play: Play, dice: Dice) -> None:
+async def compact(trial: Trial, dice: Dice) -> None:
     """The node takes a snapshot."""
-    if play.plan.may_be_alone and play.leadership is not None and play.may_append():
+    if trial.plan.may_be_alone and trial.leadership is not None and trial.may_append():
         return  # the only voter may commit and discard an entry before the model has seen it
-    play.tell("the node is told to compact its log")
-    await play.introspect({"op": "snapshot"})
-    server = play.server
-    play.compacted, server.causes.log, server.receiving = max(play.compacted, server.commit_max), "SNAP-9", None
+    trial.tell("the node is told to compact its log")
+    await trial.introspect({"op": "snapshot"})
+    server = trial.server
+    trial.compacted, server.causes.log, server.receiving = (
+        max(trial.compacted, server.commit_max),
+        "SNAP-9",
+        None,
+    )
     server.events.append("log fully compacted" if server.commit == len(server.log) else "log compacted")
 
 
-async def kill(play: Play, dice: Dice) -> str:
+async def kill(trial: Trial, dice: Dice) -> str:
     """Kills the node. If it is traced, the power fails. Returns the rule for what survives."""
-    stage, node = play.stage, play.stage.node
+    stage, node = trial.stage, trial.stage.node
     pid, is_traced = node.process.pid, bool(node.under)
     has_ring = is_traced and has_io_uring(node)
     await node.kill()
@@ -49,142 +53,147 @@ async def kill(play: Play, dice: Dice) -> str:
             cuts = power_cuts(stage.calls, folder)
             contents = (content or b"" for cut in cuts for content in cut.remains.values())
             if not has_ring or any(stage.cluster.cluster_id in content for content in contents):
-                cuts = [cut for cut in cuts if cut.until >= play.promised]
+                cuts = [cut for cut in cuts if cut.until >= trial.promised]
                 cut = dice.pick("cut", *cuts, *cuts[:-1], *cuts[1:-1] * 6)  # most often between two syncs
                 shutil.rmtree(folder)
                 restore(cut.remains, folder)
                 rule = "PERSIST-7"
-    play.tell("the node is killed" if rule == "PERSIST-1" else "the power fails")
-    play.server.events.append("kill" if rule == "PERSIST-1" else "power cut")
-    play.forget_boot(rule)
+    trial.tell("the node is killed" if rule == "PERSIST-1" else "the power fails")
+    trial.server.events.append("kill" if rule == "PERSIST-1" else "power cut")
+    trial.forget_boot(rule)
     return rule
 
 
-async def start(play: Play, rule: str, *, is_hasty: bool = False, told: int = 0) -> None:
+async def start(trial: Trial, rule: str, *, is_hasty: bool = False, told: int = 0) -> None:
     """Starts the killed node. It may have stored the term `told`, or not."""
     try:
-        await play.stage.start_again(is_hasty=is_hasty)
+        await trial.stage.start_again(is_hasty=is_hasty)
     except ExpectationFailed as failure:
-        failure.rules = (rule,) if not play.stage.node.runs else failure.rules
+        failure.rules = (rule,) if not trial.stage.node.runs else failure.rules
         raise
-    if told and (await play.answer_to(play.post_fence(play.witness.raft)))["term"] == told:
-        play.see_term(told)
-    await play.fence()
+    if told and (await trial.answer_to(trial.post_fence(trial.witness.raft)))["term"] == told:
+        trial.see_term(told)
+    await trial.fence()
 
 
-async def _interrupt(play: Play, dice: Dice, peer: Peer, request: Message) -> str:
+async def _interrupt(trial: Trial, dice: Dice, peer: Peer, request: Message) -> str:
     """The node ends while it handles this request, and starts again. Returns the rule for what survives."""
-    promised, sent = play.promised, play.post(peer, request)
-    play.tell(f"{peer.node_id} gets no answer to", sent.request)
-    if play.stage.node.under:  # the trace then has each sync of the request, and the power fails at any of them
-        await play.answer_to(sent)
-        play.promised = promised
+    promised, sent = trial.promised, trial.post(peer, request)
+    trial.tell(f"{peer.node_id} gets no answer to", sent.request)
+    if (
+        trial.stage.node.under
+    ):  # the trace then has each sync of the request, and the power fails at any of them
+        await trial.answer_to(sent)
+        trial.promised = promised
     else:
         await asyncio.sleep(dice.pick("seconds", 0, 0.001, 0.002))
-    rule = await kill(play, dice)
-    await start(play, rule, told=request["term"])
+    rule = await kill(trial, dice)
+    await start(trial, rule, told=request["term"])
     return rule
 
 
-async def restart(play: Play, dice: Dice, *, is_hasty: bool = False) -> None:
+async def restart(trial: Trial, dice: Dice, *, is_hasty: bool = False) -> None:
     """The node is killed when it has answered everything, and starts again."""
-    await play.calm_down()
-    if play.leadership is not None or play.server.role == "candidate":
-        await play.fence(play.witness.raft)  # the answer promises all that it has written (PERSIST-2)
-    await start(play, await kill(play, dice), is_hasty=is_hasty)
+    await trial.calm_down()
+    if trial.leadership is not None or trial.server.role == "candidate":
+        await trial.fence(trial.witness.raft)  # the answer promises all that it has written (PERSIST-2)
+    await start(trial, await kill(trial, dice), is_hasty=is_hasty)
     if is_hasty:
-        play.tell(f"its election timeout is {play.stage.election_seconds} s now")
+        trial.tell(f"its election timeout is {trial.stage.election_seconds} s now")
 
 
-async def restart_hasty(play: Play, dice: Dice) -> None:
+async def restart_hasty(trial: Trial, dice: Dice) -> None:
     """The node starts again with a short election timeout."""
-    await restart(play, dice, is_hasty=not play.plan.may_be_alone)
+    await restart(trial, dice, is_hasty=not trial.plan.may_be_alone)
 
 
-async def crash(play: Play, dice: Dice) -> None:
+async def crash(trial: Trial, dice: Dice) -> None:
     """The node is killed while it stores entries."""
-    peer, reign = await following.leader(play, dice, change=0.5)
-    following.grow(play, dice, reign)
-    may_campaign = play.server.role != "follower" or play.server.may_start_election
+    peer, reign = await following.leader(trial, dice, change=0.5)
+    following.grow(trial, dice, reign)
+    may_campaign = trial.server.role != "follower" or trial.server.may_start_election
     if may_campaign or dice.chance("knows the term", 0.5):
-        await hear(play, peer, reign.term)
-    old, prev = play.server.log, shared(reign.log, play.server.log)
+        await hear(trial, peer, reign.term)
+    old, prev = trial.server.log, shared(reign.log, trial.server.log)
     request = following.entries_request(peer, reign, prev, 99)
-    rule = await _interrupt(play, dice, peer, request)
-    await hear(play, peer, reign.term)
-    await find_log(play, peer, old, merged(old, prev, tuple(request["entries"])), rule)
-    known = min(reign.commit, shared(reign.log, play.server.log))  # it may have taken a snapshot of it
-    play.server.commit_max = max(play.server.commit_max, known)
+    rule = await _interrupt(trial, dice, peer, request)
+    await hear(trial, peer, reign.term)
+    await find_log(trial, peer, old, merged(old, prev, tuple(request["entries"])), rule)
+    known = min(reign.commit, shared(reign.log, trial.server.log))  # it may have taken a snapshot of it
+    trial.server.commit_max = max(trial.server.commit_max, known)
 
 
-async def hear(play: Play, peer: Peer, term: int) -> None:
+async def hear(trial: Trial, peer: Peer, term: int) -> None:
     """The node follows this leader."""
-    play.send(peer, peer.append(term, (0, 0)))
-    await play.finish()
+    trial.send(peer, peer.append(term, (0, 0)))
+    await trial.finish()
 
 
-async def cut_append(play: Play, dice: Dice) -> None:
+async def cut_append(trial: Trial, dice: Dice) -> None:
     """The power fails at some sync while the node stores entries."""
-    if play.stage.node.under:
-        await crash(play, dice)
-        play.server.events.append("outage of a follower")
+    if trial.stage.node.under:
+        await crash(trial, dice)
+        trial.server.events.append("outage of a follower")
 
 
-async def cut_vote(play: Play, dice: Dice) -> None:
+async def cut_vote(trial: Trial, dice: Dice) -> None:
     """The power fails at some sync between two votes. Term and vote change together (PERSIST-1)."""
-    if not play.stage.node.under:
+    if not trial.stage.node.under:
         return
-    await play.calm_down()
-    server, (first, second, *_) = play.server, dice.shuffled("candidates", play.stage.peers.values())
+    await trial.calm_down()
+    server, (first, second, *_) = trial.server, dice.shuffled("candidates", trial.stage.peers.values())
     last = len(server.log), server.log[-1].term
-    play.send(first, first.request_vote(server.term + 1, last, server.origin))
-    await play.finish()
-    await _interrupt(play, dice, second, second.request_vote(server.term + 1, last, server.origin))
-    play.send(second, second.request_vote(server.term, last, server.origin))
+    trial.send(first, first.request_vote(server.term + 1, last, server.origin))
+    await trial.finish()
+    await _interrupt(trial, dice, second, second.request_vote(server.term + 1, last, server.origin))
+    trial.send(second, second.request_vote(server.term, last, server.origin))
     try:
-        await play.finish()
+        await trial.finish()
     except ExpectationFailed as failure:
         failure.rules = failure.rules if failure.seconds else ("PERSIST-1",)  # it has just voted rightly
         raise
     server.events.append("outage of a voter")
 
 
-async def cut_snapshot(play: Play, dice: Dice) -> None:
+async def cut_snapshot(trial: Trial, dice: Dice) -> None:
     """Cut the power while the node receives or installs a snapshot, and then complete the transfer.
 
     The node must restart with either the snapshot or the entries that it acknowledged (PERSIST-7).
     """
-    if not play.stage.node.under:
+    if not trial.stage.node.under:
         return
-    server = play.server
-    peer, reign = await following.leader(play, dice, change=0.5)
-    await hear(play, peer, reign.term)
-    following.grow(play, dice, reign)
+    server = trial.server
+    peer, reign = await following.leader(trial, dice, change=0.5)
+    await hear(trial, peer, reign.term)
+    following.grow(trial, dice, reign)
     # The node lacks this entry, so the snapshot has to replace its log (SNAP-6).
-    reign.log += (Entry(reign.term, "command", pack(play.world.operation(dice, is_unique=True))),)
-    play.world.commit(reign, len(reign.log))
+    reign.log += (Entry(reign.term, "command", pack(trial.world.operation(dice, is_unique=True))),)
+    trial.world.commit(reign, len(reign.log))
     covered = reign.log
     data = Machine(covered).snapshot()
-    fields = following.snapshot_fields(play, reign.term, covered) | {"size": len(data), "checksum": crc32(data)}
+    fields = following.snapshot_fields(trial, reign.term, covered) | {
+        "size": len(data),
+        "checksum": crc32(data),
+    }
 
     def chunk(start: int, end: int) -> Message:
         part = {"offset": start, "data": data[start:end], "done": end == len(data)}
         return message("INSTALL_SNAPSHOT_REQ", peer.node_id, **fields, **part)
 
     half = len(data) // 2
-    play.send(peer, chunk(0, half), covered)
-    await play.finish()
+    trial.send(peer, chunk(0, half), covered)
+    await trial.finish()
     sent = len(data) - dice.pick("unsent bytes", 0, 0, 0, 1)
-    rule = await _interrupt(play, dice, peer, chunk(half, sent))
-    await hear(play, peer, reign.term)
-    await find_log(play, peer, server.log, covered, rule)
+    rule = await _interrupt(trial, dice, peer, chunk(half, sent))
+    await hear(trial, peer, reign.term)
+    await find_log(trial, peer, server.log, covered, rule)
 
     # Any prefix of the data may have survived, so the model cannot predict the offset that the node wants.
     offset = dice.pick("resume at", 0, half)
     for attempt in range(1, RESENDS_MAX + 1):
-        resent = play.post(peer, chunk(offset, len(data)))
-        play.tell(f"{peer.node_id} continues the transfer with", resent.request)
-        answer = await play.answer_to(resent)
+        resent = trial.post(peer, chunk(offset, len(data)))
+        trial.tell(f"{peer.node_id} continues the transfer with", resent.request)
+        answer = await trial.answer_to(resent)
         if answer["installed"]:
             break
         offset = answer["offset"]
@@ -193,39 +202,39 @@ async def cut_snapshot(play: Play, dice: Dice) -> None:
             require(attempt < RESENDS_MAX, "SNAP-2", "the resent snapshot to be installed", "installed")
     server.install(covered)
     reign.log += (Entry(reign.term, "noop", b""),)
-    await play.inspect()
-    await following.catch_up(play, peer, reign)
+    await trial.inspect()
+    await following.catch_up(trial, peer, reign)
     server.events.append("outage during a snapshot transfer")
 
 
-async def tear(play: Play, dice: Dice) -> None:
+async def tear(trial: Trial, dice: Dice) -> None:
     """The last write is torn (PERSIST-5). The leader has not got its acknowledgement."""
-    if play.plan.snapshot_every or play.stage.node.under:
+    if trial.plan.snapshot_every or trial.stage.node.under:
         return  # other writes may be under way
-    peer, reign = await following.leader(play, dice)
-    await following.catch_up(play, peer, reign)
-    await play.inspect()
-    old, folder = play.server.log, play.stage.node.launch.data_dir
+    peer, reign = await following.leader(trial, dice)
+    await following.catch_up(trial, peer, reign)
+    await trial.inspect()
+    old, folder = trial.server.log, trial.stage.node.launch.data_dir
     before = _contents(folder)
     reign.log += (Entry(reign.term, "command", pack({"op": "get", "key": "torn " * 300})),)
-    await following.catch_up(play, peer, reign)
-    await kill(play, dice)
+    await following.catch_up(trial, peer, reign)
+    await kill(trial, dice)
     after, undone = _contents(folder), dice.pick("undone", 1, 60, SECTOR, SECTOR, SECTOR)
     changed = [file for file in before.keys() & after.keys() if before[file] != after[file]]
     for file in changed:
         file[0].write_bytes(torn(before[file], after[file], undone))
-    play.tell(f"the last {undone} bytes of its last write are lost")
+    trial.tell(f"the last {undone} bytes of its last write are lost")
     try:
-        await start(play, "PERSIST-5")
+        await start(trial, "PERSIST-5")
     except ExpectationFailed as failure:
         if REFUSED not in failure.got:
             raise
         for file in changed:  # it may take this for damage
             file[0].write_bytes(after[file])
-        play.tell("the node refuses to start, so the lost bytes are restored")
-        await start(play, "PERSIST-1")
-    play.server.events.append("torn write")
-    await find_log(play, peer, old, reign.log, "PERSIST-5")
+        trial.tell("the node refuses to start, so the lost bytes are restored")
+        await start(trial, "PERSIST-1")
+    trial.server.events.append("torn write")
+    await find_log(trial, peer, old, reign.log, "PERSIST-5")
 
 
 def _contents(folder: str) -> dict[tuple[Path, int], bytes]:
@@ -237,20 +246,20 @@ def _contents(folder: str) -> dict[tuple[Path, int], bytes]:
     return found
 
 
-async def find_log(play: Play, peer: Peer, old: Log, new: Log, rule: str) -> None:
+async def find_log(trial: Trial, peer: Peer, old: Log, new: Log, rule: str) -> None:
     """Asks the node which log it has after an interrupted write: a part of the new one, or of the old one.
 
     It must have all that both share.
     """
-    server, same = play.server, shared(old, new)
+    server, same = trial.server, shared(old, new)
     logs = [log[:end] for log in (new, old) for end in range(len(log), same, -1)]
     for log in [*logs, old[:same]]:
         probe = peer.append(server.term, (len(log), log[-1].term))
-        if (answer := await play.answer_to(play.post(peer, probe)))["success"]:
+        if (answer := await trial.answer_to(trial.post(peer, probe)))["success"]:
             server.log = log
-            play.tell(f"it has the log up to entry {len(log)} of term {log[-1].term}")
-            play.send(peer, probe)
-            await play.finish()
+            trial.tell(f"it has the log up to entry {len(log)} of term {log[-1].term}")
+            trial.send(peer, probe)
+            await trial.finish()
             return
         with judging(answer):
             require(len(log) > same, rule, f"entry {same}, which the node had acknowledged", "success")

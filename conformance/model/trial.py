@@ -41,7 +41,7 @@ type Debt = tuple[str, str] | None
 
 
 class Abandoned(Exception):
-    """The model cannot know the state of the node any more. The play ends without a failure."""
+    """The model cannot know the state of the node any more. The trial ends without a failure."""
 
 
 @dataclass(slots=True)
@@ -82,7 +82,7 @@ class Follower:
     last_answer: tuple[Received, dict[str, Any]] | None = None
 
 
-class Play:
+class Trial:
     """The node, the model of it, and the world around it."""
 
     def __init__(self, stage: Stage, plan: Plan, first: Entry, patience: float) -> None:
