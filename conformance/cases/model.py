@@ -91,7 +91,7 @@ async def mostly_a_candidate(env: CaseEnv) -> None:
     )
 
 
-@case("Z-04", "COMMIT-3", "REPLICA-3", "REQUEST-5", "SNAP-8", seconds=SECONDS, takes=60)
+@case("Z-04", "COMMIT-3", "REPLICA-3", "REQUEST-5", "SNAP-8", "PERSIST-7", seconds=SECONDS, takes=60)
 async def mostly_a_state_machine(env: CaseEnv) -> None:
     """In random scenarios, a node's state matches what the model computes from its log.
 
