@@ -49,6 +49,14 @@ TEXT_MAX = 1000
 """The most characters that a failure shows of what was expected, and of what came."""
 
 
+@dataclass(frozen=True, slots=True)
+class SetupStep:
+    """A preparatory step that many cases share, and the rules that a node must follow to complete it."""
+
+    name: str
+    rules: tuple[str, ...]
+
+
 class ExpectationFailed(AssertionError):
     """The node did not do what the case expects.
 
@@ -86,6 +94,8 @@ class ExpectationFailed(AssertionError):
         self.rules = rules
         self.candidates = candidates
         self.is_cut_off = False
+        self.setup_step: SetupStep | None = None
+        """The step that failed, if the case was still in its setup."""
         self.steps: list[str] = []
         """What led to the failure, if the case can say that better than the last messages."""
 
@@ -177,6 +187,10 @@ class Outcome:
     """Rules that no check has tested alone. A fault in any of them would look the same."""
     invariant: str = ""
     """The first invariant that the trace breaks, if any."""
+    invariants: list[str] = field(default_factory=list)
+    """All invariants that the trace breaks."""
+    setup_step: str = ""
+    """The name of the setup step that failed; empty if the case got past its setup."""
 
     def as_dict(self) -> dict[str, Any]:
         """The fields as JSON values, for `results.json` and for workers that report to the main process."""

@@ -199,6 +199,7 @@ async def listed_server_was_in_another_cluster_first(env: CaseEnv) -> None:
     hint: remember the announced id, and compare it for each request
     """
     scripted, n2, n3 = await start_n1(env)
+    env.setup.end()
     n4 = env.peer("n4")
     n2.cluster_id, n3.cluster_id = scripted.cluster_id, OTHER_ID
     await scripted.meet(n2, n3, n4)

@@ -258,6 +258,7 @@ async def wildcard_host_means_the_senders_host(env: CaseEnv) -> None:
     why: a server that listens on all interfaces does not know its address
     """
     scripted = await env.scripted()
+    env.setup.end()
     wanted: dict[str, str] = {}
     for peer, host in zip(scripted.peers, ("0.0.0.0", "[::]"), strict=True):
         wanted[peer.node_id] = await peer.listen()
@@ -333,6 +334,7 @@ async def one_connection_per_lane(env: CaseEnv) -> None:
     other_place = env.peer("other-place")
     await scripted.meet(n2, back=True)
     own = [n2.raft]
+    env.setup.end()
     n2.address = await other_place.listen()
     own.append(await n2.dial(scripted.node.address, "n1", "all"))
     await scripted.meet(n3, back=True)
@@ -406,6 +408,7 @@ async def requests_use_dialled_connections(env: CaseEnv) -> None:
         request
     why: acknowledgments depend on ordering, which holds only within one connection
     """
+    env.setup.end()  # the election already depends on the choice of connection
     scripted, n2, _ = await lead(env)
     first = n2.raft
     second = await n2.dial(scripted.node.address, "n1", "all")
@@ -470,6 +473,7 @@ async def unreachable_peers_are_asked_on_their_connections(env: CaseEnv) -> None
     why: if only n1 has the last entry, no other node can lead
     """
     scripted = await env.scripted(eager=True)
+    env.setup.end()
     for peer, lane in zip(scripted.peers, ("raft", "all"), strict=True):
         sock = bound_socket()
         env.closing.callback(sock.close)
@@ -498,6 +502,7 @@ async def every_lane_carries_every_frame(env: CaseEnv) -> None:
     why: a minimal node has only one connection
     """
     scripted, n2, _ = await follow_n2(env)
+    env.setup.end()
     for lane in ("raft", "actor", "all"):
         connection = n2.raft if lane == "raft" else await n2.dial(scripted.node.address, "n1", lane)
         beat, seq = n2.append(1, (1, 1)), n2.next_seq()

@@ -346,6 +346,7 @@ async def fresh_server_refuses_impossible_logs(env: CaseEnv) -> None:
     why: every founding member has voted. If n1 has no record of that vote, its data directory is stale
     """
     scripted, n2, n3 = await start_n1(env)
+    env.setup.end()
     n2.cluster_id = scripted.cluster_id
     await scripted.meet()
     own, others = scripted.members, (n2.server, n3.server, Server("n4", bytes(16)))
@@ -376,6 +377,7 @@ async def fresh_server_takes_the_log_of_a_formed_cluster(env: CaseEnv) -> None:
         a cluster that will never exist
     """
     scripted, n2, n3 = await start_n1(env, eager=True)
+    env.setup.end()
     n2.cluster_id = scripted.cluster_id
     await scripted.meet(back=True)
     members = (n2.server, n3.server, Server("n4", bytes(16)))
@@ -532,4 +534,5 @@ async def another_size_is_accepted_after_formation(env: CaseEnv) -> None:
         of their own
     """
     scripted, _, _ = await follow_n2(env)
+    env.setup.end()
     await scripted.meet(env.peer("n4", size=9))

@@ -93,6 +93,7 @@ async def valid_vectors_are_accepted(env: CaseEnv) -> None:
     why: byte order, lengths and formats are all that two implementations share
     hint: see spec/vectors/README.md; `conformance explain` shows the rules of a vector
     """
+    env.setup.end()  # the handshake is the first test of the frame format
     _, n1 = await vector_cluster(env)
     for vector in valid("frames", "control", "asking", "lookups"):
         if vector.fits_every_node and "SESSION-8" not in vector.rules:  # these frames need a capability

@@ -106,6 +106,7 @@ async def restarted_node_is_accepted(env: CaseEnv) -> None:
     """
     scripted, n2, _ = await start_n1(env)
     await scripted.meet(n2, back=True)
+    env.setup.end()
     older = n2.raft
     for connection in n2.connections:
         connection.answers_pings = False

@@ -270,6 +270,7 @@ async def settings_are_used(env: CaseEnv) -> None:
     expect: it dials the seed, and its hello has these values. New files appear only in that directory
     why: operators and the suite configure nodes only this way
     """
+    env.setup.end()
     seed = env.peer("seed-1", size=5)
     seed.cluster = "rocket"
     seeds = [await seed.listen(), "127.0.0.1:9"]

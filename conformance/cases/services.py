@@ -226,6 +226,7 @@ async def other_implementations_commands_are_applied(env: CaseEnv) -> None:
     expect: the `$kv` of n1 has the right state
     why: nodes of different implementations share one log
     """
+    env.setup.end()
     log = foreign_log()
     scripted, _, _ = await follow_n2(env, log, commit=1 + len(log))
     await scripted.commit(await scripted.make_leader())

@@ -274,6 +274,7 @@ async def fresh_server_joins_with_a_snapshot(env: CaseEnv) -> None:
         a fresh server with a founder's node id and storage id has a stale data directory
     """
     scripted, n2, n3 = await start_n1(env, eager=True)
+    env.setup.end()
     n2.cluster_id = scripted.cluster_id
     await scripted.meet(back=True)
     scripted.term = 1

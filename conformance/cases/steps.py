@@ -15,6 +15,7 @@ from conformance.harness.node.contract import Launch
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import EAGER_MS, LEADER_MS, ScriptedCluster
+from conformance.harness.setup import SERVICE
 from conformance.outcome import ExpectationFailed, Inconclusive
 from conformance.wire.describe import summary
 from conformance.wire.frame import Frame
@@ -56,7 +57,8 @@ async def under_load(env: CaseEnv) -> AsyncGenerator[tuple[Cluster, Clients]]:
     """
     cluster = await env.cluster()
     async with cluster.run_clients() as clients:
-        await clients.progress()
+        with env.setup.step(SERVICE):
+            await clients.progress()
         yield cluster, clients
     await cluster.expect_consistent(clients)
 
@@ -212,7 +214,8 @@ async def alone(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
     election = round(EAGER_MS * env.settings.scale)
     scripted = await env.scripted(1, launch=env.launch(size=1, election_ms=election))
     client = await scripted.client()
-    await wait_for_leadership(client)
+    with env.setup.step(SERVICE):
+        await wait_for_leadership(client)
     return scripted, client
 
 

@@ -18,6 +18,7 @@ from conformance.harness.node.node import Node
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster
 from conformance.harness.proxy.network import Network
+from conformance.harness.setup import LAUNCH, Setup
 from conformance.suite.settings import Settings
 from conformance.trace.record import Marked
 from conformance.trace.store import Trace
@@ -41,6 +42,7 @@ class CaseEnv:
     ) -> None:
         self.settings = settings
         self.trace = trace
+        self.setup = Setup(trace)
         self.folder = folder
         """Logs, traces and data directories; kept if the case fails."""
         self.rng = Random(seed)
@@ -166,7 +168,15 @@ class CaseEnv:
 
     def peer(self, node_id: str, *, size: int = 3, member: bool = True) -> Peer:
         """A simulated peer that has not connected yet."""
-        peer = Peer(node_id, size=size, trace=self.trace, rng=self.rng, timeout=self.timeout, member=member)
+        peer = Peer(
+            node_id,
+            size=size,
+            trace=self.trace,
+            rng=self.rng,
+            timeout=self.timeout,
+            member=member,
+            setup=self.setup,
+        )
         self.add_peer(peer)
         return peer
 
@@ -197,10 +207,13 @@ class CaseEnv:
         node = self.node(launch, under=under, environment=environment)
         names = [f"n{number}" for number in range(1, size + 1)]
         peers = [self.peer(name, size=size) for name in names if name != launch.node_id]
-        scripted = ScriptedCluster(node, peers, self.trace, self.rng, self.timeout)
+        scripted = ScriptedCluster(node, peers, self.trace, self.rng, self.timeout, setup=self.setup)
         scripted.scale = self.settings.scale
         self.closing.push_async_callback(scripted.close)
-        await node.start()
+        if environment:
+            self.setup.end()  # how the node handles these settings is part of the test
+        with self.setup.step(LAUNCH):
+            await node.start()
         return scripted
 
     async def cluster(
@@ -248,7 +261,8 @@ class CaseEnv:
         cluster.observer.size = size
         self.closing.push_async_callback(cluster.close)
         if is_started:
-            await cluster.start(*first)
+            with self.setup.step(LAUNCH):
+                await cluster.start(*first)
         return cluster
 
     async def close(self) -> None:

@@ -78,7 +78,7 @@ class Stage:
         )
         self.node.fork_server_for_restarts = env.fork_server
         founders = [*self.peers.values()][: self._founders]
-        self.cluster = ScriptedCluster(self.node, founders, env.trace, env.rng, env.timeout)
+        self.cluster = ScriptedCluster(self.node, founders, env.trace, env.rng, env.timeout, setup=env.setup)
         self.cluster.cluster_id = env.rng.randbytes(16)  # a node of another case may dial a port of ours
 
     @property

@@ -7,12 +7,22 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from textwrap import fill
 from typing import Final, TextIO
 
 from conformance.case import GROUPS, Case
 from conformance.console import is_coloured, is_live
 from conformance.outcome import Outcome, State
-from conformance.report.text import WIDTH, failure, printable
+from conformance.report.safety import NOT_TESTED, Assessment, assess
+from conformance.report.text import (
+    WIDTH,
+    counted,
+    failure,
+    group_setup_failures,
+    is_setup_failure,
+    printable,
+    setup_failure,
+)
 
 _COLOUR: Final = {
     State.PASS: "32", State.FAIL: "1;31", State.NONSTRICT: "33", State.UNSUPPORTED: "2", State.SKIP: "2",
@@ -21,9 +31,10 @@ _COLOUR: Final = {
 _SHOWN_IN_FULL: Final = (State.FAIL, State.NONSTRICT, State.XPASS, State.INCONCLUSIVE, State.HARNESS_ERROR)
 _LABELS: Final = (
     "rule", "given", "when", "expect", "wanted", "got", "reason", "note", "why", "hint", "kept",
-    "again", "rerun",
+    "again", "rerun", "cases", "maybe",
 )  # fmt: skip
 _WIDTH_MIN: Final = 60
+_LISTED_CASES_MAX: Final = 6
 _QUIET_STEP: Final = 25
 """Without a terminal, the progress is printed once for so many cases."""
 
@@ -46,6 +57,7 @@ class Console:
         self._coloured = is_coloured(stream=self._out)
         self._states: Counter[State] = Counter()
         self._playing: list[str] = []
+        self._failed_steps: set[str] = set()
         self._began = time.monotonic()
         self._is_heard = True
 
@@ -53,8 +65,8 @@ class Console:
         self, impl: str, command: Sequence[str], seed: str, workers: int, preload: Sequence[str] = ()
     ) -> None:
         """Prints what the run tests."""
-        cases = _counted(self._selected, "case")
-        self._say(f"{printable(impl)}: {cases}, {_counted(workers, 'worker')}, seed {seed}")
+        cases = counted(self._selected, "case")
+        self._say(f"{printable(impl)}: {cases}, {counted(workers, 'worker')}, seed {seed}")
         forked = f"  (--preload {','.join(preload)})" if preload else ""
         self._say(f"  {printable(' '.join(command) + forked)}\n")
 
@@ -69,7 +81,9 @@ class Console:
         if outcome.case in self._playing:
             self._playing.remove(outcome.case)
         case = self._cases[outcome.case]
-        if outcome.state in _SHOWN_IN_FULL:
+        if is_setup_failure(outcome):
+            self._announce_setup_failure(outcome)
+        elif outcome.state in _SHOWN_IN_FULL:
             self._clear()
             self._say(self._painted(failure(case, outcome, self._width()), outcome.state) + "\n")
         elif self._verbose:
@@ -87,8 +101,11 @@ class Console:
             self._say(f"{seen}/{self._selected}  {self._tally()}".rstrip())
 
     def end(self, outcomes: Sequence[Outcome], seconds: float, verdict: str, reports: Iterable[str]) -> None:
-        """Prints the totals by group, the verdict, and the paths of the reports."""
+        """Prints the setup failures, then the summary: safety properties, totals, verdict and report paths."""
         self._clear()
+        for group in group_setup_failures(outcomes):
+            self._say(self._painted(setup_failure(group, self._width()), group[0].state) + "\n")
+        self._safety(assess(self._cases, outcomes))
         if outcomes:
             self._table(outcomes)
         for outcome in sorted(outcomes, key=lambda outcome: outcome.case):
@@ -105,6 +122,35 @@ class Console:
         self._say(self._paint(printable(verdict), "1"))
         for line in reports:
             self._say(f"  {line}")
+
+    def _announce_setup_failure(self, outcome: Outcome) -> None:
+        """Names a failing step right away, because its report has to wait for the full list of cases."""
+        if self._verbose or outcome.setup_step not in self._failed_steps:
+            self._failed_steps.add(outcome.setup_step)
+            self._clear()
+            line = f"{outcome.case} failed while {outcome.setup_step}; details follow at the end of the run."
+            self._say(fill(line, self._width()) + "\n")
+
+    def _safety(self, assessments: Sequence[Assessment]) -> None:
+        if not assessments:
+            return
+        self._say(self._paint("Raft safety properties", "1"))
+        for assessment in assessments:
+            name = f"  {assessment.subject.name:<22}"
+            if assessment.verdict == NOT_TESTED:
+                self._say(name + self._paint(NOT_TESTED, "2"))
+                continue
+            details = counted(assessment.tested, "case")
+            if assessment.broken:
+                details += f", broken in {_listed(assessment.broken)}"
+            elif assessment.suspected:
+                details += f", possibly broken in {_listed(assessment.suspected)}"
+            verdict = f"{assessment.verdict:<14}"
+            indent = len(name + verdict)
+            details = fill(details, self._width() - indent, break_on_hyphens=False)
+            details = details.replace("\n", "\n" + " " * indent)
+            self._say(name + self._paint(verdict, _COLOUR[State(assessment.verdict)]) + details)
+        self._say("")
 
     def _table(self, outcomes: Sequence[Outcome]) -> None:
         groups = {group: Counter[State]() for group in GROUPS.values()}
@@ -177,5 +223,8 @@ class Console:
             self._is_heard = False
 
 
-def _counted(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count != 1)}"
+def _listed(ids: Sequence[str]) -> str:
+    listed = " ".join(ids[:_LISTED_CASES_MAX])
+    if len(ids) > _LISTED_CASES_MAX:
+        listed += f" and {len(ids) - _LISTED_CASES_MAX} more"
+    return listed

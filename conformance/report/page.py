@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from conformance._rules import RULES
-from conformance.outcome import State
+from conformance.outcome import Outcome, State
 from conformance.report.evidence import Evidence
 from conformance.report.html import SIGNS, TONES, document, pill, text, worst
-from conformance.report.text import STORE_PASS, shortened
+from conformance.report.safety import NOT_TESTED
+from conformance.report.text import STORE_PASS, counted, group_setup_failures, is_setup_failure, shortened
 
 type Json = Mapping[str, Any]
 
@@ -29,6 +30,7 @@ def page(results: Json, folder: Path) -> str:
         *_head(results),
         *_matrix(results, played),
         *_findings(results),
+        *_setup_failures(results, evidence),
         *_groups(results, played, evidence),
         _foot(results),
     ]
@@ -42,6 +44,7 @@ def _head(results: Json) -> Iterator[str]:
     yield f'<p class="sentence {_TONE_OF_STATUS[results["status"]]}">{text(_sentence(results))}</p>'
     if any(case["group"] == "store" for case in results["cases"].values()):
         yield f"<p>{STORE_PASS}</p>"
+    yield from _safety(results.get("safety", []))
     facts = {
         "command": f"<code>{text(shlex.join(results['command']))}</code>",
         "cases": f"{played} of {results['selected']} selected{_chosen(results)}, in {results['seconds']:.1f} s",
@@ -60,6 +63,65 @@ def _head(results: Json) -> Iterator[str]:
         )
     yield '<input id="search" type="search" placeholder="id, word, rule" aria-label="search">'
     yield '<button id="unfold">unfold</button></div></header>'
+
+
+def _safety(assessments: list[Json]) -> Iterator[str]:
+    if not assessments:
+        return
+    yield '<table class="safety"><caption>Raft safety properties</caption><tbody>'
+    for each in assessments:
+        checks = ", ".join([*each["rules"], *each["invariants"]])
+        yield f'<tr><th scope="row" title="{text(checks)}">{text(each["name"].capitalize())}'
+        yield f"<small>{text(each['statement'])}</small></th>"
+        if each["verdict"] == NOT_TESTED:
+            yield f'<td><span class="pill none">{NOT_TESTED}</span></td><td></td></tr>'
+            continue
+        details = counted(each["tested"], "case")
+        if each["broken"]:
+            details += f", broken in {_links(each['broken'])}"
+        elif each["suspected"]:
+            details += f", possibly broken in {_links(each['suspected'])}"
+        yield f"<td>{pill(each['verdict'])}</td><td>{details}</td></tr>"
+    yield "</tbody></table>"
+
+
+def _links(ids: Iterable[str]) -> str:
+    return " ".join(f'<a href="#{id}">{id}</a>' for id in ids)
+
+
+def _setup_failures(results: Json, evidence: Evidence) -> Iterator[str]:
+    """One block for each group of cases that failed in the same setup step, with the evidence of the first."""
+    groups = group_setup_failures(map(Outcome.from_dict, results["outcomes"]))
+    if groups:
+        yield '<h2 id="setup">Failures during setup</h2>'
+    for group in groups:
+        first = group[0]
+        ids = sorted({outcome.case for outcome in group})
+        yield f'<section class="setup inside"><h3>{pill(first.state)} while {text(first.setup_step)}</h3>'
+        yield f"<p>This stopped {counted(len(ids), 'case')}: {_links(ids)}."
+        yield f"The details are from {first.case}.</p>"
+        for heading, rules in (("Broken rules", first.rules), ("Possible causes", first.candidates)):
+            if rules:
+                yield f"<h3>{heading}</h3>"
+                yield from map(_norm, rules)
+        yield from evidence.of(first.as_dict(), results["cases"][first.case])
+        yield "</section>"
+
+
+def _failed_in_setup(outcome: Json) -> bool:
+    return is_setup_failure(Outcome.from_dict({**outcome}))
+
+
+def _is_own_finding(outcome: Json) -> bool:
+    return outcome["state"] in _FINDINGS and not _failed_in_setup(outcome)
+
+
+def _setup_reference(outcome: Json) -> Iterator[str]:
+    yield f'<p>This case <a href="#setup">failed during setup</a>, while {text(outcome["setup_step"])}: '
+    yield f"wanted {text(outcome['expected'])}, got {text(outcome['got'])}.</p>"
+    if outcome["artifacts"]:
+        folder = text(outcome["artifacts"])
+        yield f'<p>Saved in <a href="{folder}/">{folder}</a>.</p>'
 
 
 def _chosen(results: Json) -> str:
@@ -115,7 +177,7 @@ def _data(id: str, case: Json, state: str) -> str:
 
 
 def _findings(results: Json) -> Iterator[str]:
-    found = [outcome for outcome in results["outcomes"] if outcome["state"] in _FINDINGS]
+    found = [outcome for outcome in results["outcomes"] if _is_own_finding(outcome)]
     if not found:
         return
     yield '<h2>Failures</h2><ol class="findings">'
@@ -139,7 +201,7 @@ def _groups(results: Json, played: Mapping[str, list[Json]], evidence: Evidence)
 def _entry(id: str, case: Json, outcomes: list[Json], evidence: Evidence) -> Iterator[str]:
     state = _state(outcomes)
     seconds = sum(outcome["seconds"] for outcome in outcomes)
-    is_open = " open" if state in _FINDINGS else ""
+    is_open = " open" if any(map(_is_own_finding, outcomes)) else ""
     yield f'<details class="entry" id="{id}" {_data(id, case, state)}{is_open}><summary>{pill(state)}'
     yield f'<span class="id mono">{id}</span><span class="what">{text(case["title"])}</span>'
     remarks = [case["level"]] if case["level"] != "core" else []
@@ -151,11 +213,15 @@ def _entry(id: str, case: Json, outcomes: list[Json], evidence: Evidence) -> Ite
     for outcome in outcomes:
         if len(outcomes) > 1 and outcome["state"] != State.PASS:
             yield f"<h3>{pill(outcome['state'])} repeat {outcome['repeat']}</h3>"
-        yield from evidence.of(outcome, case)
-    yield "<h3>The rules of the specification</h3>"
-    found = [rule for each in outcomes for rule in each.get("rules", ())]
-    for rule in dict.fromkeys([*found, *case["rules"]]):
-        yield _norm(rule)
+        if _failed_in_setup(outcome):
+            yield from _setup_reference(outcome)
+        else:
+            yield from evidence.of(outcome, case)
+    if not all(map(_failed_in_setup, outcomes)):
+        yield "<h3>The rules of the specification</h3>"
+        found = [rule for each in outcomes for rule in each.get("rules", ())]
+        for rule in dict.fromkeys([*found, *case["rules"]]):
+            yield _norm(rule)
     yield "</div></details>"
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.case import GROUPS, Case
 from conformance.outcome import State
+from conformance.report.safety import Assessment, assess
 from conformance.suite.executor import Exit, Run
 from conformance.suite.settings import Settings
 
@@ -50,6 +51,7 @@ def results(
         "system": f"{platform.system()} {platform.machine()}, Python {platform.python_version()}",
         "status": int(status),
         "verdict": VERDICTS[int(status)],
+        "safety": [_describe_assessment(each) for each in assess(cases, run.outcomes)],
         "seconds": round(run.seconds, 3),
         "selected": selected,
         "selection": [*settings.selection],
@@ -58,6 +60,20 @@ def results(
         "groups": [*GROUPS.values()],
         "cases": {id: describe(cases[id]) for id in order if any(o["case"] == id for o in outcomes)},
         "outcomes": outcomes,
+    }
+
+
+def _describe_assessment(assessment: Assessment) -> dict[str, Any]:
+    return {
+        "name": assessment.subject.name,
+        "statement": assessment.subject.statement,
+        "rules": [*assessment.subject.rules],
+        "invariants": [*assessment.subject.invariants],
+        "verdict": str(assessment.verdict),
+        "tested": assessment.tested,
+        "passed": assessment.passed,
+        "broken": assessment.broken,
+        "suspected": assessment.suspected,
     }
 
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from textwrap import fill
 from typing import Final
 
 from conformance._rules import RULES, Rule
 from conformance.case import Case, Layer
-from conformance.outcome import Outcome
+from conformance.outcome import Outcome, State
 
 WIDTH: Final = 112
 _INDENT: Final = 9
@@ -56,7 +56,42 @@ def _clauses(rule: Rule, indent: str, width: int) -> Iterator[str]:
 def failure(case: Case, outcome: Outcome, width: int = WIDTH) -> str:
     """One failure as the console shows it: rule, steps of the case, expectation, bytes, reason, and how to
     repeat it."""
+    if outcome.setup_step:
+        return setup_failure([outcome], width)
     return "\n".join([_head(case, outcome, width), *_body(case, outcome, width)])
+
+
+def group_setup_failures(outcomes: Iterable[Outcome]) -> list[list[Outcome]]:
+    """Groups the unexpected setup failures by step and broken rules. Each group starts with its worst state."""
+    groups: dict[tuple[str, ...], list[Outcome]] = {}
+    for outcome in sorted(outcomes, key=lambda each: (each.state is not State.FAIL, each.case, each.repeat)):
+        if is_setup_failure(outcome):
+            groups.setdefault((outcome.setup_step, *outcome.rules), []).append(outcome)
+    return [*groups.values()]
+
+
+def is_setup_failure(outcome: Outcome) -> bool:
+    """Whether a case failed during its setup, and the baseline does not expect it to fail."""
+    return bool(outcome.setup_step) and outcome.state in (State.FAIL, State.NONSTRICT)
+
+
+def setup_failure(group: Sequence[Outcome], width: int = WIDTH) -> str:
+    """Formats one report for all cases that failed in the same setup step, with the evidence of the first."""
+    first = group[0]
+    ids = sorted({outcome.case for outcome in group})
+    lines = [
+        fill(f"{first.state} in setup, while {first.setup_step}  seed={seed_of(first)}", width),
+        _part("cases", " ".join(ids), width),
+    ]
+    if len(ids) > 1:
+        note = f"These {len(ids)} cases stopped before their own checks. The details are from {first.case}."
+        lines.append(_part("note", note, width))
+    return "\n".join([*lines, *_rules(first, width), *_evidence(first, width), *_artifacts(first, width)])
+
+
+def counted(count: int, noun: str) -> str:
+    """Formats a count with its noun, such as "1 case" or "2 cases"."""
+    return f"{count} {noun}{'s' * (count != 1)}"
 
 
 def _head(case: Case, outcome: Outcome, width: int) -> str:
@@ -71,6 +106,25 @@ def _head(case: Case, outcome: Outcome, width: int) -> str:
 def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
     rules = outcome.rules
     is_about_them = not rules or not set(rules).isdisjoint(case.rules) or bool(outcome.candidates)
+    yield from _rules(outcome, width)
+    if not is_about_them:
+        yield _part(
+            "note", f"{case.id} tests {', '.join(case.rules)}, but this failure has a different cause.", width
+        )
+    for name in ("given", "when", "expect"):
+        yield _part(name, getattr(case, name), width)
+    yield from _evidence(outcome, width)
+    if is_about_them or case.layer is Layer.LIVE:
+        yield _part("why", case.why, width)
+        if case.hint:
+            yield _part("hint", case.hint, width)
+    elif why := " ".join(RULES[id].why for id in rules if RULES[id].why):
+        yield _part("why", why, width)
+    yield from _artifacts(outcome, width)
+
+
+def _rules(outcome: Outcome, width: int) -> Iterator[str]:
+    rules = outcome.rules
     if outcome.candidates and not rules:
         yield _part(
             "rule", "The failure cannot be attributed to a single rule. See `got` for what happened.", width
@@ -79,12 +133,9 @@ def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
         rule = RULES[id]
         yield _part("rule" if id in rules else "maybe", f"{id} ({_place(rule)}): {rule.text}", width)
         yield from _clauses(rule, " " * _INDENT, width)
-    if not is_about_them:
-        yield _part(
-            "note", f"{case.id} tests {', '.join(case.rules)}, but this failure has a different cause.", width
-        )
-    for name in ("given", "when", "expect"):
-        yield _part(name, getattr(case, name), width)
+
+
+def _evidence(outcome: Outcome, width: int) -> Iterator[str]:
     for number, step in enumerate(outcome.steps):
         yield _part("" if number else "steps", step, width)
     if outcome.expected:
@@ -100,12 +151,9 @@ def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
         yield _part("rerun", rerun, width)
     for note in outcome.notes:
         yield _part("note", note, width)
-    if is_about_them or case.layer is Layer.LIVE:
-        yield _part("why", case.why, width)
-        if case.hint:
-            yield _part("hint", case.hint, width)
-    elif why := " ".join(RULES[id].why for id in rules if RULES[id].why):
-        yield _part("why", why, width)
+
+
+def _artifacts(outcome: Outcome, width: int) -> Iterator[str]:
     if outcome.artifacts:
         folder = nearby(outcome.artifacts)
         yield _part("kept", folder, width)

@@ -6,31 +6,26 @@ So only these test a rule:
 
 1. An invariant.
 2. A check of the case itself that names the rule.
-3. A shared step that has seen something wrong before the case has begun. Silence may have any cause.
+3. A setup step that names the rule and has seen something wrong. Silence may have any cause.
 
-Any other failure has only candidates: the rules of its case and of its step.
+Any other failure has only candidates: the rules of its step and, once the setup is over, those of its case.
 """
 
 from __future__ import annotations
 
 import re
 import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from conformance import _protocol as protocol
 from conformance._rules import RULES
 from conformance.case import Case
 from conformance.outcome import ExpectationFailed
-from conformance.trace.record import Record, Sent
 
 _CITED: Final = re.compile(r"\b[A-Z]+-\d+[a-z]?\b")
 _SHARED: Final = ("conformance.harness.", "conformance.cases.steps")
 """The modules with shared steps."""
-_FIRST_STEPS: Final = ("LAUNCH", "FRAME", "PAYLOAD", "HELLO", "PEER", "FORM")
-"""The families of rules that a node needs before it has a cluster. A case about them begins at once."""
-_BEGUN: Final = (protocol.APPEND_ENTRIES_REQ, protocol.ASK_REQ)
-"""Any other case has begun with the first of these frames."""
 _DECIDED_BY: Final = {
     protocol.PRE_VOTE_RESPONSE: ("PREVOTE-2",),
     protocol.VOTE_RESPONSE: ("VOTE-2", "VOTE-3"),
@@ -52,11 +47,16 @@ def cited(text: str) -> list[str]:
     return [id for id in dict.fromkeys(_CITED.findall(text)) if id in RULES]
 
 
-def blame(case: Case, failure: ExpectationFailed, records: Iterable[Record]) -> Blame:
-    """The blame for a failure of the case, after these records."""
+def blame(case: Case, failure: ExpectationFailed) -> Blame:
+    """Attributes a failure of the case to rules."""
     about, named = case.rules, cited(failure.expected)
     if failure.candidates and not failure.rules:
         return Blame([], [*dict.fromkeys(failure.candidates)])
+    if failure.setup_step is not None and not failure.rules:
+        is_silence = bool(failure.seconds) or failure.is_cut_off
+        if named and not is_silence:
+            return Blame(named, [])
+        return Blame([], [*dict.fromkeys([*named, *failure.setup_step.rules])])
     if failure.rules or (named and not _is_shared(case, failure)):
         return Blame([*failure.rules] or named, [])
     step = [*named]
@@ -64,10 +64,7 @@ def blame(case: Case, failure: ExpectationFailed, records: Iterable[Record]) -> 
         step += [
             id for id in _DECIDED_BY.get(failure.frame.type, ()) if _families([id]).isdisjoint(_families(about))
         ]
-    if not named or set(step) & set(about) or _has_begun(about, records):
-        return Blame([], [*dict.fromkeys([*about, *step])])
-    is_silence = bool(failure.seconds) or failure.is_cut_off
-    return Blame([], [*named, *about]) if is_silence else Blame(named, [])
+    return Blame([], [*dict.fromkeys([*about, *step])])
 
 
 def _is_shared(case: Case, failure: ExpectationFailed) -> bool:
@@ -85,9 +82,3 @@ def _is_shared(case: Case, failure: ExpectationFailed) -> bool:
 
 def _families(rules: Iterable[str]) -> set[str]:
     return {rule.partition("-")[0] for rule in rules}
-
-
-def _has_begun(about: Sequence[str], records: Iterable[Record]) -> bool:
-    if not _families(about).isdisjoint(_FIRST_STEPS):
-        return True
-    return any(isinstance(record, Sent) and record.frame.type in _BEGUN for record in records)

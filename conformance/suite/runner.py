@@ -200,6 +200,7 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
     for node in env.nodes if case.group != "model" else ():  # the model judges each end itself
         remarks += [f"{node.node_id}: it exited unexpectedly with status {status}" for status in node.crashes]
     outcome.invariant = broken[0].invariant if broken else ""
+    outcome.invariants = [*dict.fromkeys(each.invariant for each in broken)]
     is_open = outcome.state is State.FAIL and case.group != "model"  # the model knows the one rule
     if is_open and broken and set(broken[0].rules).isdisjoint(outcome.rules):
         outcome.rules += broken[0].rules
@@ -246,7 +247,10 @@ def _fail(case: Case, outcome: Outcome, env: CaseEnv, failure: ExpectationFailed
     """Records a failure in the outcome, with the rules it breaks and the frames that show it."""
     trace, nodes = env.trace, {node.node_id for node in env.nodes}
     outcome.state, outcome.expected, outcome.got = State.FAIL, failure.expected, failure.got
-    outcome.rules, outcome.candidates = blame(case, failure, trace)
+    failure.setup_step = failure.setup_step or env.setup.interrupted
+    if failure.setup_step is not None:
+        outcome.setup_step = failure.setup_step.name
+    outcome.rules, outcome.candidates = blame(case, failure)
     outcome.record = _index(trace, failure.frame) if failure.frame is not None else -1
     if len(nodes) <= 1:  # the last messages of a live cluster explain little
         end = outcome.record + 1 if outcome.record >= 0 and not failure.seconds else None

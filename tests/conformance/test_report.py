@@ -54,6 +54,7 @@ def found(folder: Path) -> dict[str, Any]:
 @pytest.mark.slow
 def test_the_results_are_as_their_schema_says(found: dict[str, Any]) -> None:
     assert mistakes(found, SCHEMA) == []
+    assert [each["verdict"] for each in found["safety"]] == ["not tested", "FAIL", *["not tested"] * 3]
     assert found["summary"] == {"PASS": 1, "FAIL": 1, "UNSUPPORTED": 1}
     assert (found["verdict"], found["impl"], found["seed"]) == (
         "does not conform",
@@ -304,7 +305,7 @@ def test_the_console_is_quiet_without_a_terminal() -> None:
     text = shown(io.StringIO(), State.PASS, State.PASS, State.SKIP)
     assert "\x1b" not in text and "\r" not in text
     assert text.splitlines()[:2] == ["x/1: 3 cases, 1 worker, seed 5eed", "  node {config}"]
-    table_ = text[text.index("  PASS") :].splitlines()
+    table_ = text[text.index("  PASS  SKIP") :].splitlines()
     assert [line.split()[0] for line in table_[:4]] == ["PASS", "election", "replication", "all"]
     assert "2 ran of 3 selected" in text
     assert text.endswith("the verdict\n  report   report.html\n")

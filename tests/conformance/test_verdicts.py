@@ -145,7 +145,7 @@ async def step_with_a_rule() -> None:
 @pytest.mark.parametrize(
     ("id", "error", "step", "state", "rules", "candidates"),
     [
-        ("J-02", None, shared_step, State.FAIL, "", "PREVOTE-1 MEMBERS-2 APPEND-3"),  # the case has not begun
+        ("J-02", None, shared_step, State.FAIL, "", "MEMBERS-2 APPEND-3 PREVOTE-1"),
         ("J-02", "BAD_PAYLOAD", shared_step, State.FAIL, "", "MEMBERS-2 APPEND-3 PREVOTE-1"),
         ("J-02", "BAD_PAYLOAD", reworded_step, State.FAIL, "", "MEMBERS-2 APPEND-3 PREVOTE-1"),
         ("J-02", "BAD_PAYLOAD", own_check, State.FAIL, "PREVOTE-2", ""),

@@ -13,6 +13,7 @@ from typing import Any
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.harness.connection import Connection, Inbox, Received
 from conformance.harness.peer.credentials import Credentials
+from conformance.harness.setup import HANDSHAKE, Setup
 from conformance.harness.timeout import input_timeout
 from conformance.outcome import ExpectationFailed
 from conformance.trace.store import Trace
@@ -29,7 +30,15 @@ class Peer:
     connections that the node dialled."""
 
     def __init__(
-        self, node_id: str, *, size: int, trace: Trace, rng: Random, timeout: float, member: bool = True
+        self,
+        node_id: str,
+        *,
+        size: int,
+        trace: Trace,
+        rng: Random,
+        timeout: float,
+        member: bool = True,
+        setup: Setup | None = None,
     ) -> None:
         self.node_id = node_id
         self.store_id = rng.randbytes(16)
@@ -55,6 +64,7 @@ class Peer:
         """The revision of its data directory (HELLO-10); None to leave it out."""
         self.boots: list[Boot] | None = None
         self.timeout = timeout
+        self._setup = setup
         self._size = size
         self._trace = trace
         self._rng = rng
@@ -102,6 +112,12 @@ class Peer:
 
     async def dial(self, address: str, node: str, lane: str = "raft") -> Connection:
         """Connects, says hello and waits for the hello of the node."""
+        if self._setup is None:
+            return await self._handshake(address, node, lane)
+        with self._setup.step(HANDSHAKE):
+            return await self._handshake(address, node, lane)
+
+    async def _handshake(self, address: str, node: str, lane: str) -> Connection:
         connection = await self.connect(address, node)
         connection.opened(self.node_id, node, lane)
         connection.send(self.hello(lane))

@@ -12,6 +12,7 @@ from conformance.harness.connection import Received
 from conformance.harness.node.node import Node
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
+from conformance.harness.setup import DIAL, ELECTION, FIRST_COMMIT, FORMATION, HANDSHAKE, LOG, RESTART, Setup
 from conformance.outcome import ExpectationFailed
 from conformance.trace.store import Trace
 from conformance.wire.describe import said
@@ -43,7 +44,9 @@ def entries(*terms: int, first: int = 2) -> list[Entry]:
 class ScriptedCluster:
     """The node and its peers. Log indexes start at 1, which is the member list."""
 
-    def __init__(self, node: Node, peers: Sequence[Peer], trace: Trace, rng: Random, timeout: float) -> None:
+    def __init__(
+        self, node: Node, peers: Sequence[Peer], trace: Trace, rng: Random, timeout: float, *, setup: Setup
+    ) -> None:
         self.node = node
         self.peers = list(peers)
         """The other servers that form the cluster."""
@@ -54,6 +57,7 @@ class ScriptedCluster:
         """The term of the latest leader, scripted or not."""
         self.scale = 1.0
         """The factor by which election timeouts are longer on this machine."""
+        self._setup = setup
         self._trace = trace
         self._rng = rng
         self._timeout = timeout
@@ -107,12 +111,14 @@ class ScriptedCluster:
     async def meet(self, *peers: Peer, back: bool = False) -> None:
         """Connects these peers to the node, or all peers. With `back`, also waits until the node has dialled
         them."""
-        # The first peer's failure is reported, not the fastest one, so that each run gives the same report.
-        for error in await asyncio.gather(*map(self._meet, peers or self.peers), return_exceptions=True):
-            if error is not None:
-                raise error
+        with self._setup.step(HANDSHAKE):
+            # The first peer's failure is reported, not the fastest one, so that each run gives the same report.
+            for error in await asyncio.gather(*map(self._meet, peers or self.peers), return_exceptions=True):
+                if error is not None:
+                    raise error
         if back:
-            await asyncio.gather(*(peer.dialled() for peer in peers or self.peers))
+            with self._setup.step(DIAL):
+                await asyncio.gather(*(peer.dialled() for peer in peers or self.peers))
 
     async def _meet(self, peer: Peer) -> None:
         if not peer.address:
@@ -124,16 +130,18 @@ class ScriptedCluster:
     async def form(self, leader: Peer, *, term: int = 1) -> None:
         """Forms the cluster with a peer as the leader, until entry 1 is durable (FORM-3, -5, -6)."""
         self.term = term
-        try:
-            request = leader.request_vote(term - 1, (0, 0), self.members, formation=True, pre=True)
-            pre = await leader.ask(request)
-        except ExpectationFailed as failure:
-            failure.expected += f", because {self.node.node_id} has found all members (FORM-4)"
-            raise
-        pre.expect(vote_granted=True)
-        vote = await leader.ask(leader.request_vote(term, (0, 0), self.members, formation=True))
-        vote.expect(vote_granted=True, term=term)
-        await self.replicate(leader, (0, 0), [self.first_entry])
+        with self._setup.step(FORMATION):
+            try:
+                request = leader.request_vote(term - 1, (0, 0), self.members, formation=True, pre=True)
+                pre = await leader.ask(request)
+            except ExpectationFailed as failure:
+                failure.expected += f", because {self.node.node_id} has found all members (FORM-4)"
+                raise
+            pre.expect(vote_granted=True)
+            vote = await leader.ask(leader.request_vote(term, (0, 0), self.members, formation=True))
+            vote.expect(vote_granted=True, term=term)
+        with self._setup.step(LOG):
+            await self.replicate(leader, (0, 0), [self.first_entry])
 
     async def follow(
         self, leader: Peer, log: Sequence[Entry] = (), *, term: int | None = None, commit: int = 0
@@ -144,7 +152,8 @@ class ScriptedCluster:
         await self.form(leader)
         self.term = max([self.term, term or 0, *(entry.term for entry in log)])
         if log or commit or term:
-            await self.replicate(leader, (1, 1), log, commit=commit)
+            with self._setup.step(LOG):
+                await self.replicate(leader, (1, 1), log, commit=commit)
 
     async def replicate(
         self, leader: Peer, prev: tuple[int, int], log: Sequence[Entry], *, commit: int = 0
@@ -194,14 +203,18 @@ class ScriptedCluster:
     async def lead(self) -> int:
         """Connects all peers, elects the node and commits its first entry. Returns the term."""
         await self.meet(back=True)
-        firsts = await self.elect()
-        await self.commit(firsts)
+        with self._setup.step(ELECTION):
+            firsts = await self.elect()
+        with self._setup.step(FIRST_COMMIT):
+            await self.commit(firsts)
         return self.term
 
     async def make_leader(self, *, election_ms: int = LEADER_MS) -> dict[str, Received]:
         """Restarts a follower and elects it. Returns its first AppendEntries to each peer, by node id."""
-        await self.restart_eager(election_ms=election_ms)
-        return await self.elect()
+        with self._setup.step(RESTART):
+            await self.restart_eager(election_ms=election_ms)
+        with self._setup.step(ELECTION):
+            return await self.elect()
 
     async def commit(self, firsts: dict[str, Received]) -> None:
         """Acknowledges the entries of the node until all of them are committed."""
@@ -260,6 +273,7 @@ class ScriptedCluster:
             rng=self._rng,
             timeout=self._timeout,
             member=False,
+            setup=self._setup,
         )
         self._clients.append(peer)
         return Client(peer, await peer.dial(self.node.address, self.node.node_id, "actor"))
@@ -292,7 +306,8 @@ class ScriptedCluster:
         heartbeat = max(20, election_ms // 4)
         self.node.launch = replace(self.node.launch, election_ms=election_ms, heartbeat_ms=heartbeat)
         await self.rejoin(*(peers or self.peers))
-        await asyncio.gather(*(peer.dialled() for peer in peers or self.peers))
+        with self._setup.step(DIAL):
+            await asyncio.gather(*(peer.dialled() for peer in peers or self.peers))
 
     async def campaign(self, *voters: Peer) -> dict[str, Received]:
         """Grants pre-votes until the node asks each of these peers, or all, for its vote. Returns the vote

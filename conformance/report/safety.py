@@ -1,0 +1,144 @@
+"""Derives a verdict on each of Raft's safety properties from the outcomes of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from conformance.case import Case, Harm
+from conformance.outcome import Outcome, State
+from conformance.trace.invariants import INVARIANTS
+
+NOT_TESTED: Final = "not tested"
+_PASSED: Final = (State.PASS, State.XPASS)
+_FAILED: Final = (State.FAIL, State.XFAIL, State.NONSTRICT)
+
+
+@dataclass(frozen=True, slots=True)
+class SafetyProperty:
+    """A safety property, with the rules and trace invariants that belong to it and to no other."""
+
+    name: str
+    statement: str
+    rules: tuple[str, ...]
+    invariants: tuple[str, ...]
+
+
+# APPEND-7 is absent because it covers both matching and durability, so breaking it identifies neither.
+PROPERTIES: Final = (
+    SafetyProperty(
+        "election safety",
+        "At most one leader is elected in a term (§5.2).",
+        rules=("VOTE-1", "VOTE-2", "VOTE-5", "VOTE-6"),
+        invariants=("W1", "W2"),
+    ),
+    SafetyProperty(
+        "election restriction",
+        "A server votes only for a candidate whose log is at least as up to date as its own (§5.4.1).",
+        rules=("VOTE-3",),
+        invariants=("W8",),
+    ),
+    SafetyProperty(
+        "log matching",
+        "Logs that have an entry with the same index and term are identical up to that entry (§5.3).",
+        rules=("APPEND-2", "APPEND-3", "APPEND-4", "LEADER-3"),
+        invariants=("W4", "W5"),
+    ),
+    SafetyProperty(
+        "state machine safety",
+        "Committed entries are final, and all servers apply the same entry at each index (§5.4.3).",
+        rules=("APPEND-5", "APPEND-6", "COMMIT-1", "COMMIT-2", "COMMIT-3"),
+        invariants=("W6", "W7", "W11"),
+    ),
+    SafetyProperty(
+        "persistence",
+        "A server keeps its term, its vote and its acknowledged entries, even after a crash (Figure 2).",
+        rules=("TERM-4", "VOTE-4", "SNAP-4", "PERSIST-1", "PERSIST-2", "PERSIST-6", "PERSIST-7"),
+        invariants=("W3", "W9"),
+    ),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Assessment:
+    """What a run showed about one safety property. Each case id is in at most one list."""
+
+    subject: SafetyProperty
+    passed: list[str]
+    """The safety and durability cases that cite one of the property's rules and passed."""
+    broken: list[str]
+    """The cases that broke one of its rules or invariants, whatever they were meant to test."""
+    suspected: list[str]
+    """The failed cases in which one of its rules is only a possible cause."""
+
+    @property
+    def tested(self) -> int:
+        """The number of cases that tested the property."""
+        return len(self.passed) + len(self.broken) + len(self.suspected)
+
+    @property
+    def verdict(self) -> str:
+        """FAIL, INCONCLUSIVE, PASS or "not tested"."""
+        if self.broken:
+            return State.FAIL
+        if self.suspected:
+            return State.INCONCLUSIVE
+        if self.passed:
+            return State.PASS
+        return NOT_TESTED
+
+
+def assess(cases: Mapping[str, Case], outcomes: Sequence[Outcome]) -> list[Assessment]:
+    """Assesses every safety property. The list is empty for the store profile, which cannot observe Raft."""
+    if all(cases[outcome.case].profile == "store" for outcome in outcomes):
+        return []
+    return [_assess(subject, cases, outcomes) for subject in PROPERTIES]
+
+
+def _assess(subject: SafetyProperty, cases: Mapping[str, Case], outcomes: Sequence[Outcome]) -> Assessment:
+    rules = set(subject.rules)
+    passed: set[str] = set()
+    broken: set[str] = set()
+    suspected: set[str] = set()
+    for outcome in outcomes:
+        if outcome.state in _PASSED and _tests(subject, cases[outcome.case]):
+            passed.add(outcome.case)
+        elif outcome.state in _FAILED:
+            if _breaks(subject, outcome):
+                broken.add(outcome.case)
+            elif not outcome.setup_step and rules.intersection([*outcome.rules, *outcome.candidates]):
+                suspected.add(outcome.case)
+    # A repeated case counts once, with its worst result.
+    return Assessment(subject, sorted(passed - suspected - broken), sorted(broken), sorted(suspected - broken))
+
+
+def _tests(subject: SafetyProperty, case: Case) -> bool:
+    """Whether passing a case is evidence of the property.
+
+    Citing a rule is not enough: a node that grants every vote passes the liveness cases for the voting rules.
+    """
+    return case.harm in (Harm.SAFETY, Harm.DURABILITY) and not set(subject.rules).isdisjoint(case.rules)
+
+
+def _breaks(subject: SafetyProperty, outcome: Outcome) -> bool:
+    """Whether a failed outcome proves that one of the property's rules or invariants was broken."""
+    if not set(subject.invariants).isdisjoint(outcome.invariants):
+        return True
+    if outcome.rules:
+        return not _proven_rules(outcome).isdisjoint(subject.rules)
+    # A wrong answer is proof if every rule that could explain it belongs to the property. Silence never is.
+    is_wrong_answer = outcome.end > outcome.start
+    if outcome.setup_step or not is_wrong_answer or not outcome.candidates:
+        return False
+    return set(outcome.candidates) <= set(subject.rules)
+
+
+def _proven_rules(outcome: Outcome) -> set[str]:
+    """The outcome's rules, except those that its invariant lists as alternative causes."""
+    rules = set(outcome.rules)
+    if outcome.invariant:
+        _, alternatives = INVARIANTS[outcome.invariant]
+        if len(alternatives) > 1 and rules.issuperset(alternatives):
+            return rules.difference(alternatives)
+    return rules
