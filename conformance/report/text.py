@@ -126,9 +126,11 @@ def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
 def _rules(outcome: Outcome, width: int) -> Iterator[str]:
     rules = outcome.rules
     if outcome.candidates and not rules:
-        yield _part(
-            "rule", "The failure cannot be attributed to a single rule. See `got` for what happened.", width
-        )
+        if len(outcome.candidates) == 1:
+            attribution = "The following rule is the likely cause."
+        else:
+            attribution = "The failure cannot be attributed to a single rule."
+        yield _part("rule", f"{attribution} See `got` for what happened.", width)
     for id in (*rules, *outcome.candidates):
         rule = RULES[id]
         yield _part("rule" if id in rules else "maybe", f"{id} ({_place(rule)}): {rule.text}", width)
