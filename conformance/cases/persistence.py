@@ -23,8 +23,16 @@ async def vote_survives(env: CaseEnv) -> None:
     scripted, n2, n3 = await follow_n2(env)
     (await n2.ask(n2.request_vote(4, (1, 1), scripted.members))).expect(vote_granted=True)
     await scripted.restart()
-    (await n3.ask(n3.request_vote(4, (1, 1), scripted.members))).expect(term=4, vote_granted=False)
-    (await n2.ask(n2.request_vote(4, (1, 1), scripted.members))).expect(term=4, vote_granted=True)
+    to_n3 = await n3.ask(n3.request_vote(4, (1, 1), scripted.members))
+    to_n2 = await n2.ask(n2.request_vote(4, (1, 1), scripted.members))
+    try:
+        to_n3.expect(term=4, vote_granted=False)
+        to_n2.expect(term=4, vote_granted=True)
+    except ExpectationFailed as failure:
+        # A node that grants both votes may simply ignore VOTE-2. One that now denies n2 has lost its state.
+        if to_n3["vote_granted"] and not to_n2["vote_granted"]:
+            failure.rules = ("PERSIST-1",)
+        raise
 
 
 @case("P-39", "SNAP-9", "PERSIST-1", harm=Harm.DURABILITY, capabilities=INSPECTION, takes=3)

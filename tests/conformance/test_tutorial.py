@@ -23,6 +23,14 @@ from tests.support import ROOT
 PAGE = (ROOT / "conformance" / "TUTORIAL.md").read_text(encoding="utf-8")
 COMMAND = re.compile(r"\$ \./tools/dev conformance run (.+) -- python (\S+)\n")
 FRAME = re.compile(r"^(n\d) → n\d +(\w+) +(.*(?:\n +.*)*)", re.MULTILINE)
+BROKEN = {
+    "D-41": [],
+    "E-06": ["election restriction"],
+    "R-05": ["log matching"],
+    "P-01": ["election safety", "persistence"],
+    "R-22": ["state machine safety"],
+}
+"""The safety properties that each planted bug breaks, by the case that finds it."""
 
 
 def blocks(language: str, text: str) -> list[str]:
@@ -154,6 +162,14 @@ def test_the_bug_fails_with_the_quoted_report(step: Step, tmp_path: Path) -> Non
     unwrapped = " ".join(ended.out.split())
     for line in step.report.splitlines():
         assert " ".join(line.removesuffix("…").split()) in unwrapped, ended.out
+    assert re.findall(r"^  ([a-z ]+?) +FAIL +1 case", ended.out, re.MULTILINE) == BROKEN[step.failing_case]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_node_that_saves_nothing_fails_persistence(tmp_path: Path) -> None:
+    ended = run_suite(["P-01", "P-03"], assemble(STEPS[2], tmp_path))
+    assert "persistence FAIL 2 cases, broken in P-01 P-03" in " ".join(ended.out.split()), ended.out
 
 
 @pytest.mark.slow

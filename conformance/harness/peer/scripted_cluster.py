@@ -4,19 +4,30 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from random import Random
 from typing import Any, Final
 
+from conformance._protocol import APPEND_ENTRIES_RES
 from conformance.harness.connection import Received
 from conformance.harness.node.node import Node
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.setup import DIAL, ELECTION, FIRST_COMMIT, FORMATION, HANDSHAKE, LOG, RESTART, Setup
 from conformance.outcome import ExpectationFailed
+from conformance.trace.record import Sent
 from conformance.trace.store import Trace
 from conformance.wire.describe import said
-from conformance.wire.message import Entry, Server, decode_configuration, encode_configuration, message
+from conformance.wire.message import (
+    Entry,
+    PayloadError,
+    Server,
+    decode,
+    decode_configuration,
+    encode_configuration,
+    message,
+)
 from conformance.wire.value import pack
 
 EAGER_MS: Final = 200
@@ -296,7 +307,20 @@ class ScriptedCluster:
             raise ExpectationFailed(
                 "the same storage id after a restart on the same directory (LAUNCH-6, FORM-1, FORM-15)",
                 "another",
+                rules=("LAUNCH-6", "FORM-1", "PERSIST-1") if self._has_acknowledged_entries() else (),
             )
+
+    def _has_acknowledged_entries(self) -> bool:
+        """Whether the node has promised to keep any entries, so that it must not restart as a new server."""
+        for record in self._trace:
+            if not isinstance(record, Sent) or record.source != self.node.node_id:
+                continue
+            if record.frame.type == APPEND_ENTRIES_RES:
+                with suppress(PayloadError):
+                    response = decode(record.frame)
+                    if response["success"] and response["match_index"] > 0:
+                        return True
+        return False
 
     async def restart_eager(self, *peers: Peer, election_ms: int = EAGER_MS) -> None:
         """Restarts the node with a short election timeout, so that it starts an election, and connects these
