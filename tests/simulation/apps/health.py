@@ -106,10 +106,22 @@ def require_singleton(world: World, hosts: list[Host]) -> None:
 def become_healthy(world: World) -> None:
     """Waits until failures have no excuse any more."""
     if world.healthy_since == math.inf:
+        _finish_shutdowns(world)
         world.wait(NOTICE_SECONDS)
         require_service(world)
         world.healthy_since = world.clock.now
         world.note("--- the cluster is healthy")
+
+
+def _finish_shutdowns(world: World) -> None:
+    """Wait for the graceful shutdowns in progress.
+
+    A node keeps serving while its actors drain (ACTOR-26), so a probe does not reveal that it is about to exit.
+    """
+    for host in world.hosts:
+        node = world.programs.get(host)
+        if node is not None and node.told_to_leave.done():
+            world.restart(host)
 
 
 def log_time(world: World) -> float:
@@ -148,6 +160,11 @@ def require_calls_end(world: World) -> None:
     world.is_working = False
     nodes = world.running(world.hosts)
     if not world.wait(PATIENCE_SECONDS, lambda: all(node.users == node.observers for node in nodes)):
+        ended = [
+            f"{task.get_name()} on {node.name}" for node in nodes for task in node.observers if task.done()
+        ]
+        if ended:
+            world.fail("observers keep running", f"these have ended: {ended}")
         left = [
             f"{task.get_name()} on {node.name}"
             for node in nodes

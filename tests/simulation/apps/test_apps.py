@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
-from tests.simulation.apps import events, plan, work
+from casty import Actor, Context
+from tests.simulation.apps import events, health, plan, work
+from tests.simulation.apps.node import Node
 from tests.simulation.apps.run import run_seed
+from tests.simulation.apps.world import Broken, World
 from tests.support import ROOT, SEEDS_FACTOR
 
 SEEDS = range(4 * SEEDS_FACTOR)
@@ -35,6 +41,50 @@ def test_a_leader_stops_cleanly_when_an_actor_reads_a_bad_block() -> None:
     first, *others = plan.draw_plan(94).rounds
     assert first.event == "bad block"
     assert run_seed(94, [each.event for each in others]).failure is None
+
+
+@pytest.fixture
+def idle_world() -> Iterator[World]:
+    """A running cluster with one member, one client and no workload."""
+    world = World(replace(plan.draw_plan(0, plan.PARTS), size=1, clients=1, has_disks=True))
+    with health.Listener(world):
+        try:
+            for host in world.hosts:
+                world.start(host)
+            health.require_service(world)
+            yield world
+        finally:
+            world.end()
+
+
+class Stuck(Actor[str]):
+    """Delays a graceful shutdown until its timeout."""
+
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        await asyncio.Event().wait()
+
+
+def test_a_cluster_is_not_healthy_until_a_slow_restart_is_over(idle_world: World) -> None:
+    async def delay_shutdown(node: Node) -> None:
+        stuck = await node.started.spawn(Stuck)
+        await stuck.send("wait")
+
+    [old] = idle_world.running(idle_world.members)
+    assert idle_world.attempt(old.host, delay_shutdown) is None
+    old.leave()
+    health.become_healthy(idle_world)
+    [new] = idle_world.running(idle_world.members)
+    assert new is not old
+    assert new.is_served
+
+
+def test_an_observer_that_ends_early_is_reported_by_name(idle_world: World) -> None:
+    [node] = idle_world.running(idle_world.members)
+    node.observers.append(node.do(asyncio.sleep(0.1)))
+    idle_world.wait(0.2)
+    with pytest.raises(Broken):
+        health.require_calls_end(idle_world)
+    assert idle_world.violation == "observers keep running: these have ended: ['sleep on n1']"
 
 
 def test_plans_draw_all_users_and_events() -> None:
