@@ -30,7 +30,7 @@ _LOOK_SECONDS: Final = 0.02
 
 
 class CommandError(ValueError):
-    """The command names no program that can be started."""
+    """The command line cannot be used, for example because it names a program that does not exist."""
 
 
 def check_program(word: str) -> None:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
+import os
 import shlex
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from conformance.case import Case, load
 from conformance.console import complain
@@ -39,7 +43,7 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
     """Checks the command, runs the cases and writes the reports. Returns no `Run` if the command cannot be
     tested.
 
-    Raises `CommandError` if there is no such program.
+    Raises `CommandError` if there is no such program, or if another run is using the output directory.
     """
     if settings.reference:
         probe.check_program(settings.reference[0])
@@ -48,8 +52,35 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
     described = _describe_store(settings) if is_store else _describe_node(settings, starts=len(cases) > 1)
     if isinstance(described, Exit):
         return described, None
-    settings = described
-    settings.out.mkdir(parents=True, exist_ok=True)
+    with lock_output(settings.out):
+        return _run_and_report(described, cases, options)
+
+
+@contextmanager
+def lock_output(out: Path) -> Generator[None]:
+    """Create the output directory and lock it, because two runs in it would delete each other's files.
+
+    Raises:
+        CommandError: Another run holds the lock.
+    """
+    out.mkdir(parents=True, exist_ok=True)
+    descriptor = os.open(out, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        raise probe.CommandError(
+            f"another run is using {nearby(out)}; wait for it, or choose another directory with --out"
+        ) from None
+    except OSError:
+        pass  # NFS cannot lock a directory, which is no reason to refuse a run.
+    try:
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _run_and_report(settings: Settings, cases: Sequence[Case], options: RunOptions) -> tuple[Exit, Run]:
     catalogue = {id: case for id, case in load().items() if case.profile == cases[0].profile}
     selected = len(cases) * settings.repeat
     console = Console(catalogue, selected, verbose=options.is_verbose)
@@ -65,7 +96,7 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
     status = run.status(selected, strict=options.is_strict, may_skip=options.may_skip)
     reports = write_reports(settings, run, status, catalogue, selected)
     console.end(run.outcomes, run.seconds, verdict(settings.impl, run, status), reports)
-    if is_store and status is Exit.CONFORMS:
+    if cases[0].profile == "store" and status is Exit.CONFORMS:
         say(STORE_PASS)
     for trouble in run.trouble:
         say(trouble)

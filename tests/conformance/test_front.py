@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from conformance.harness import process_reaper as reaper
 from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State
 from conformance.suite.executor import Exit, Run
-from conformance.suite.run import verdict
+from conformance.suite.run import lock_output, verdict
 from conformance.suite.selection import SelectionError, select
 from conformance.suite.settings import Settings
 from conformance.trace.invariants import INVARIANTS
@@ -237,6 +238,16 @@ def test_a_senseless_command_line_is_64(
         main(arguments)
     assert stop.value.code == 64
     assert said in capsys.readouterr().err
+
+
+@pytest.mark.extended
+def test_a_run_refuses_an_output_directory_in_use(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    node = [sys.executable, "-m", "casty", "node"]
+    with lock_output(tmp_path), pytest.raises(SystemExit) as stop:
+        main(["run", "E-01", "--preload", "", "--out", str(tmp_path), "--", *node])
+    assert stop.value.code == 64
+    assert "another run is using" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("table", ["xfail", "skip"])
