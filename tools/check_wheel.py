@@ -1,52 +1,56 @@
 #!/usr/bin/env python3
-"""Builds the wheel, installs it alone in a new environment, and runs a node, the tutorial and the tools."""
+"""Builds both distributions, checks their contents, and runs each one alone in a new environment."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
 import venv
 import zipfile
+from collections.abc import Iterable
 from pathlib import Path
 
 from check_tutorial import follow
 
+from casty import __version__
 from casty.cli.console import program
 
 ROOT = Path(__file__).resolve().parent.parent
 
-PACKAGE_DATA = (
-    "casty/py.typed",
-    "casty/monitoring/page.html",
-    "casty/spec/protocol.toml",
-    "casty/spec/schemas/casty.cddl",
+LIBRARY_DATA = ("casty/py.typed", "casty/monitoring/page.html")
+SUITE_DATA = (
     "conformance/certificates/authority.pem",
+    "conformance/javascript/node.mjs",
+    "conformance/spec/protocol.toml",
+    "conformance/spec/raft.md",
+    "conformance/spec/schemas/casty.cddl",
+    "wire_dump/casty.lua",
 )
-"""Files that users read from the package. The vectors are checked as a folder."""
 
 IMPORTS = """
-import importlib.resources, tomllib, casty
-spec = importlib.resources.files("casty") / "spec"
-rules = tomllib.loads((spec / "protocol.toml").read_text(encoding="utf-8"))["rules"]
-assert len(rules) > 100, len(rules)
-missing = [name for name in casty.__all__ if not hasattr(casty, name)]
-assert not missing, missing
-print(casty.__file__)
+from importlib import metadata
+from casty import *
+installed = {distribution.name for distribution in metadata.distributions()}
+assert installed == {"casty", "msgpack", "pip"}, installed
 """
 
 
-def run(*command: str | Path, **options: str) -> str:
-    """Runs a command outside of the checkout and returns its output."""
+def run(*command: str | Path, cwd: Path, status: int = 0, prints: str = "") -> str:
+    """Run a command without PYTHONPATH, and return its standard output.
+
+    The check fails unless the command exits with `status` and writes `prints` to either output stream.
+    """
     environment = {
         name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")
     }
     done = subprocess.run(
-        [str(part) for part in command],
-        env=environment | options,
-        cwd=tempfile.gettempdir(),
+        command,
+        env=environment,
+        cwd=cwd,
         stdin=subprocess.DEVNULL,
         capture_output=True,
         encoding="utf-8",
@@ -54,32 +58,67 @@ def run(*command: str | Path, **options: str) -> str:
         timeout=300,
         check=False,
     )
-    if done.returncode != 0:
-        sys.exit(f"{' '.join(map(str, command))} exited with {done.returncode}\n{done.stdout}{done.stderr}")
+    line = " ".join(map(str, command))
+    output = done.stdout + done.stderr
+    if done.returncode != status:
+        sys.exit(f"{line} exited with status {done.returncode} instead of {status}\n{output}")
+    if prints not in output:
+        sys.exit(f"{line} did not print {prints!r}\n{output}")
     return done.stdout
 
 
-def build(folder: Path) -> Path:
-    """Builds the wheel with the installed backend."""
-    run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", folder, ROOT)
-    (wheel,) = folder.glob("*.whl")
+def read_files(wheel: Path) -> dict[str, bytes]:
+    with zipfile.ZipFile(wheel) as archive:
+        return {name: archive.read(name) for name in archive.namelist()}
+
+
+def build(project: Path, folder: Path) -> Path:
+    """Build a project's wheel, and check that building it through the sdist gives the same files."""
+    folder.mkdir()
+    command = (sys.executable, "-m", "build", "--no-isolation", "--skip-dependency-check", project)
+    run(*command, "--outdir", "direct", "--wheel", cwd=folder)
+    run(*command, "--outdir", "from-sdist", cwd=folder)
+    (wheel,) = folder.glob("direct/*.whl")
+    differences = read_files(wheel).items() ^ read_files(folder / "from-sdist" / wheel.name).items()
+    names = {name for name, _ in differences if not name.endswith("/RECORD")}  # its order may differ
+    if names:
+        sys.exit(f"{wheel.name} differs when it is built from the sdist: {sorted(names)}")
     return wheel
 
 
-def check_content(wheel: Path) -> None:
-    names = set(zipfile.ZipFile(wheel).namelist())
-    missing = [name for name in PACKAGE_DATA if name not in names]
-    if missing or not any(name.startswith("casty/spec/vectors/") for name in names):
-        sys.exit(f"{wheel.name} lacks {missing or 'the vectors'}")
-    strays = [name for name in names if name.startswith(("tests/", "tools/", "casty/docs/"))]
-    if strays:
-        sys.exit(f"{wheel.name} contains files for developers: {strays[:5]}")
+def check_contents(wheel: Path, packages: set[str], data: Iterable[str]) -> None:
+    """Check that a wheel has exactly these packages, these data files, and Casty's version and license."""
+    files = read_files(wheel)
+    metadata = f"{wheel.name.partition('-')[0]}-{__version__}.dist-info"
+    found = {name.partition("/")[0] for name in files}
+    expected = packages | {metadata}
+    if found != expected:
+        sys.exit(f"{wheel.name} contains {sorted(found)} instead of {sorted(expected)}")
+    missing = [name for name in data if name not in files]
+    if missing:
+        sys.exit(f"{wheel.name} lacks {missing}")
+    if files.get(f"{metadata}/licenses/LICENSE") != (ROOT / "LICENSE").read_bytes():
+        sys.exit(f"{wheel.name} lacks an exact copy of {ROOT / 'LICENSE'}")
+
+
+def check_library_contents(wheel: Path) -> None:
+    """Check that the library's wheel has only modules and `LIBRARY_DATA`, and thus no keys or vectors."""
+    check_contents(wheel, {"casty"}, LIBRARY_DATA)
+    for name in read_files(wheel):
+        is_module = name.endswith(".py") and not name.startswith("casty/docs/")
+        if name.startswith("casty/") and not is_module and name not in LIBRARY_DATA:
+            sys.exit(f"{wheel.name} contains {name}; exclude it, or add it to LIBRARY_DATA")
+
+
+def check_suite_contents(wheel: Path) -> None:
+    vectors = [f"conformance/{file.relative_to(ROOT)}" for file in ROOT.glob("spec/vectors/**/*.json")]
+    check_contents(wheel, {"conformance", "wire_dump"}, [*SUITE_DATA, *vectors])
 
 
 def check_node(python: Path, folder: Path) -> None:
-    """The installed `casty node` starts, prints READY and ends when its standard input is closed."""
+    """Check that `casty node` starts, prints READY, and exits when its standard input is closed."""
     casty = python.with_name("casty")
-    described = json.loads(run(casty, "node", "--describe"))
+    described = json.loads(run(casty, "node", "--describe", cwd=folder))
     node = subprocess.Popen(
         [
             casty,
@@ -109,40 +148,68 @@ def check_node(python: Path, folder: Path) -> None:
         sys.exit(f"casty node is {ready['impl']}, but describes itself as {described['impl']}")
 
 
-def check_tools(python: Path, wheel: Path, folder: Path) -> None:
-    """The installed suite passes cases against the installed node. wire-dump works without the extra."""
-    tools = python.parent
-    run(tools / "casty-wire-dump", "decode", "1100000000000b82a2696401a4706f6e67c2")
-    run(python, "-m", "pip", "--quiet", "--disable-pip-version-check", "install", f"{wheel}[conformance]")
-    path = f"{tools}{os.pathsep}{os.environ['PATH']}"
-    cases = ["F-01", "E-02", "P-03"]
-    run(tools / "conformance", "run", *cases, "--out", folder / "results", "--", "casty", "node", PATH=path)
+def check_readme(python: Path, folder: Path) -> None:
+    """Check that the README's durable actor keeps its balance between two runs."""
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    (code,) = re.findall(r"<!-- test: durable -->\n```python\n(.*?)```", readme, re.DOTALL)
+    (folder / "bank.py").write_text(code, encoding="utf-8")
+    balances = [run(python, "bank.py", cwd=folder).strip() for _ in range(2)]
+    if balances != ["50", "100"]:
+        sys.exit(f"the README's durable actor printed {balances} instead of 50 and 100")
+
+
+def check_library(python: Path, folder: Path) -> None:
+    """Run the installed library: its public names, a node, the README and the tutorial."""
+    run(python, "-c", IMPORTS, cwd=folder)
+    run(python.with_name("casty"), "--version", cwd=folder, prints=__version__)
+    for name in ("node", "readme", "tutorial"):
+        (folder / name).mkdir()
+    check_node(python, folder / "node")
+    check_readme(python, folder / "readme")
+    follow(python.parent, folder / "tutorial")
+
+
+def check_suite(python: Path, casty: Path, folder: Path) -> None:
+    """Run the installed suite and wire-dump. `casty` is the command in the library's separate environment."""
+    run(python, "-c", "import casty", cwd=folder, status=1, prints="No module named 'casty'")
+    ping = "1100000000000b82a2696401a4706f6e67c2"
+    run(python.with_name("casty-wire-dump"), "decode", ping, cwd=folder, prints="PING")
+
+    conformance = python.with_name("conformance")
+    package = Path(run(python, "-c", "import conformance; print(*conformance.__path__)", cwd=folder).strip())
+    run(conformance, "explain", "ELECT-1", cwd=folder, prints="spec/raft.md#elect-1")
+    cases = ("F-01", "E-02", "P-03")  # F-01 sends the golden vectors
+    for node in ((python, package / "minimal" / "node.py"), (casty, "node")):
+        run(conformance, "run", *cases, "--workers", "1", "--no-unexpected-skips", "--", *node, cwd=folder)
+
+    store = ("--profile", "store", "calm", "--", python, package / "adapters" / "casty.py")
+    run(conformance, "run", *store, cwd=folder, status=3, prints="needs the Casty library")
 
 
 @program
 def main() -> int:
-    """Checks the wheel. Ends with the first error."""
+    """Check both wheels, and stop at the first error."""
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        wheel = build(folder)
-        check_content(wheel)
-        venv.create(folder / "venv", with_pip=True)
-        python = folder / "venv" / "bin" / "python"
-        run(python, "-m", "pip", "--quiet", "--disable-pip-version-check", "install", wheel)
-        installed = json.loads(
-            run(python, "-m", "pip", "--disable-pip-version-check", "list", "--format", "json")
-        )
-        others = {package["name"] for package in installed} - {"casty", "msgpack", "pip", "setuptools"}
-        if others:
-            sys.exit(f"the wheel installed more than msgpack: {others}")
-        where = run(python, "-c", IMPORTS).strip()
-        if str(ROOT) in where:
-            sys.exit(f"the checkout was imported instead of the wheel: {where}")
-        check_node(python, folder)
-        (folder / "tutorial").mkdir()
-        follow(python.parent, folder / "tutorial")
-        check_tools(python, wheel, folder)
-        print(f"{wheel.name}: {wheel.stat().st_size:,} bytes, installed alone with msgpack; the tutorial runs")
+        library = Path(name, "library")
+        suite = Path(name, "suite")
+        library_wheel = build(ROOT, library)
+        check_library_contents(library_wheel)
+        suite_wheel = build(ROOT / "conformance", suite)
+        check_suite_contents(suite_wheel)
+
+        # Installing pip takes seconds, so one copy serves both environments.
+        venv.create(library / "venv", symlinks=True, with_pip=True)
+        venv.create(suite / "venv", symlinks=True)
+        library_python = library / "venv" / "bin" / "python"
+        suite_python = suite / "venv" / "bin" / "python"
+        pip = (library_python, "-m", "pip", "--disable-pip-version-check")
+        run(*pip, "install", "--no-compile", library_wheel, cwd=library)
+        run(*pip, "--python", suite_python, "install", "--no-compile", suite_wheel, cwd=suite)
+
+        check_library(library_python, library)
+        check_suite(suite_python, library_python.with_name("casty"), suite)
+        for wheel in (library_wheel, suite_wheel):
+            print(f"{wheel.name}: {wheel.stat().st_size:,} bytes; works alone in a new environment")
     return 0
 
 

@@ -17,7 +17,10 @@ from dataclasses import dataclass
 from typing import Any
 
 sys.path = [path for path in sys.path if not os.path.isfile(f"{path}/casty.py")]  # not this file
-import casty  # noqa: E402
+try:
+    import casty
+except ModuleNotFoundError as error:
+    sys.exit(f"{error}: this adapter needs the Casty library; run `pip install .` in a checkout of Casty")
 
 *SETTINGS, ROLE = sys.argv[1:]
 NODE, HOST, HOSTS, DATA = (os.environ[f"STORE_{name}"] for name in ("NODE", "ADDRESS", "ADDRESSES", "DATA"))

@@ -15,7 +15,8 @@ from conformance.outcome import HarnessError
 from conformance.wire.frame import Frame, FrameReader
 
 _HERE: Final = Path(__file__).resolve().parents[1]
-_FOLDERS: Final = (_HERE.parent / "spec" / "vectors", _HERE.parent / "casty" / "spec" / "vectors")
+_FOLDERS: Final = (_HERE / "spec" / "vectors", _HERE.parent / "spec" / "vectors")
+"""The location of the vectors in an installed package, and in a checkout."""
 _EXAMPLE_ADDRESS: Final = re.compile(rb"10\.0\.0\.([0-9]):8001")
 
 

@@ -271,7 +271,9 @@ def test_each_of_our_characters_has_an_ascii_equivalent() -> None:
 
 def test_every_program_uses_the_console_module() -> None:
     """What can be started as a script or a module, or is installed as a command."""
-    scripts = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["scripts"]
+    scripts: dict[str, str] = {}
+    for project in (ROOT, ROOT / "conformance"):
+        scripts |= tomllib.loads((project / "pyproject.toml").read_text(encoding="utf-8"))["project"]["scripts"]
     installed = [place.partition(":")[0].replace(".", "/") for place in scripts.values()]
     is_main = '__name__ == "__main__"'
     started = {path for path in source_files() if is_main in path.read_text(encoding="utf-8")}

@@ -1,0 +1,53 @@
+"""The build hook that collects the files of casty-conformance from three directories of a checkout.
+
+A static `force-include` table cannot do this, because its paths would not exist when a wheel is built from
+the sdist.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+DIRECTORIES = {
+    "conformance": "conformance",
+    "tools/wire_dump": "wire_dump",
+    "spec": "conformance/spec",
+}
+"""Maps each directory of the checkout to its location in both the sdist and the wheel."""
+
+OMITTED = (
+    # Hatchling itself puts these at the top of the sdist, or into the wheel's metadata.
+    "conformance/LICENSE",
+    "conformance/README.md",
+    "conformance/hatch_build.py",
+    "conformance/pyproject.toml",
+    # These work only in a checkout.
+    "conformance/javascript/simulation.test.mjs",
+    "conformance/javascript/vectors.mjs",
+    "conformance/javascript/vectors.test.mjs",
+    "spec/generate.py",
+    "spec/tools/",
+)
+
+
+class CollectFiles(BuildHookInterface[Any]):
+    """Adds the files in `DIRECTORIES` to a build, except those in `OMITTED` and those that Git ignores."""
+
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        is_from_sdist = Path(self.root, "PKG-INFO").exists()
+        if is_from_sdist or version == "editable":
+            return
+        checkout = Path(self.root).parent
+        for directory, target in DIRECTORIES.items():
+            source = checkout / directory
+            if not source.is_dir():
+                raise FileNotFoundError(f"{source} is missing; build from a complete checkout of Casty")
+            for file in source.rglob("*"):
+                name = file.relative_to(checkout).as_posix()
+                if file.is_dir() or name.startswith(OMITTED) or self.build_config.path_is_excluded(name):
+                    continue
+                original = file.resolve()  # console.py links to the library, which the sdist lacks
+                build_data["force_include"][str(original)] = f"{target}/{file.relative_to(source).as_posix()}"
