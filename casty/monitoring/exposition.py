@@ -22,7 +22,7 @@ try:
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
     from prometheus_client.registry import Collector
 except ImportError as error:
-    raise ImportError("metrics need prometheus_client: install the extra casty[prometheus]") from error
+    raise ImportError("metrics require prometheus_client; run `pip install prometheus-client`") from error
 
 logger = logger_of(__name__)
 

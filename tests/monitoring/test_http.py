@@ -144,7 +144,7 @@ async def test_bad_requests_and_idle_connections_keep_no_probe_out(monkeypatch: 
         monkeypatch.setitem(sys.modules, "prometheus_client", None)
         monkeypatch.delitem(sys.modules, "casty.monitoring.exposition", raising=False)
         status, text = await get(port, "/metrics")
-        assert status == 501 and "casty[prometheus]" in text
+        assert status == 501 and "pip install prometheus-client" in text
 
 
 @pytest.mark.parametrize("path", ["/status", "/metrics"])
