@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
+import warnings
+import weakref
 from collections.abc import AsyncGenerator, Callable, Iterable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
@@ -43,7 +46,7 @@ from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef
 from casty.replicated.api.changes import Change
 from casty.replicated.api.jobs import Handler, JobOf
 from casty.replicated.changes.client import read_changes
-from casty.replicated.client.refs import ActorClient, ForeignRef, ref_parts
+from casty.replicated.client.refs import ActorClient, ForeignRef, keep_alive, ref_parts
 from casty.replicated.client.route import Route
 from casty.replicated.client.trusted_types import TrustedTypes
 from casty.replicated.jobs.worker import Workers
@@ -128,6 +131,7 @@ class ClientParts(Endpoint):
 
     def __init__(
         self,
+        owner: weakref.ref[object],
         seeds: Iterable[str],
         *,
         tls: TLS | None = None,
@@ -155,7 +159,7 @@ class ClientParts(Endpoint):
         self._cluster = checked_cluster_name(checked_text("cluster", cluster))
         self.leader = leader = ClientLeader(self, addresses, checked_tls(tls))
         codec = partial(ValueCodec, ref_parts=ref_parts, make_ref=self.ref)
-        self.actor_client = ActorClient(self, Route(self, leader, leader.sender), types, codec)
+        self.actor_client = ActorClient(self, Route(self, leader, leader.sender), types, codec, owner)
         self.leases = LeaseClient(self, self.actor_client)
         self.workers = Workers(self, self.actor_client, types)
         self.actors = TrustedTypes(self.types)
@@ -163,6 +167,8 @@ class ClientParts(Endpoint):
         self._failure: SystemStoppedError | None = None
         self.crashed = asyncio.Event()
         """Set when an internal error has closed the client. Later calls raise that error."""
+        self._owner = owner
+        self.on_tick(self._close_if_dropped)
 
     def ref(self, node_id: str, address: str) -> ActorRef[Any]:
         """Build an actor ref from its decoded wire fields."""
@@ -218,6 +224,17 @@ class ClientParts(Endpoint):
             raise SystemStoppedError(f"{call} was called on a client that is closed; nothing was done")
         self.check_loop()
 
+    @property
+    def closes_when_dropped(self) -> bool:
+        """Whether the client is running and has no workers, which would keep it open."""
+        is_running = self.is_started and self._closing is None and not self.loop.is_closed()
+        return is_running and not self.workers.by_class
+
+    def _close_if_dropped(self) -> None:
+        # A finalizer cannot do this safely: it may run in any thread, after a fork, or as the loop shuts down.
+        if self._owner() is None and self.closes_when_dropped:
+            self._closing = self.loop.create_task(self._close())
+
     async def close(self) -> None:
         """Close the client. Concurrent callers wait for the same shutdown."""
         self.is_ending = self.is_ending or not self.is_started
@@ -247,13 +264,26 @@ class Client:
     It is bound to the event loop that first uses it. Calls from another loop or thread raise `RuntimeError`,
     calls after `close` raise `SystemStoppedError`, and invalid arguments raise `TypeError` or `ValueError`.
 
+    A client that is garbage-collected without `close` closes itself and emits a `ResourceWarning`. Its refs,
+    calls, iterators, leases and workers keep it open (ACTOR-67).
+
     Args:
         seeds: Addresses of one or more members.
         **options: The keyword arguments of `connect`.
     """
 
     def __init__(self, seeds: Iterable[str], **options: Unpack[ClientOptions]) -> None:
-        self._parts = ClientParts(seeds, **options)
+        self._parts = ClientParts(weakref.ref(self), seeds, **options)
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        # Module globals may be gone at exit, and there are no parts if the constructor raised.
+        if not is_finalizing() and hasattr(self, "_parts") and self._parts.closes_when_dropped:
+            text = (
+                f"the client {self._parts.known_as!r} was not closed; share one client across the program, "
+                "and use `async with` or call close() when done"
+            )
+            # Passing `source=self` would let a recorded warning keep the client alive.
+            warnings.warn(text, ResourceWarning, stacklevel=2)
 
     async def __aenter__(self) -> Self:
         """Start connecting in the background. Use `wait_ready` to wait for the connection."""
@@ -384,7 +414,8 @@ class Client:
         Raises:
             NotExecutedError: No leader answered in time.
         """
-        return self._parts.actor_client.keys(*checked_keys(name, prefix), checked_seconds("timeout", timeout))
+        keys = self._parts.actor_client.keys(*checked_keys(name, prefix), checked_seconds("timeout", timeout))
+        return keep_alive(self, keys)
 
     def changes[R](self, name: str, query: Query[R], *, after: str | None = None) -> AsyncGenerator[Change[R]]:
         """Read the change feed of an actor type, like `DistributedActorSystem.changes`.
@@ -403,7 +434,8 @@ class Client:
             ActorNotFoundError: The actor type has no change feed.
             ActorFailedError: The actor class does not accept the query.
         """
-        return read_changes(self._parts.actor_client, checked_keys(name, "")[0], query, after)
+        changes = read_changes(self._parts.actor_client, checked_keys(name, "")[0], query, after)
+        return keep_alive(self, changes)
 
     def worker[J, R](
         self,
@@ -451,9 +483,13 @@ class Client:
             CommitUncertainError: It is unknown whether the lease was granted.
             LeaseLostError: The lease could not be renewed, so the block was cancelled.
         """
-        return self._parts.leases.hold(
-            checked_name("lease", name), checked_duration(duration), checked_timeout(timeout)
-        )
+        return self._hold(checked_name("lease", name), checked_duration(duration), checked_timeout(timeout))
+
+    @asynccontextmanager
+    async def _hold(self, name: str, duration: float, timeout: float | None) -> AsyncGenerator[Lease]:
+        """Hold a lease, and keep this client from being garbage-collected meanwhile."""
+        async with self._parts.leases.hold(name, duration, timeout) as lease:
+            yield lease
 
 
 def parts_of(client: Client) -> ClientParts:

@@ -54,6 +54,8 @@ class Cluster:
     """
 
     def __init__(self) -> None:
+        self._clients: list[Client] = []
+        """Keeps dropped clients open, so that a seeded run does not depend on the garbage collector."""
         self._nodes: _Nodes | None = None
         self._system: DistributedActorSystem | None = None
         self._fakes: dict[Any, Handler[Any, Any]] = {}
@@ -130,7 +132,9 @@ class Cluster:
         """
         nodes = self.computers
         merged: dict[str, Any] = {"name": "client", **nodes.shared, **options}
-        return Client(nodes.seeds, **merged)
+        client = Client(nodes.seeds, **merged)
+        self._clients.append(client)
+        return client
 
     async def wait_ready(self) -> None:
         """Wait until every node is running and ready.

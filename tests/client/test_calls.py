@@ -304,7 +304,8 @@ async def test_a_closed_client_refuses_all_calls(virtual_time: None, is_used: bo
 
 def test_a_loop_that_ends_without_close_warns_of_its_messages(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-67]"""
-    casty.testing.run(lambda: casty.connect(["127.9.9.9:1"]).ref("counter/a", Counter).send(Add()))
+    with pytest.warns(ResourceWarning, match="was not closed"):
+        casty.testing.run(lambda: casty.connect(["127.9.9.9:1"]).ref("counter/a", Counter).send(Add()))
     assert "a sent Add for counter/a may be lost: the event loop stopped" in caplog.text
 
 

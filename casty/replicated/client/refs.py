@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import partial
 from typing import Any, NoReturn, cast
@@ -58,25 +59,33 @@ from casty.values.relocation import Relocations
 from casty.values.value_codec import CodecMode, ValueCodec
 
 
+async def keep_alive[T](owner: object, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
+    """Yield from `items`, and keep `owner` from being garbage-collected until the iteration ends."""
+    async with contextlib.aclosing(items):
+        async for item in items:
+            yield item
+
+
 class ClusterRef[M](ReplicatedRef[M]):
     """A reference to a replicated actor, bound to the node or client that carries its calls."""
 
-    __slots__ = ("_client",)
+    __slots__ = ("_client", "_owner")
 
     def __init__(self, client: ActorClient, address: str) -> None:
         self._client = client
+        self._owner = None if client.owner is None else client.owner()
         self.address = address
 
     async def _send(self, msg: M, key: str | None) -> None:
         await self._client.send(self.address, msg, key)
 
     def _ask(self, msg: M, timeout: float | None, key: str | None = None) -> Coroutine[Any, Any, Any]:
-        return self._client.ask(self.address, msg, timeout, key)
+        return self._client.ask(self.address, msg, timeout, key, self._owner)
 
     def observe(self, query: Any) -> AsyncGenerator[Any]:
         if not is_query(query):
             raise TypeError(f"observe() takes a Query, not a {type(query).__qualname__}; subclass casty.Query")
-        return self._client.observe(self.address, query)
+        return keep_alive(self._owner, self._client.observe(self.address, query))
 
     async def terminated(self) -> Terminated:
         """Wait forever, because a replicated actor outlives any single node."""
@@ -133,9 +142,16 @@ class ActorClient:
     """Sends messages and queries to replicated actors on behalf of one node or client."""
 
     def __init__(
-        self, endpoint: Endpoint, route: Route, types: TypeRegistry, codec: Callable[..., ValueCodec]
+        self,
+        endpoint: Endpoint,
+        route: Route,
+        types: TypeRegistry,
+        codec: Callable[..., ValueCodec],
+        owner: weakref.ref[object] | None = None,
     ) -> None:
         """Create the client. `codec` is a factory for codecs that bind decoded references to `endpoint`."""
+        self.owner = owner
+        """The public `Client`, or None on a node. It closes when dropped, so each ref keeps it alive."""
         self.sends = PendingSends(endpoint)
         self.session = SessionClient(endpoint, route)
         self.route = route
@@ -178,8 +194,13 @@ class ActorClient:
 
     # --------------------------------------------------------------------------------------------- messages
 
-    async def ask(self, address: str, message: object, timeout: float | None, key: str | None = None) -> Any:
-        """Send a message or query and return its reply. This implements `ReplicatedRef.ask`."""
+    async def ask(
+        self, address: str, message: object, timeout: float | None, key: str | None = None, owner: object = None
+    ) -> Any:
+        """Send a message or query and return its reply. This implements `ReplicatedRef.ask`.
+
+        The call may outlive its ref, so it takes the ref's `owner` only to keep that object alive.
+        """
         data, context = self._encode(message)
         seconds = SECONDS_MAX if timeout is None else timeout
         try:
