@@ -121,10 +121,20 @@ class _Trial:
             await asyncio.gather(*callers, self._repeat("reader", self._read, system))
             faults.stop()
             self._require_no_violation()
+            await self._finish_shutdowns()
             await self._compare_states()
             if self.check is not None:
                 await self.check(system)
             self._require_no_violation()
+
+    async def _finish_shutdowns(self) -> None:
+        """Wait for the graceful shutdowns in progress.
+
+        A member keeps serving while its actors drain (ACTOR-26), so it looks ready until it exits.
+        """
+        programs = self.cluster.computers.programs
+        while any(program.told_to_leave.done() for program in programs.values()):
+            await asyncio.sleep(PAUSE_SECONDS)
 
     def _prepare(self, system: DistributedActorSystem) -> object:
         self.recorder.attach(system)
@@ -170,7 +180,7 @@ class _Trial:
         names = self.cluster.computers.names
         while True:
             await cluster.wait_ready()
-            with contextlib.suppress(SystemStoppedError):  # the last fault may be a restart that has just begun
+            with contextlib.suppress(SystemStoppedError):  # an earlier disk fault may still stop a member
                 found = [await cluster.run_on(name, _states) for name in names if name in cluster.systems]
                 if len(found) == len(names) and len({each.last_applied for each in found}) == 1:
                     break

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import re
@@ -198,3 +199,32 @@ def test_a_failed_check_names_its_seed() -> None:
     with pytest.raises(AssertionError, match="too much") as caught:
         run_with_faults(prepare, add, check, seeds=range(2, 9), seconds=1)
     assert caught.value.__notes__[0].startswith("Seed 2 failed.")
+
+
+class Stuck(Actor[str]):
+    """Delays a graceful shutdown until its timeout."""
+
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        await asyncio.Event().wait()
+
+
+@pytest.mark.extended
+def test_no_member_restarts_during_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("casty.testing.fault_runs.FAULTS", ("restart", "restart"))
+    starts: list[DistributedActorSystem] = []
+
+    async def setup(system: DistributedActorSystem) -> None:
+        starts.append(system)
+        stuck = await system.spawn(Stuck)
+        await stuck.send("wait")
+
+    async def idle(system: DistributedActorSystem, random: Random) -> None:
+        pass
+
+    async def check(system: DistributedActorSystem) -> None:
+        before = len(starts)
+        await asyncio.sleep(40)
+        assert len(starts) == before
+        assert before > 1, "the run must include a restart"
+
+    run_with_faults(setup, idle, check, seeds=[0], size=1, seconds=4)
