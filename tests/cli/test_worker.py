@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import socket
 import sys
 import threading
+from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -189,3 +192,42 @@ async def test_usage_errors_are_explained(tmp_path: Path, monkeypatch: pytest.Mo
         assert (done.status, text in done.err) == (status, True), done
     monkeypatch.setitem(casty_options, "intercepter", None)
     assert "'intercepter'" in (await casty("worker", f"{__name__}:work", *seeds.split())).err
+
+
+@pytest.fixture
+def systemd() -> Iterator[socket.socket]:
+    """A notification socket. Its path must be shorter than `tmp_path` may be."""
+    with TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
+        receiver.bind(f"{folder}/notify")
+        receiver.setblocking(False)
+        yield receiver
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+async def test_worker_notifies_systemd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, systemd: socket.socket
+) -> None:
+    """The watchdog is pinged even without a cluster, and STOPPING arrives while a job is still running."""
+    heard: list[str] = []
+    loop = asyncio.get_running_loop()
+    loop.add_reader(systemd, lambda: heard.append(systemd.recv(4096).decode()))
+    monkeypatch.setenv("NOTIFY_SOCKET", systemd.getsockname())
+    monkeypatch.setenv("WATCHDOG_USEC", "200000")
+    port = free_port()
+    seed = f"127.0.0.1:{port}"
+    async with worker(tmp_path, "work", "--seeds", seed) as printer:
+        monkeypatch.delenv("NOTIFY_SOCKET")  # The member must not report to the same socket.
+        await until(lambda: len(heard) >= 2)
+        assert heard[0] == "READY=1"
+        assert heard[1].startswith("STATUS=not ready: no leader is known")
+        assert heard[1].endswith("\nWATCHDOG=1")
+        async with member(tmp_path, "--port", str(port)), connect([seed]) as client:
+            await client.ref("office", Office).ask("letter", timeout=BOUND)
+            assert await printer.line() == "letter\n"
+            await until(lambda: "STATUS=ready\nWATCHDOG=1" in heard)
+            printer.signal(signal.SIGTERM)
+            await until(lambda: heard[-1] == "STOPPING=1")
+            printer.tell("printed")
+            assert await printer.ended() == 0
+    loop.remove_reader(systemd)

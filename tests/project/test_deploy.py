@@ -14,12 +14,12 @@ from deploy_check import files, programs
 from stress.nodes import CheckError
 
 
-def settings_of(launch: files.Launch) -> Settings:
+def settings_of(launch: files.Launch, command: str = "node") -> Settings:
     """`casty node` ignores a variable that it does not know, so this function refuses one."""
     known = {setting.variable for setting in SETTINGS.values()}
     assert {name for name in launch.environment if name.startswith(("CASTY_", "CF_"))} <= known
     arguments = parse(launch.arguments)
-    assert arguments.command == "node"
+    assert arguments.command == command
     return settings_from(arguments, launch.environment)
 
 
@@ -40,6 +40,13 @@ def test_a_deployed_node_has_a_disk_and_fixed_ports(launch: files.Launch) -> Non
     settings = settings_of(launch)
     assert (settings.persistence_dir or "").startswith("/var/lib/casty")
     assert (settings.host, settings.port, (settings.http or "")[-5:]) == ("0.0.0.0", 8001, ":9400")
+
+
+def test_the_worker_unit_takes_its_settings_from_the_environment() -> None:
+    launch = files.unit("casty-worker.service")
+    launch.environment.update(CASTY_APP="shop:work", CASTY_SEEDS="n1:8001")
+    settings = settings_of(launch, "worker")
+    assert (settings.app, settings.tls_cert) == ("shop:work", "/etc/casty/worker.pem")
 
 
 def test_the_pods_are_each_other_s_seeds() -> None:

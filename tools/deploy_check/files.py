@@ -43,11 +43,9 @@ def page() -> str:
     return "\n".join(parts)
 
 
-def unit() -> Launch:
-    """What the systemd unit starts on the machine n1.example.org."""
-    text = (
-        text_of("casty.service").replace("%l", "n1").replace("%H", "n1.example.org").replace("%S", "/var/lib")
-    )
+def unit(name: str = "casty.service") -> Launch:
+    """Return the command that a systemd unit starts on the machine n1.example.org."""
+    text = text_of(name).replace("%l", "n1").replace("%H", "n1.example.org").replace("%S", "/var/lib")
     return Launch(shlex.split(_after("ExecStart=", text))[1:], _variables(_after("Environment=", text)))
 
 

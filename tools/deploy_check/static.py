@@ -29,12 +29,14 @@ def check_rules(folder: Path) -> None:
 
 
 def check_unit(folder: Path) -> None:
-    """systemd accepts the unit without a warning, and rates its sandbox."""
-    unit = folder / "casty.service"
-    unit.write_text(text_of(unit.name).replace("/opt/casty", sys.prefix), encoding="utf-8")
-    if warnings := [line for line in run("systemd-analyze", "verify", unit).splitlines() if unit.name in line]:
-        raise CheckError("\n".join(warnings))  # an unknown key is only a warning
-    run("systemd-analyze", "security", "--offline=true", f"--threshold={EXPOSURE_MAX}", unit)
+    """Check that systemd accepts each unit without a warning, and rates its sandbox as strict enough."""
+    for source in sorted(DEPLOY.glob("*.service")):
+        unit = folder / source.name
+        unit.write_text(text_of(unit.name).replace("/opt/casty", sys.prefix), encoding="utf-8")
+        warnings = [line for line in run("systemd-analyze", "verify", unit).splitlines() if unit.name in line]
+        if warnings:
+            raise CheckError("\n".join(warnings))  # an unknown key is only a warning
+        run("systemd-analyze", "security", "--offline=true", f"--threshold={EXPOSURE_MAX}", unit)
 
 
 def check_kubernetes(folder: Path) -> None:

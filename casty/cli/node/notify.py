@@ -1,4 +1,4 @@
-"""Report the node's state to systemd through sd_notify(3), if `NOTIFY_SOCKET` is set."""
+"""Report the state of a node or worker to systemd through sd_notify(3), if `NOTIFY_SOCKET` is set."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def notify(text: str) -> None:
 
 
 async def report_to_systemd(health: Callable[[], NodeHealth], must_wait: Callable[[float], bool]) -> NoReturn:
-    """Report startup to systemd, then the node's health until canceled, and finally shutdown.
+    """Report startup to systemd, then the process's health until canceled, and finally shutdown.
 
     READY is delayed while `must_wait(elapsed_seconds)` is true. The start timeout is extended meanwhile,
     because systemd would otherwise kill a node that is already voting.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import inspect
 import os
 from collections.abc import Mapping
@@ -14,8 +15,10 @@ from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_APPLICATION, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node import process
 from casty.cli.node.application import OPTIONS, Application, SetupError, load
+from casty.cli.node.notify import report_to_systemd
 from casty.cli.node.settings import Settings, settings_from
 from casty.client.client import Client, ClientOptions, parts_of
+from casty.cluster.probe import NodeHealth
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import HandshakeError, SystemStoppedError
 from casty.system import ActorSystem
@@ -98,15 +101,33 @@ async def _serve(client: Client, app: Application) -> None:
     """
     async with client:
         await app.prepare(client, "worker")
-        name = parts_of(client).known_as
-        classes = parts_of(client).workers.by_class
-        if not classes:
+        if not parts_of(client).workers.by_class:
             raise ValueError(f"{app.name} registered no workers: it must call client.worker(job, handler)")
-        await client.wait_ready()
-        jobs = ", ".join(kind.__qualname__ for kind in classes)
-        logger.info("worker %s is accepting jobs: %s", name, jobs, extra={"node": name})
+        # Like a node, a worker counts as started while the cluster is down, so that it cannot delay a boot.
+        reporting = asyncio.create_task(report_to_systemd(partial(_health, client), lambda seconds: False))
         try:
-            await parts_of(client).crashed.wait()
-            parts_of(client).require_not_stopped("casty worker")
+            await _accept_jobs(client)
         finally:
-            logger.info("worker %s is finishing its running jobs", name, extra={"node": name})
+            reporting.cancel()
+            await asyncio.wait([reporting])
+
+
+async def _accept_jobs(client: Client) -> None:
+    """Wait for the cluster, and let the workers run until the task is canceled or the client crashes."""
+    parts = parts_of(client)
+    name = parts.known_as
+    await client.wait_ready()
+    jobs = ", ".join(kind.__qualname__ for kind in parts.workers.by_class)
+    logger.info("worker %s is accepting jobs: %s", name, jobs, extra={"node": name})
+    try:
+        await parts.crashed.wait()
+        parts.require_not_stopped("casty worker")
+    finally:
+        logger.info("worker %s is finishing its running jobs", name, extra={"node": name})
+
+
+def _health(client: Client) -> NodeHealth:
+    """Return the worker's health. It stays live without a leader, because a restart would not help."""
+    if client.leader_id is None:
+        return NodeHealth(is_live=True, is_ready=False, reason=parts_of(client).leader.connections.explain())
+    return NodeHealth(is_live=True, is_ready=True)
