@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import pytest
 
 from tests.support import ROOT
 
+REQUIREMENTS = ("pyproject.toml", "conformance/pyproject.toml", "tools/constraints.txt")
 SAYS = """#!/bin/sh
 [ "$1" = -c ] || echo "$(basename "$0") in $(pwd -P): $*"
 """
@@ -28,24 +30,63 @@ def checkout(tmp_path: Path) -> Path:
     (root / "tests" / "raft").mkdir(parents=True)
     (root / "tests" / "raft" / "test_log.py").touch()
     shutil.copy(ROOT / "tools" / "dev", root / "tools")
-    (root / "pyproject.toml").write_text("the same")
-    for group in ("dev", "run"):
-        (programs.parent / f"installed-{group}").write_text("the same")
-    for name in ("python", "casty", "conformance"):
+    shutil.copy(ROOT / "tools" / "noxfile.py", root / "tools")
+    (root / "conformance").mkdir()
+    for name in REQUIREMENTS:
+        (root / name).touch()
+    for group in ("library", "suite", "dev"):
+        (programs.parent / f"installed-{group}").touch()
+    (programs / "nox").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m nox "$@"')
+    (programs / "nox").chmod(0o755)
+    for name in ("python", "pip", "casty", "conformance"):
         (programs / name).write_text(f"{SAYS}# {programs}/python")
         (programs / name).chmod(0o755)
     return root
 
 
-def output_of(program: Path | str, *arguments: str, cwd: Path) -> str:
+def run(program: Path | str, *arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     environment = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
     environment |= {"CASTY_WORKERS": "0", "CDPATH": str(cwd)}
     command = [str(program), *arguments]
-    ended = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
-    assert ended.stderr == ""
+    return subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
+
+
+def output_of(program: Path | str, *arguments: str, cwd: Path) -> str:
+    ended = run(program, *arguments, cwd=cwd)
+    assert ended.stderr in ("", "nox > Running session test\n")
     return ended.stdout.strip()
 
 
+def replace_program(checkout: Path, name: str, script: str) -> None:
+    program = checkout / ".venv" / "bin" / name
+    program.write_text(f"#!/bin/sh\n{script}")
+    program.chmod(0o755)
+
+
+@pytest.mark.extended
+def test_the_exit_status_of_pytest_is_preserved(checkout: Path) -> None:
+    replace_program(checkout, "python", '[ "$1" = -c ] || exit 5')
+    assert run("tools/dev", "test", cwd=checkout).returncode == 5
+
+
+@pytest.mark.extended
+def test_ci_continues_after_a_failed_step_and_then_fails(checkout: Path) -> None:
+    replace_program(checkout, "python", "")
+    replace_program(checkout, "ruff", "exit 1")
+    ended = run("tools/dev", "ci", "run", "lint", "our_node", cwd=checkout)
+    assert ended.returncode == 1
+    assert re.search(r"lint +failed +\d+ s\nour_node +success +\d+ s\n", ended.stdout)
+    assert ended.stderr.endswith(".ci/run lint\n")
+
+
+@pytest.mark.extended
+def test_ci_refuses_an_unknown_step(checkout: Path) -> None:
+    ended = run("tools/dev", "ci", "run", "lint", "mutants", cwd=checkout)
+    assert ended.returncode == 64
+    assert "no step is called 'mutants'" in ended.stderr
+
+
+@pytest.mark.extended
 def test_paths_are_relative_to_the_caller(checkout: Path) -> None:
     """Without a path, `test` runs the quick tests."""
     here, dev = checkout / "tests" / "raft", "../../tools/dev"
@@ -82,7 +123,20 @@ def machine(tmp_path: Path) -> dict[str, str]:
     """The environment variables of a machine with only this Python and no home directory."""
     programs = tmp_path / "programs"
     programs.mkdir()
-    for name in ("basename", "chmod", "cmp", "cp", "dirname", "grep", "ln", "mkdir", "readlink", "rm", "sh"):
+    for name in (
+        "basename",
+        "cat",
+        "chmod",
+        "cmp",
+        "cp",
+        "dirname",
+        "grep",
+        "ln",
+        "mkdir",
+        "readlink",
+        "rm",
+        "sh",
+    ):
         (programs / name).symlink_to(shutil.which(name) or pytest.fail(f"{name} is missing"))
     (programs / "python3").write_text(PYTHON)
     (programs / "python3").chmod(0o755)
@@ -104,6 +158,13 @@ def test_a_moved_or_copied_checkout_gets_its_own_environment(checkout: Path, mac
     shutil.copytree(checkout, copy, symlinks=True)
     assert "creating .venv" in errors_of(copy, machine, "demo")
     assert errors_of(copy, machine, "demo") == ""
+
+
+@pytest.mark.parametrize("changed", REQUIREMENTS)
+def test_changed_requirements_are_installed(checkout: Path, machine: dict[str, str], changed: str) -> None:
+    (checkout / changed).write_text("something new")
+    assert "installing" in errors_of(checkout, machine, "demo")
+    assert errors_of(checkout, machine, "demo") == ""
 
 
 def test_two_calls_at_the_same_time_create_one_environment(checkout: Path, machine: dict[str, str]) -> None:

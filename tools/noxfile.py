@@ -1,0 +1,416 @@
+"""The development tasks and CI steps. Run them through `tools/dev`, `.ci/run` or `.ci/full`.
+
+All sessions share the environment that `tools/dev` has prepared. A session that needs another Python or other
+packages calls `tools/dev` again. Sessions marked `allow_parallel` run side by side in CI; the others run alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import logging
+import os
+import shlex
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+import nox
+from nox import Session
+from nox.command import CommandFailed
+
+nox.options.default_venv_backend = "none"
+nox.options.sessions = ["check"]
+
+# nox looks for uv although it creates no environment here, and its message reads like an error.
+logging.getLogger("nox").addFilter(lambda record: record.msg != "uv binary not found.")
+
+ROOT: Final = Path(__file__).resolve().parent.parent
+CONSTRAINTS: Final = ROOT / "tools" / "constraints.txt"
+JAVASCRIPT_NODE: Final = shlex.join(["node", str(ROOT / "conformance" / "javascript" / "node.mjs")])
+CLEANUP_SECONDS: Final = 30
+"""How long a command may take to stop its nodes after Ctrl-C."""
+
+STEPS: Final = {
+    "run": [
+        "tests",
+        "lint",
+        "types",
+        "generated",
+        "docs",
+        "wheel",
+        "simulate_core",
+        "simulate_apps_quick",
+        "our_node_quick",
+    ],
+    "full": [
+        "workflows",
+        "all_tests",
+        "python3.13",
+        "python3.14",
+        "python3.15",
+        "mutants",
+        "simulate_apps",
+        "refactorings",
+        "deploys",
+        "upgrade",
+        "hosts",
+        "our_node",
+        "javascript_node",
+        "etcd_store",
+        "minimal_node",
+        "casty_store",
+        "mixed_clusters",
+    ],
+}
+"""The sessions of each script in `.ci`, in order. On the command line, steps have no suffix `_quick`."""
+
+MAX_PARALLEL_STEPS: Final = {"run": 7, "full": 3}
+"""The parallel steps of `.ci/full` run live clusters, which miss their deadlines on an overloaded machine."""
+
+
+def run(session: Session, command: str, *arguments: str, **variables: str) -> None:
+    """Run a command line in the root of the checkout, with additional arguments and environment variables."""
+    with contextlib.chdir(ROOT):
+        session.run(*shlex.split(command), *arguments, env=variables, interrupt_timeout=CLEANUP_SECONDS)
+
+
+def read_output(session: Session, *command: str) -> str:
+    with contextlib.chdir(ROOT):
+        return str(session.run(*command, silent=True, stderr=None)).strip()
+
+
+# Tasks of tools/dev
+
+
+@nox.session
+def test(session: Session) -> None:
+    """Run pytest in the caller's directory. Without a path or the option -m, run the quick tests.
+
+    CASTY_WORKERS sets the number of processes. CASTY_COVERAGE=1 also enforces the minimum coverage.
+    """
+    os.chdir(session.invoked_from)
+    arguments = session.posargs
+    if not any(is_test_path(argument) for argument in arguments):
+        arguments = ["-m", "not extended and not slow", *arguments, str(ROOT / "tests")]
+
+    # Twice as many workers as cores, because many tests wait. More would cost time: each collects all tests.
+    workers = os.environ.get("CASTY_WORKERS") or min(8, 2 * (os.cpu_count() or 2))
+    pytest = ["-m", "pytest", f"--numprocesses={workers}", "--dist=worksteal", *arguments]
+    if os.environ.get("CASTY_COVERAGE"):
+        measure_coverage(session, pytest)
+    else:
+        # Replace nox, so that pytest receives the caller's signals and determines the exit status.
+        os.execvp("python", ["python", *pytest])
+
+
+def is_test_path(argument: str) -> bool:
+    return os.path.isabs(argument) or os.path.exists(argument.partition("::")[0])
+
+
+def measure_coverage(session: Session, arguments: list[str]) -> None:
+    session.env["COVERAGE_RCFILE"] = str(ROOT / "pyproject.toml")
+    session.env["COVERAGE_FILE"] = str(ROOT / ".coverage" / "data")
+    try:
+        session.run("coverage", "erase")
+        session.run("coverage", "run", *arguments, interrupt_timeout=CLEANUP_SECONDS)
+        session.run("coverage", "combine", "--quiet")
+        session.run("coverage", "report")
+    except CommandFailed as error:
+        sys.exit(error.return_code or 1)
+
+
+@nox.session(allow_parallel=True)
+def lint(session: Session) -> None:
+    """Check style, formatting and import rules."""
+    run(session, "ruff check .")
+    run(session, "ruff format --check .")
+    run(session, "lint-imports --no-cache")
+
+
+@nox.session(allow_parallel=True)
+def types(session: Session) -> None:
+    """Run both type checkers."""
+    run(session, "mypy")
+    run(session, "basedpyright --pythonpath", sys.executable)
+
+
+@nox.session(allow_parallel=True)
+def generated(session: Session) -> None:
+    """Check that the generated files are up to date."""
+    run(session, "python spec/generate.py --check")
+    run(session, "python tools/references.py --check")
+
+
+@nox.session(allow_parallel=True)
+def docs(session: Session) -> None:
+    """Build the manual."""
+    run(session, "tools/dev docs")
+
+
+@nox.session(allow_parallel=True)
+def wheel(session: Session) -> None:
+    """Build the wheels and try each in a clean environment."""
+    run(session, "python tools/check_wheel.py", PIP_CONSTRAINT=CONSTRAINTS.as_uri())
+
+
+@nox.session(requires=["lint", "types", "generated", "wheel", "docs"])
+def check(session: Session) -> None:
+    """Run the static checks, then all tests with coverage."""
+    run(session, "tools/dev test tests", CASTY_COVERAGE="1")
+
+
+@nox.session
+def pin(session: Session) -> None:
+    """Update the constraints file. Arguments, such as --upgrade, go to `uv pip compile`."""
+    run(session, "python -m pip install --quiet --constraint tools/constraints.txt uv")
+    run(
+        session,
+        "uv pip compile --quiet --universal --python-version 3.12 --no-annotate"
+        " --custom-compile-command './tools/dev pin' --output-file tools/constraints.txt"
+        " --group dev --group docs --group hosts --group build"
+        " --all-extras pyproject.toml conformance/pyproject.toml",
+        *session.posargs,
+    )
+
+
+# Tests in CI
+
+
+def run_tests(session: Session, *arguments: str, python: str = "", **variables: str) -> None:
+    """Run tests, optionally on another version of Python. An unexpected skip is a failure."""
+    if python:
+        session.env["CASTY_PYTHON"] = read_output(
+            session, ".ci/provide", f"python{python}", f"python={python}.*"
+        )
+
+    # Collecting the tests compiles them once, rather than in every worker. The real run repeats any errors.
+    with contextlib.suppress(CommandFailed):
+        read_output(session, "tools/dev", "run", "python", "-m", "pytest", "--collect-only", "-qq", *arguments)
+    run(session, "tools/dev test --no-unexpected-skips", *arguments, **variables)
+
+
+def list_version_sensitive_tests() -> list[str]:
+    """List the tests that may fail on an intermediate Python although they pass on the oldest and newest."""
+    actors = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/runtime/test_actor*.py"))
+    return [*actors, "tests/wire", "tests/values", "tests/processes"]
+
+
+@nox.session
+def tests(session: Session) -> None:
+    """Run the README's test command, plus the extended tests."""
+    run_tests(session, "-m", "not slow")
+
+
+@nox.session
+def all_tests(session: Session) -> None:
+    """Run every test, including the slow ones, with more seeds."""
+    run_tests(session, "tests", CASTY_TEST_SEEDS="6")
+
+
+@nox.session(name="python3.13")
+def python3_13(session: Session) -> None:
+    """Test types, annotations and processes on Python 3.13."""
+    run_tests(session, *list_version_sensitive_tests(), python="3.13")
+
+
+@nox.session(name="python3.14")
+def python3_14(session: Session) -> None:
+    """Test types, annotations and processes on Python 3.14."""
+    run_tests(session, *list_version_sensitive_tests(), python="3.14")
+
+
+@nox.session(name="python3.15")
+def python3_15(session: Session) -> None:
+    """Test the library on the newest Python, where measuring coverage is cheap."""
+    version_independent = ["simulation", "conformance", "mutants", "tools", "project/test_typing.py"]
+    ignored = [f"--ignore=tests/{path}" for path in version_independent]
+    run_tests(session, "tests", *ignored, python="3.15", CASTY_COVERAGE="1")
+
+
+@nox.session
+def workflows(session: Session) -> None:
+    """Check the GitHub workflows."""
+    actionlint = read_output(session, ".ci/provide", "actionlint", "actionlint=1.7.*")
+    run(session, shlex.quote(actionlint))
+
+
+# Simulations and stress tests
+
+
+@nox.session(allow_parallel=True)
+def simulate_core(session: Session) -> None:
+    """Simulate the Raft core."""
+    run(session, "python tools/simulate.py core 0..40 --jobs 1")
+
+
+@nox.session(allow_parallel=True)
+def simulate_apps_quick(session: Session) -> None:
+    """Simulate whole nodes with a few seeds."""
+    run(session, "python tools/simulate.py apps 0..5 --jobs 1")
+
+
+@nox.session
+def simulate_apps(session: Session) -> None:
+    """Simulate whole nodes with further seeds."""
+    run(session, "python tools/simulate.py apps 5..60 --jobs 2")
+
+
+@nox.session
+def refactorings(session: Session) -> None:
+    """Check that stored values survive random refactorings."""
+    run(session, "python tools/simulate.py refactorings 1060..1360 --jobs 2")
+
+
+@nox.session
+def deploys(session: Session) -> None:
+    """Deploy and roll back each kind of schema change."""
+    run(session, "python tools/stress deploys")
+
+
+@nox.session
+def upgrade(session: Session) -> None:
+    """Upgrade and roll back Casty itself under traffic."""
+    run(session, "python tools/stress upgrade")
+
+
+@nox.session
+def hosts(session: Session) -> None:
+    """Test the blocking client in Django, Celery and other hosts."""
+    run(session, "tools/dev hosts")
+
+
+# The conformance suite
+
+
+def run_suite(session: Session, arguments: str) -> None:
+    """Run the suite with a fixed seed, so that a commit fails only because of its own changes."""
+    results = tempfile.mkdtemp(prefix="conformance-")  # kept, because failure reports refer to it
+    command = "tools/dev conformance run --seed ci --no-unexpected-skips"
+    run(session, command, "--out", results, *shlex.split(arguments))
+
+
+def run_suite_on_our_node(session: Session, options: str) -> None:
+    """Test `casty node` on the standard event loop. In the other steps, it uses uvloop."""
+    reference = shlex.quote(JAVASCRIPT_NODE)
+    run_suite(session, f"{options} --strict --reference {reference} -- casty node --event-loop asyncio")
+
+
+@nox.session
+def mutants(session: Session) -> None:
+    """Check that the suite kills a sample of mutants."""
+    run(session, "python -m tests.mutants --sample 24 --jobs 2")
+
+
+@nox.session
+def our_node_quick(session: Session) -> None:
+    """Run every case that needs no live cluster, plus a short model-based search."""
+    run_suite_on_our_node(session, "--layer scripted --layer disk --model-seconds 10 --workers 6")
+
+
+@nox.session(allow_parallel=True)
+def our_node(session: Session) -> None:
+    """Run the whole suite against Casty."""
+    run_suite_on_our_node(session, "--workers 3")
+
+
+@nox.session(allow_parallel=True)
+def javascript_node(session: Session) -> None:
+    """Compare the JavaScript node with its baseline."""
+    options = "--workers 2 --layer scripted --expect conformance/javascript/baseline.toml"
+    run_suite(session, f"{options} --reference 'casty node' -- {JAVASCRIPT_NODE}")
+
+
+@nox.session(allow_parallel=True)
+def mixed_clusters(session: Session) -> None:
+    """Run Python and JavaScript nodes in one cluster."""
+    run_suite(session, f"C-24 C-27 --workers 2 --reference 'casty node' -- {JAVASCRIPT_NODE}")
+
+
+@nox.session(allow_parallel=True)
+def minimal_node(session: Session) -> None:
+    """Test the minimal example node."""
+    run_suite(
+        session, "framing discovery messaging --level core --workers 1 -- python conformance/minimal/node.py"
+    )
+
+
+@nox.session(allow_parallel=True)
+def casty_store(session: Session) -> None:
+    """Run the store profile against Casty."""
+    run_suite(session, "--profile store calm pause power-cut mixed -- conformance/adapters/casty.py")
+
+
+@nox.session(allow_parallel=True)
+def etcd_store(session: Session) -> None:
+    """Run the store profile against etcd."""
+    run_suite(session, "--profile store calm pause power-cut mixed -- conformance/adapters/etcd.py")
+
+
+# The entry point of .ci/run and .ci/full
+
+
+@nox.session
+def ci(session: Session) -> None:
+    """Install system packages, run steps and summarize them. Arguments: run|full [STEP ...]."""
+    started = time.monotonic()
+    script, *requested = session.posargs
+    steps = select_steps(script, requested)
+    install_system_packages(session, steps)
+
+    with tempfile.TemporaryDirectory() as directory:
+        report = Path(directory, "report.json")
+        # nox buffers the output of parallel runs, which a single step can do without.
+        jobs = min(len(steps), MAX_PARALLEL_STEPS[script])
+        with contextlib.suppress(CommandFailed):  # the report says what failed
+            run(
+                session,
+                f"nox -f tools/noxfile.py --parallel {jobs}",
+                f"--report={report}",
+                "-s",
+                *steps.values(),
+            )
+        results = {result["name"]: result for result in json.loads(report.read_text())["sessions"]}
+
+    failed = []
+    for step, name in steps.items():
+        result = results[name]
+        print(f"{step:<18}{result['result']:<8}{result['duration']:6.0f} s")
+        if result["result"] != "success":
+            failed.append(step)
+    print(f"{'elapsed':<26}{time.monotonic() - started:6.0f} s", flush=True)
+    if failed:
+        sys.exit(f"FAILED; to repeat these steps: .ci/{script} {' '.join(failed)}")
+
+
+def select_steps(script: str, requested: list[str]) -> dict[str, str]:
+    """Map the requested steps of a script, or all of them, to the names of their sessions."""
+    steps = {name.removesuffix("_quick"): name for name in STEPS[script]}
+    for step in requested:
+        if step not in steps:
+            print(f".ci/{script}: no step is called {step!r}; expected some of:", *steps, file=sys.stderr)
+            sys.exit(os.EX_USAGE)
+    return {step: name for step, name in steps.items() if step in requested or not requested}
+
+
+def install_system_packages(session: Session, steps: Collection[str]) -> None:
+    """Install missing programs with apt-get. Fail with instructions if the tests still lack one."""
+    with open(ROOT / ".venv-apt.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # apt-get fails if another run is using it
+        packages = read_output(session, "python", "-m", "tests.support.needs", "--debian").split()
+        if "hosts" in steps and not shutil.which("gcc"):
+            packages += ["gcc", "libc6-dev"]  # for uWSGI
+        if "etcd_store" in steps and not shutil.which("etcd"):
+            packages.append("etcd-server")
+        if packages and shutil.which("apt-get"):
+            apt = "env DEBIAN_FRONTEND=noninteractive apt-get -qq"
+            if os.geteuid() != 0:
+                apt = f"sudo {apt}"
+            run(session, f"{apt} update")
+            read_output(session, *apt.split(), "install", "--yes", "--no-install-recommends", *packages)
+    run(session, "python -m tests.support.needs")
