@@ -170,9 +170,12 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
     backup.add_argument("--verify", action="store_true", help="check an existing backup and summarize it")
     erase = command("erase", help="remove deleted data from the disks of all members")
     erase.add_argument("--timeout", type=float, default=300.0, help="seconds to wait without progress (300)")
-    for parser in (add, replace, remove, promote, demote, transfer):
+    activate = command("activate-format", help="switch to a newer store format after upgrading every member")
+    activate.add_argument("format", type=int, help="number of the format, as shown by `casty status`")
+    activate.add_argument("--yes", action="store_true", help="do not prompt before ruling out a rollback")
+    for parser in (add, replace, remove, promote, demote, transfer, activate):
         parser.add_argument("--timeout", type=float, default=30.0, help="seconds to wait without progress (30)")
-    for parser in (status, add, replace, remove, promote, demote, transfer, backup, erase):
+    for parser in (status, add, replace, remove, promote, demote, transfer, backup, erase, activate):
         _add_connection(parser)
 
 

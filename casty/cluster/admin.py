@@ -41,6 +41,7 @@ from casty.replicated.jobs.queue_view import job_statistics
 from casty.replicated.server.admin_service import waiting_work
 from casty.replicated.server.engine import Engine
 from casty.replicated.store.pauses import Pauses
+from casty.wire import store_formats
 
 type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
 
@@ -338,6 +339,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
         "cluster_id": host.cluster.cluster_id,
         "disk": node.options.directory is not None,
         "version": __version__,
+        "formats": list(store_formats.supported()),
         **host.disks.status(),
         "memory": replicas.pipeline.limit.status() | {"refusing": str(replicas.pipeline.limit.refusing or "")},
         "refusing": (host.disks.refusing or "") if host.proposals.leads else "",
@@ -379,6 +381,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
             "callback": applier.callbacks.apply is not None,
             "classes": {name: kind.name for name, kind in sorted(host.compatibility.here.classes.items())},
             "outbox": waiting_work(replicas),
+            "format": store_formats.decode(replicas.store.data.get(store_formats.KEY)),
             "paused": dict(Pauses.of(replicas.store.data)),
             "jobs": job_statistics(replicas.store.data, replicas.clock.now()),
             "check": replicas.check.status(),

@@ -9,7 +9,7 @@ from typing import NamedTuple, NoReturn, Protocol
 
 from casty.base.sorted_map import OrderedMap, SortedMap
 from casty.errors import UnusableStorageError
-from casty.log.apply.snapshot_format import Extent, read_chunks, read_contents
+from casty.log.apply.snapshot_format import Extent, read_chunks, read_supported_contents
 from casty.raft.types import Millis, Snapshot
 from casty.replicated.store.blocks import BlockIndex
 from casty.replicated.store.paged_map import PagedMap
@@ -43,12 +43,12 @@ def _ignore_progress(activity: str, done: int, total: int) -> None:
 def open_backup(path: Path, on_progress: OnProgress = _ignore_progress) -> BackupFile:
     """Verify and index a backup file.
 
-    Raises OSError if the file is unreadable or corrupt, and ValueError if its checksums match but its
-    content is invalid.
+    Raises OSError if the file is unreadable, corrupt or in an unsupported format, and ValueError if its
+    checksums match but its content is invalid.
     """
     snapshot, _ = snapshots.read_file(path, partial(on_progress, "verifying"))
     read = snapshots.data_reader(path)
-    store, callback = read_contents(read, snapshot.size)
+    store, callback = read_supported_contents(read, snapshot.size)
 
     def fail(what: str) -> NoReturn:
         raise UnusableStorageError(f"{path}: {what}; make sure that nothing is changing the file, and retry")

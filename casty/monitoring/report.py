@@ -14,6 +14,7 @@ from casty.log.members.disk_quota import SLOW_SECONDS
 from casty.raft.quorum import majority
 from casty.replicated.store.pauses import BY_RESTORE
 from casty.replicated.upgrades.compatibility_check import describe_unreadable
+from casty.wire import store_formats
 
 type Status = dict[str, Any]
 """One node's status response, as built by `casty.cluster.admin.status`."""
@@ -502,6 +503,7 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
             )
             yield f"\n{node_id} {state}. {advice}"
     yield from (f"\n{note}" for note in _notes(report))
+    yield from (f"\n{note}" for note in _format_notes(report, options))
     yield from (f"\n{text}" for text in pause_warnings(report.paused, options))
     outbox = report.outbox
     if outbox is not None and outbox["needs_attention"]:
@@ -531,6 +533,20 @@ def _notes(report: Report) -> Iterator[str]:
     ahead = max(status.get("log_ahead", 0) for status in report.nodes.values() if status)
     if ahead > SKEW_SECONDS:
         yield f"The cluster's time is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
+
+
+def _format_notes(report: Report, options: str) -> Iterator[str]:
+    """Describe the active store format and those of each member, if any member supports a newer one."""
+    statuses = {node_id: report.nodes[node_id] or {} for node_id in report.members}
+    active = max(status.get("format", store_formats.INITIAL) for status in statuses.values())
+    supported: dict[str, list[int]] = {node_id: each.get("formats", []) for node_id, each in statuses.items()}
+    newest = max(chain([active], *supported.values()))
+    if newest == active:
+        return
+    members = (f"{node_id}: {store_formats.describe(each) or 'unknown'}" for node_id, each in supported.items())
+    yield f"Store format {active} is active. The members support these formats: {'; '.join(members)}."
+    if all(newest in each for each in supported.values()):
+        yield f"Once you no longer need to roll back, run:\n  casty activate-format {newest}{options}"
 
 
 def pause_warnings(paused: Mapping[str, str], options: str) -> Iterator[str]:

@@ -71,7 +71,7 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$raft": dict.fromkeys(("log", "digest", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
     "$replicas": dict.fromkeys(("show", "top", "outbox", "jobs", "cancel", "retry", "drop"), ADMINISTRATOR)
     | dict.fromkeys(("count", "delete", "set", "retry_all", "drop_all"), ADMINISTRATOR)
-    | dict.fromkeys(("pause", "resume", "leases", "break", "erase", "migrate"), ADMINISTRATOR)
+    | dict.fromkeys(("pause", "resume", "leases", "break", "erase", "migrate", "activate"), ADMINISTRATOR)
     | {"keys": CLIENT, "namesakes": CLIENT, "reads": MEMBER},
 }
 

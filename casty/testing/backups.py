@@ -40,7 +40,7 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
 
     Raises:
         AssertionError: A record is unreadable, or `setup` neither declares nor retires a stored actor type.
-        OSError: The file is missing, corrupt, or not a backup.
+        OSError: The file is missing, corrupt, not a backup, or in a store format that this release lacks.
         RuntimeError: An event loop is already running in this thread.
     """
     backup = open_backup(Path(file))

@@ -13,12 +13,13 @@ from casty.values.dataclass_codec import OPTIONAL, constant_defaults
 from casty.values.migration import has_migrate
 from casty.values.packing import is_array, is_map, pack, unpack
 from casty.values.records import LOOSE, UNSET, record_fields
+from casty.wire import store_formats
 
 BYTES_MAX: Final = 1 << 18
 """Maximum size of an encoded schema. A larger schema is sent without its types (spec PEER-16)."""
 
 CALLBACK: Final = ""
-STORE: Final = "$store4"
+STORE: Final = store_formats.machine_name(store_formats.INITIAL)
 """The names of the two state machines that a member can have."""
 
 MACHINES_V0_2: Final = frozenset({"$leases", "$replicas"})
@@ -131,7 +132,7 @@ class ClassSchema(NamedTuple):
     @classmethod
     def of(cls, packed: Any) -> ClassSchema:
         """Parse the output of `packable`. Raise `TypeError` or `ValueError` if it is malformed."""
-        name, messages, attributes, migrates = packed
+        name, messages, attributes, migrates, *_ = packed
         taken = None if messages is None else frozenset(map(str, messages))
         return cls(str(name), taken, frozenset(map(str, attributes)), bool(migrates))
 
@@ -198,7 +199,8 @@ class Schema(NamedTuple):
         try:
             content: Any = unpack(data)  # any malformed structure raises one of the errors caught below
             machines, types, *more = content
-            classes, migrating, members = more or (dict[str, Any](), list[str](), dict[str, Any]())
+            # A later release may append fields.
+            classes, migrating, members, *_ = more or (dict[str, Any](), list[str](), dict[str, Any]())
             shapes = None
             if types is not None:
                 shapes = {str(name): _shape(kind) for name, kind in types.items()}

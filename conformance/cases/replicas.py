@@ -33,6 +33,7 @@ from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, command
 from conformance.outcome import ExpectationFailed
 from conformance.wire.batch import (
+    FORMAT_KEY,
     MARK,
     RECOVERED,
     STAMP_BYTES,
@@ -155,6 +156,22 @@ async def invalid_batch_ends_the_node(env: CaseEnv) -> None:
     scripted, n2, _ = await follow_n2(env, [Entry(1, "command", data)])
     n2.request(n2.append(1, (2, 1), commit=2))
     expect_exit(await scripted.node.exited(env.timeout), 74, "after an invalid batch")
+
+
+@case("K-30", "FORMAT-3", "FORMAT-1", capabilities=(*CAPS, "introspect"))
+async def unsupported_format_ends_the_node(env: CaseEnv) -> None:
+    """A node exits when a store format that it does not support becomes active.
+
+    given: n1 follows n2, and has passed a batch that names format 1000 but has no effect
+    when: n2 commits a batch that activates format 1000
+    expect: exit status 74
+    why: the node would misread the records that follow
+    """
+    activation = {FORMAT_KEY: (1000).to_bytes(8)}
+    scripted, n2, _ = await follow_n2(env, [batch(1, 2, activation), batch(0, 3, activation)], commit=2)
+    await scripted.applied(2)
+    n2.request(n2.append(1, (3, 1), commit=3))
+    expect_exit(await scripted.node.exited(env.timeout), 74, "after the activation of an unsupported format")
 
 
 @case("Q-72", "RESTORE-2", "REQUEST-1", capabilities=(*CAPS, "introspect"))

@@ -16,6 +16,8 @@ RECOVERED: Final = MARK + MARK
 """The first bytes of a user's value from before a recovery (RESTORE-2)."""
 STORE: Final = "$store4"
 """A member that applies batches tells this name (PEER-16)."""
+FORMAT_KEY: Final = b"$format"
+"""The key that holds the active format of a store (FORMAT-1)."""
 STAMP_BYTES: Final = 16
 TIME_BYTES: Final = 8
 

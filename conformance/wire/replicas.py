@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from conformance.wire.batch import STAMP_BYTES, TIME_BYTES, Batch, is_batch
+from conformance.wire.batch import FORMAT_KEY, STAMP_BYTES, TIME_BYTES, Batch, is_batch
 from conformance.wire.describe import (
     encoded_text,
     escaped,
@@ -112,7 +112,7 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
             yield f"{_key(key)} by {_text(value)}"
         case b"m" | b"n" | b"w":
             yield f"{_key(key)} = {encoded_text(value)}"
-        case b"k":
+        case b"k" | b"$":
             yield f"{_key(key)} = {int.from_bytes(value)}"
         case _:
             raise ValueError(key)
@@ -214,6 +214,8 @@ def _key(key: bytes) -> str:
             return f"pause of {_text(rest) if rest else 'all actors'}"
         case b"k":
             return "last token"
+        case b"$" if key == FORMAT_KEY:
+            return "store format"
         case _:
             raise ValueError(key)
 

@@ -22,7 +22,7 @@ from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USA
 from casty.cluster.admin import status_of
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, UnusableStorageError
-from casty.log.apply.snapshot_format import Read, read_chunks, read_contents
+from casty.log.apply.snapshot_format import Read, read_chunks, read_supported_contents
 from casty.log.disk.restore import begin_new_cluster
 from casty.monitoring.report import GONE, Report, State
 from casty.monitoring.survey import ask_with_retry
@@ -200,7 +200,7 @@ def log_of_restore(snapshot: Snapshot, read: Read) -> tuple[bool, list[Entry]]:
     If the store is empty, there is nothing to pause and no entries are returned. This lets members that do
     not support replicated actors join the restored cluster.
     """
-    revision, time = head_of(read_chunks(read, *read_contents(read, snapshot.size).store))
+    revision, time = head_of(read_chunks(read, *read_supported_contents(read, snapshot.size).store))
     batch = batch_of_restore(revision, time)
     log = [] if batch is None else [Entry(snapshot.last_included_term, EntryKind.COMMAND, batch.encode())]
     return bool(revision), log

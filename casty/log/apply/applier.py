@@ -14,13 +14,13 @@ from typing import Any, Final, Protocol
 from casty.base.exceptions import EXIT_EXCEPTIONS, raise_from_loop, text_of
 from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
-from casty.errors import ApplyError, CastyError, NotExecutedError, StorageError
+from casty.errors import ApplyError, CastyError, NotExecutedError, StorageError, UnusableStorageError
 from casty.log.apply.backlog import AppliedIndex, Backlog, Item, Proposal, is_small, last_index_of, proposal_at
 from casty.log.apply.callback_applier import YIELD_SECONDS, CallbackApplier, Sources, StoreCopy
 from casty.log.apply.callbacks import ApplyCallback, Callbacks, CreateSnapshot, RestoreSnapshot
 from casty.log.apply.reentrancy import ReentrancyGuard
 from casty.log.apply.skips import name_of, unreadable
-from casty.log.apply.snapshot_format import SnapshotData, read_chunks, read_contents
+from casty.log.apply.snapshot_format import SnapshotData, read_chunks, read_supported_contents
 from casty.log.apply.snapshotter import SnapshotSchedule, Snapshotter
 from casty.log.entries import is_batch
 from casty.raft.events import Committed, Restored
@@ -36,7 +36,10 @@ class BatchStore(Protocol):
     """The interface of the replicated key-value store, which applies write batches and runs no user code."""
 
     def apply(self, data: bytes, decoded: Any = None) -> bool:
-        """Apply a batch and return whether it took effect. Raises ValueError if it is malformed."""
+        """Apply a batch and return whether it took effect.
+
+        Raises ValueError if it is malformed, and UnusableStorageError if it activates an unsupported format.
+        """
         ...
 
     def snapshot(self) -> Iterator[bytes] | None:
@@ -269,6 +272,9 @@ class Applier:
     def _apply_batch(self, index: Index, entry: Entry, proposal: Proposal | None) -> None:
         try:
             has_effect = self._store.apply(entry.data, None if proposal is None else proposal.decoded)
+        except UnusableStorageError as problem:
+            self._fail(f"entry {index} cannot be applied: {problem}", problem)
+            return
         except ValueError as problem:
             self._fail(unreadable(index, entry, str(problem)), problem)
             return
@@ -293,6 +299,9 @@ class Applier:
         index = snapshot.last_included_index
         try:
             install = await run_in_thread(self._load, snapshot)
+        except UnusableStorageError as problem:
+            self._fail(f"the snapshot at index {index} cannot be restored: {problem}", problem)
+            return
         except Exception as error:
             self._fail(f"the snapshot at index {index} cannot be restored: {text_of(error, repr)}", error)
             return
@@ -309,7 +318,7 @@ class Applier:
         if self._sources.open_store is not None:
             return self._sources.open_store(snapshot)
         read = partial(self._sources.read_chunk, snapshot)
-        return self._store.load(read_chunks(read, *read_contents(read, snapshot.size).store))
+        return self._store.load(read_chunks(read, *read_supported_contents(read, snapshot.size).store))
 
     def _copy_store(self) -> StoreCopy:
         return StoreCopy(self.in_store.value, self._store.snapshot())

@@ -11,7 +11,10 @@ from collections.abc import Iterable
 from zlib import crc32
 
 from casty.base.arguments import checked_texts
+from casty.log.entries import MARK, is_batch
 from casty.raft.types import Entry, EntryKind, Index
+from casty.values.packing import has_form, unpack
+from casty.wire import store_formats
 
 _NAME = re.compile(r"([1-9][0-9]{0,18}):([1-9][0-9]{0,18}):([0-9a-f]{8})", re.ASCII)
 
@@ -49,6 +52,17 @@ def checked_name(text: str) -> str:
     return text
 
 
+def _activates_format(entry: Entry) -> bool:
+    """Return whether an entry is a batch that sets the store's format (spec FORMAT-3)."""
+    if not is_batch(entry):
+        return False
+    try:
+        fields = unpack(entry.data[len(MARK) :])
+    except Exception:  # unreadable entries are the ones that need skipping
+        return False
+    return has_form(fields, [(bytes, bytes, int, list, dict)]) and store_formats.KEY in fields[-1]
+
+
 class Skips:
     """The parsed `skip_entries` option. Raises ValueError for malformed or conflicting identifiers."""
 
@@ -66,7 +80,7 @@ class Skips:
         return index in self._names
 
     def check(self, index: Index, entry: Entry) -> None:
-        """Raise ValueError if the entry does not match the identifier listed for its index."""
+        """Raise ValueError if the entry does not match its listed identifier, or must never be skipped."""
         name = self._names[index]
         here = name_of(index, entry)
         if entry.kind is not EntryKind.COMMAND or name != here:
@@ -76,6 +90,11 @@ class Skips:
                 what = f"not a command but a {entry.kind} entry"
             msg = f"skip_entries names {name}, but entry {index} is {what} on this node; nothing was skipped"
             raise ValueError(msg)
+        if _activates_format(entry):
+            raise ValueError(
+                f"entry {name} activates a store format, and cannot be skipped; remove it from skip_entries, "
+                "and run a release of Casty that supports the format"
+            )
 
     def up_to(self, index: Index) -> list[str]:
         """Return the listed identifiers up to and including `index`."""

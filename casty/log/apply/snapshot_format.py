@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from casty.base.exceptions import safe_exception, text_of
 from casty.log.entries import MARK
+from casty.wire import store_formats
 
 type Chunks = bytes | bytearray | Iterator[bytes]
 type State = Chunks | Callable[[], Chunks]
@@ -162,6 +163,18 @@ def read_contents(read: Read, total: int) -> Contents:
         return Contents(store, None)
     expected = f"the size of the store's state in {total:,} bytes of data, and then 0 or 1"
     raise ValueError(f"the snapshot header is {header.hex(' ')}; expected c1, {expected}")
+
+
+def read_supported_contents(read: Read, total: int) -> Contents:
+    """Like `read_contents`, but raise UnusableStorageError if the store has an unsupported format.
+
+    Call this before parsing a store's state, because a newer format may look like damage (spec FORMAT-3).
+    """
+    contents = read_contents(read, total)
+    offset, size = contents.store
+    if size >= store_formats.HEAD_BYTES:
+        store_formats.require_supported(store_formats.in_snapshot(read(offset, store_formats.HEAD_BYTES)))
+    return contents
 
 
 def read_chunks(read: Read, offset: int, size: int) -> Iterator[bytes]:

@@ -19,7 +19,7 @@ from casty.log.calls.log_service import refusal_of
 from casty.log.host import RaftHost
 from casty.network.roles import OPERATIONS, fields_of
 from casty.remote.service import Service
-from casty.replicated.admin import inspection
+from casty.replicated.admin import format_activation, inspection
 from casty.replicated.admin.inspection import (
     DEAD_LETTER_PREFIX,
     QUEUE_TIMERS,
@@ -119,6 +119,10 @@ class AdminService(Service):
 
     async def erase(self, request: Message) -> Message:
         return await self._engine.erasure.run()
+
+    async def activate_format(self, request: Message) -> Message:
+        activate = partial(format_activation.activate, self._host, self._engine.pipeline, request["format"])
+        return {"refusal": await self._repair(activate)}
 
     async def cancel_job(self, request: Message) -> Message:
         return {"found": await self._repair(partial(self._engine.repairs.cancel, request["id"]))}
@@ -246,6 +250,7 @@ HANDLERS: Final[Mapping[str, Handler]] = {
     "count": Handler(AdminService.count, {}),
     "migrate": Handler(AdminService.migrate, {"name": str, "begin": bool}),
     "erase": Handler(AdminService.erase, {}),
+    "activate": Handler(AdminService.activate_format, {"format": int}),
     "cancel": Handler(AdminService.cancel_job, {"id": str}),
     "retry": Handler(AdminService.retry_or_drop, {"id": str}),
     "drop": Handler(AdminService.retry_or_drop, {"id": str}),

@@ -3,6 +3,7 @@
 The first byte of a key selects its key space. Below, 0 is a zero byte and "type" is an actor type.
 
 Key                                Value
+$format                            the active store format; see `casty.wire.store_formats`
 a actor                            the actor's record: its latest revision and its attributes
 r actor 0 table key                a table row
 t actor 0 time revision            a timer

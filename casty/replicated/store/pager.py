@@ -23,7 +23,7 @@ from casty.base.logs import logger_of
 from casty.base.sorted_map import OrderedMap, SortedMap
 from casty.base.threads import run_in_thread
 from casty.errors import StorageError
-from casty.log.apply.snapshot_format import Extent, read_contents
+from casty.log.apply.snapshot_format import Extent, read_contents, read_supported_contents
 from casty.log.host import RaftHost
 from casty.network.node import Node
 from casty.raft.types import Snapshot
@@ -236,7 +236,7 @@ class Pager:
 
     def _open(self, file: OpenSnapshot) -> Callable[[], None]:
         """Load a small state into memory, or index a large one. Errors are fatal to the node."""
-        extent = read_contents(file.read, file.snapshot.size).store
+        extent = read_supported_contents(file.read, file.snapshot.size).store
         saved = file.read_index()
         index = None if saved is None else BlockIndex.decode(saved.payload)
         size = extent.size if index is None else index.decoded_bytes(0, len(index.first_keys))

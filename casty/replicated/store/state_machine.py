@@ -21,6 +21,7 @@ from casty.base.text import shown
 from casty.log.entries import MARK
 from casty.raft.types import Index, Millis
 from casty.values.packing import broken_rule, has_form, pack, pack_values, read_values, unpack
+from casty.wire import store_formats
 
 REVISION_BYTES: Final = 16
 TIME_BYTES: Final = 8
@@ -151,10 +152,15 @@ class Store:
         self._subscribers.append(changed)
 
     def apply(self, data: bytes, decoded: Batch | None = None) -> bool:
-        """Apply a batch if it was built on the store's current revision. Return whether it was applied."""
+        """Apply a batch if it was built on the store's current revision. Return whether it was applied.
+
+        Raise UnusableStorageError, and change nothing, if the batch activates an unsupported format.
+        """
         batch = decoded or Batch.decode(data)
         if batch.previous != self.revision:
             return False
+        if store_formats.KEY in batch.writes.keys:
+            store_formats.require_supported(store_formats.decode(batch.writes.keys[store_formats.KEY]))
         batch.writes.apply_to(self.data)
         self.revision = batch.revision
         self.time = max(self.time, batch.time)

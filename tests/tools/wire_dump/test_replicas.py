@@ -150,12 +150,14 @@ def batch_of(id: str) -> bytes:
 
 
 def test_the_keys_of_operators_and_deploys_are_readable() -> None:
-    """REPAIR-6, VALUE-11, ERASE-1."""
+    """REPAIR-6, VALUE-11, ERASE-1, FORMAT-1."""
     keys = {b"morder": pack([None, None, 3, 0]), b"nLine": pack([["a:Line", "b:Line"]]), b"w": pack([1, 9])}
+    keys[b"$format"] = (5).to_bytes(8)
     assert list(batch_lines(append(Batch(b"", bytes(16), 0, [], keys).encode())))[1:] == [
         "  migration of order = [nil, nil, 3, 0]",
         "  name collisions of Line = [['a:Line', 'b:Line']]",
         "  last erasure = [1, 9]",
+        "  store format = 5",
     ]
 
 
