@@ -33,6 +33,7 @@ OUR_OWN = {
     "casty/docs/examples/chat.py": "is a program of a user",
     "casty/docs/examples/shop_copy.py": "is a program of a user",
     "tools/stress/hosts/scripts.py": "is a program of a user",
+    "tools/stress/upgrade/process.py": "runs on other versions of Casty, so it uses only the public API",
     "conformance/minimal/node.py": "uses nothing of this project",
     "conformance/minimal/disk.py": "uses nothing of this project",
     "conformance/minimal/peers.py": "uses nothing of this project",

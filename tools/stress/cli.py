@@ -5,6 +5,7 @@
     tools/dev run python tools/stress transfers --help        what the workload does and checks
     tools/dev run python tools/stress checkouts               another workload: the example `shop`
     tools/dev run python tools/stress deploys                 the manual's table of changes, on that shop
+    tools/dev run python tools/stress upgrade [REVISION]      a rolling upgrade of Casty itself, and a rollback
     tools/dev hosts                                           the blocking client in Django, Celery and others
 
 The exit status is 1 if a check fails. The nodes' data and logs are then kept, and the output ends with the
@@ -32,8 +33,15 @@ from stress.hosts import run as hosts
 from stress.nodes import CheckError
 from stress.rounds import Rounds
 from stress.transfers import run as transfers
+from stress.upgrade import run as upgrade
 
-WORKLOADS = {"transfers": transfers, "checkouts": checkouts, "deploys": deploys, "hosts": hosts}
+WORKLOADS = {
+    "transfers": transfers,
+    "checkouts": checkouts,
+    "deploys": deploys,
+    "upgrade": upgrade,
+    "hosts": hosts,
+}
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
@@ -47,7 +55,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
             name, help=text.partition("\n")[0], description=text, formatter_class=raw, allow_abbrev=False
         )
         add = own.add_argument
-        if workload not in (deploys, hosts):  # they have no random faults
+        if workload not in (deploys, upgrade, hosts):  # they have no random faults
             add(
                 "--seconds",
                 type=float,

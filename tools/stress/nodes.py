@@ -79,9 +79,18 @@ class Nodes:
             "persistence_dir": str(self.folder / name),
         }
         settings = [self._workload, parameters, defaults | options]
+        return await self.start_script(name, Path(__file__).with_name("node.py"), settings)
+
+    async def start_script(
+        self, name: str, script: Path, settings: object, variables: Mapping[str, str] = {}
+    ) -> str:
+        """Run a script with `settings` as its JSON argument, and return the first line that it prints.
+
+        The `variables` are added to its environment.
+        """
         with (self.folder / f"{name}.log").open("ab") as log:
-            script = str(Path(__file__).with_name("node.py"))
-            node = self.running[name] = await start(script, json.dumps(settings), errors=log)
+            node = await start(str(script), json.dumps(settings), errors=log, variables=variables)
+        self.running[name] = node
         if not node.listen:
             raise CheckError(f"{name} did not start; its log says why")
         return node.listen

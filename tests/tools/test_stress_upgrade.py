@@ -1,0 +1,148 @@
+"""`python tools/stress upgrade`: which revisions it accepts, and that its checks can fail."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from stress import cli
+from stress.nodes import CheckError
+from stress.transfers.accounts import Statement
+from stress.upgrade import revisions
+from stress.upgrade import run as upgrade
+from stress.upgrade.ledger import Ledger
+from stress.upgrade.revisions import RevisionError, Version
+from tests.support import ROOT
+
+
+def git(repository: Path, *arguments: str) -> str:
+    identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
+    environment = {"PATH": os.environ["PATH"], "GIT_CONFIG_NOSYSTEM": "1"}
+    output = subprocess.check_output(["git", *identity, *arguments], cwd=repository, env=environment, text=True)
+    return output.strip()
+
+
+def commit(repository: Path, version: str, comment: str = "") -> str:
+    (repository / revisions.VERSION_FILE).write_text(f'__version__ = "{version}"{comment}\n')
+    git(repository, "add", ".")
+    git(repository, "commit", "-m", version)
+    return git(repository, "rev-parse", "HEAD")
+
+
+@pytest.fixture
+def repository(tmp_path: Path) -> Path:
+    path = tmp_path / "repository"
+    (path / revisions.VERSION_FILE).parent.mkdir(parents=True)
+    git(path, "init", "--quiet")
+    return path
+
+
+@pytest.mark.parametrize("version", [Version(0, 9, 0), Version(0, 10, 7), Version(0, 11, 0)], ids=str)
+def test_the_same_and_adjacent_minor_versions_are_covered(version: Version) -> None:
+    assert revisions.refusal(version, Version(0, 10, 1)) is None
+
+
+@pytest.mark.parametrize(
+    ("version", "checkout", "reason"),
+    [
+        (Version(0, 3, 9), Version(0, 4, 0), "from 0.4.0 on"),
+        (Version(0, 4, 0, is_release=False, suffix="rc1"), Version(0, 4, 0), "from 0.4.0 on"),
+        (Version(0, 4, 9), Version(0, 6, 0), "adjacent minor version"),
+        (Version(0, 6, 0), Version(0, 4, 0), "adjacent minor version"),
+        (Version(0, 4, 0), Version(1, 4, 0), "adjacent minor version"),
+    ],
+    ids=str,
+)
+def test_other_versions_are_refused(version: Version, checkout: Version, reason: str) -> None:
+    assert reason in str(revisions.refusal(version, checkout))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (["HEAD^"], "HEAD^ is Casty 0.3.0, but rolling upgrades are supported only from 0.4.0 on"),
+        (["missing"], "missing is not a commit"),
+        ([], "no release in the history can share a cluster with 0.4.1.dev0"),
+    ],
+)
+def test_the_command_explains_a_refusal(
+    repository: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    arguments: list[str],
+    reason: str,
+) -> None:
+    commit(repository, "0.3.0")
+    commit(repository, "0.4.1.dev0")
+    monkeypatch.setattr(upgrade, "CHECKOUT", repository)
+    with pytest.raises(SystemExit, match="2"):
+        cli.parse(["upgrade", *arguments])
+    assert reason in capsys.readouterr().err
+
+
+def test_the_default_is_the_commit_that_set_the_newest_release(repository: Path) -> None:
+    commit(repository, "0.4.0")
+    release = commit(repository, "0.4.1")
+    commit(repository, "0.4.1", "  # an edit that keeps the version")
+    commit(repository, "0.5.0.dev0")
+    assert revisions.newest_release(repository).commit == release
+
+
+def test_the_start_of_a_shallow_clone_is_not_a_release(repository: Path, tmp_path: Path) -> None:
+    commit(repository, "0.4.0")
+    commit(repository, "0.4.0", "  # a later commit")
+    git(tmp_path, "clone", "--depth=1", repository.as_uri(), "clone")
+    with pytest.raises(RevisionError, match="git fetch --unshallow"):
+        revisions.newest_release(tmp_path / "clone")
+
+
+def test_an_uncommitted_change_makes_the_trees_differ(repository: Path, tmp_path: Path) -> None:
+    commit(repository, "0.4.0")
+    exported = tmp_path / "exported"
+    revisions.export(repository, revisions.resolve(repository, "HEAD"), exported)
+    assert not revisions.changed_modules(exported, repository)
+    (repository / revisions.VERSION_FILE).write_text('__version__ = "0.4.1"\n')
+    assert revisions.changed_modules(exported, repository) == {Path(revisions.VERSION_FILE)}
+
+
+def test_the_audit_ignores_only_later_transfers(tmp_path: Path) -> None:
+    lines = [[[1, 0, 1, 10, 0.0], [True, 1]], [[2, 0, 1, 5, 0.0], None]]
+    (tmp_path / "client.transfers").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    (tmp_path / "client.charges").write_text("1 a\n2 b\n")
+    steps = {("debit", 1): 1, ("timer", 1): 1, ("receipt", 1): 1, ("debit", 2): 1}
+    statements: list[Statement] = [(85, steps), (110, {("credit", 1): 1})]
+    ledger = Ledger(tmp_path)
+    assert ledger.differences({1}, statements) == []
+    assert ledger.differences({1, 2}, statements) == ["transfer 2 was never answered"]
+    del steps["timer", 1]
+    assert ledger.differences({1}, statements) == [
+        "account 0: the timer of transfer 1 happened 0 times; expected 1"
+    ]
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+def test_a_process_that_falls_back_to_the_installed_library_fails_the_run(tmp_path: Path) -> None:
+    with pytest.raises(CheckError, match=r"n1 must import Casty from .*empty, but imported"):
+        asyncio.run(upgrade.run(tmp_path, tmp_path / "empty", ROOT))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_an_incompatible_change_fails_the_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The planted version stores idempotency keys under other names. It works until the checkout takes over."""
+    planted = tmp_path / "planted"
+    shutil.copytree(ROOT / "casty", planted / "casty", ignore=shutil.ignore_patterns("__pycache__"))
+    module = planted / "casty/replicated/execution/idempotency.py"
+    source = module.read_text()
+    assert "idempotency_key(address, key)" in source
+    module.write_text(source.replace("idempotency_key(address, key)", "idempotency_key(address, key + '!')"))
+    with pytest.raises(CheckError, match=r"resent transfer \d+ with its idempotency key"):
+        asyncio.run(upgrade.run(tmp_path, planted, ROOT))
+    assert capsys.readouterr().out.endswith("upgrade n1\n")

@@ -1,0 +1,1 @@
+"""The workload `upgrade`: a rolling upgrade and rollback between two versions of Casty."""

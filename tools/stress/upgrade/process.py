@@ -1,0 +1,217 @@
+"""The program of every member and client in the upgrade test.
+
+It runs on both versions of Casty, so it and its imports may use only the public API that they share. Each line
+of standard input is a JSON list of a method name and its arguments, and is answered with the result. The
+process shuts down gracefully when its input is closed, and exits at once after an unexpected error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import logging
+import os
+import pickle
+import random
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import astuple
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from child import read_line
+
+from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedContext, connect
+from stress.nodes import EXPECTED, POLL_SECONDS, retry
+from stress.transfers.accounts import Audit, Charge, Transfer, account_class, charge
+
+ACCOUNTS: Final = 20
+
+LANES: Final = 2
+"""The number of transfers that a client has in flight at most."""
+
+PAUSE_SECONDS_MAX: Final = 0.5
+"""The longest pause between two transfers of a lane."""
+
+DELAY_SECONDS_MAX: Final = 1.5
+"""The longest timer delay. Many timers are pending whenever the leader changes."""
+
+KEPT_ENTRIES: Final = 3000
+"""Enough for a restarted member to catch up from the log, so that it keeps the state that it read from disk."""
+
+FILLER: Final = "x" * 2000
+"""A log command. It is large because compaction also keeps as many entries as fit in the snapshot's size."""
+
+
+class Teller(ReplicatedActor[Transfer]):
+    """Runs a transfer in one transaction with its account, and replies with the outcome and a serial number.
+
+    The serial number reveals a transfer that ran twice, even if the account refused it.
+    """
+
+    def __init__(self) -> None:
+        self.serial = 0
+
+    async def receive(self, msg: Transfer, ctx: ReplicatedContext[Transfer]) -> None:
+        self.serial += 1
+        is_covered = await ctx.ref(f"account/{msg.source}").ask(msg)
+        ctx.reply([is_covered, self.serial])
+
+
+class Process:
+    """The commands that both members and clients accept."""
+
+    def __init__(self, connection: DistributedActorSystem | Client) -> None:
+        self._connection = connection
+
+    async def serve_commands(self) -> None:
+        while line := await read_line():
+            method, *arguments = json.loads(line)
+            result = await getattr(self, method)(*arguments)
+            print(json.dumps(result), flush=True)
+
+    async def ping(self) -> None:
+        """Show that the process is still running."""
+
+    async def foreign_modules(self, tree: str) -> list[str]:
+        """Return the first few files of Casty that were imported from outside `tree`."""
+        package = Path(tree, "casty")
+        modules = [module for name, module in sys.modules.copy().items() if name.partition(".")[0] == "casty"]
+        files = sorted(str(module.__file__) for module in modules)
+        return [file for file in files if not Path(file).is_relative_to(package)][:3]
+
+    async def save_statements(self, path: str) -> None:
+        """Pickle the accounts' statements, which are too long for a reply. A member reads its own replica."""
+        accounts = [self._connection.ref(f"account/{number}") for number in range(ACCOUNTS)]
+        statements = await asyncio.gather(*(account.ask(Audit(), timeout=None) for account in accounts))
+        await asyncio.to_thread(Path(path).write_bytes, pickle.dumps(statements))
+
+
+class Member(Process):
+    """A member that signs its snapshots, so that the test can see whose snapshots another member restores."""
+
+    def __init__(self, system: DistributedActorSystem, signature: str) -> None:
+        super().__init__(system)
+        self._system = system
+        self._restored: list[str] = []
+        system.replicate("teller", Teller)
+        system.replicate("account", account_class(0))
+        system.set_apply_callback(lambda _: None)
+        system.set_snapshot_callbacks(signature.encode, self._restore)
+
+    def _restore(self, signature: bytes) -> None:
+        self._restored.append(signature.decode())
+
+    async def restored(self) -> list[str]:
+        """Return the signatures of the snapshots that this process has restored."""
+        return self._restored
+
+    async def is_ready(self) -> bool:
+        return self._system.health().is_ready
+
+    async def is_leader(self) -> bool:
+        return self._system.is_leader
+
+    async def lead(self) -> None:
+        await retry(partial(self._system.transfer_leadership, self._system.node_id))
+
+    async def append(self, count: int) -> None:
+        """Append at least `count` entries to the log."""
+        while count > 0:
+            try:
+                results = await asyncio.gather(
+                    *(self._system.append_command(FILLER) for _ in range(min(count, 500)))
+                )
+            except EXPECTED:
+                results = [False]
+            count -= sum(results)
+            if not all(results):
+                await self.lead()
+
+    async def snapshot(self) -> None:
+        await self._system.create_snapshot()
+
+
+class Customer(Process):
+    """A client that makes transfers and runs a job worker.
+
+    It logs each transfer twice: before sending it, and again with the reply.
+    """
+
+    def __init__(self, client: Client, files: str, first_number: int) -> None:
+        super().__init__(client)
+        self._log = Path(f"{files}.transfers")
+        self._numbers = itertools.count(first_number)
+        self._is_stopping = False
+        client.worker(Charge, partial(charge, Path(f"{files}.charges")), concurrency=2)
+        self._lanes = [asyncio.create_task(self._run_lane()) for _ in range(LANES)]
+
+    async def submit(self, fields: tuple[int, int, int, int, float]) -> object:
+        """Send a transfer with its idempotency key until it is answered, and return the reply."""
+        transfer = Transfer(*fields)
+        teller = self._connection.ref("teller/main")
+        while True:
+            try:
+                return await teller.ask(transfer, idempotency_key=str(transfer.number))
+            except EXPECTED as error:
+                print(f"retrying transfer {transfer.number}: {error!r}", file=sys.stderr)
+                await asyncio.sleep(POLL_SECONDS)
+
+    async def finish(self) -> None:
+        """Stop making transfers, and wait for those in flight. The worker keeps running."""
+        self._is_stopping = True
+        await asyncio.gather(*self._lanes)
+
+    async def _run_lane(self) -> None:
+        with exit_on_error(), self._log.open("a", buffering=1, encoding="ascii") as log:
+            while not self._is_stopping:
+                source, target = random.sample(range(ACCOUNTS), 2)
+                delay = random.uniform(0, DELAY_SECONDS_MAX)
+                fields = astuple(Transfer(next(self._numbers), source, target, random.randint(1, 40), delay))
+                log.write(json.dumps([fields, None]) + "\n")
+                reply = await self.submit(fields)
+                log.write(json.dumps([fields, reply]) + "\n")
+                await asyncio.sleep(random.uniform(0, PAUSE_SECONDS_MAX))
+
+
+@contextmanager
+def exit_on_error() -> Iterator[None]:
+    """Exit if the block raises. A normal exit would wait for the thread that reads standard input."""
+    try:
+        yield
+    except Exception:
+        traceback.print_exc()
+        os._exit(1)
+
+
+async def run_member(signature: str, **options: Any) -> None:
+    # The handler time limit is off, because a busy machine can exceed it.
+    system = DistributedActorSystem("127.0.0.1", 0, kept_entries=KEPT_ENTRIES, transaction_timeout=0, **options)
+    member = Member(system, signature)
+    async with system:
+        print(system.listen, flush=True)
+        await member.serve_commands()
+
+
+async def run_client(files: str, first_number: int, **options: Any) -> None:
+    async with connect(**options) as client:
+        customer = Customer(client, files, first_number)
+        print("started", flush=True)
+        await customer.serve_commands()
+
+
+def main() -> None:
+    logging.basicConfig(level="INFO", format="%(created).3f %(levelname)s %(message)s")
+    role, settings = json.loads(sys.argv[1])
+    if role == "member":
+        asyncio.run(run_member(**settings))
+    else:
+        asyncio.run(run_client(**settings))
+
+
+if __name__ == "__main__":
+    main()
