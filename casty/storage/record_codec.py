@@ -28,8 +28,11 @@ from casty.raft.types import (
 from casty.storage.refusals import UnsupportedFormatError
 from casty.storage.replayed_state import Change
 
-FORMAT = 5
+FORMAT = 6
 """The on-disk format version. Increment it if releases would misread each other's data."""
+
+OLDEST_FORMAT = 5
+"""The format of Casty 0.3. Its files have the same layout, but 0.3 would misread the newer records in them."""
 
 
 class SegmentHeader(NamedTuple):
@@ -154,8 +157,8 @@ def _unpack(payload: memoryview) -> Any:
 def _check_format(version: object) -> None:
     if not isinstance(version, int):
         raise TypeError(f"the storage format version is {version!r:.100}; expected a number")
-    if version != FORMAT:
-        raise UnsupportedFormatError(version, FORMAT)
+    if not OLDEST_FORMAT <= version <= FORMAT:
+        raise UnsupportedFormatError(version, OLDEST_FORMAT, FORMAT)
 
 
 def _fields_of(value: object) -> tuple[object, ...]:

@@ -40,6 +40,7 @@ class NewestSegment(NamedTuple):
     number: int
     data: bytes
     scan: Scan
+    format: int
 
 
 class FoundLog(NamedTuple):
@@ -133,7 +134,9 @@ def repair(directory: Directory, found: FoundLog, sizes: Sizes) -> SegmentedLog:
     directory.sync()
     number, chain = found.newest.number, found.newest.scan.chain
     segment = Segment(directory, number, chain, size, sizes.room_bytes)
-    return SegmentedLog(directory, found.owner, sizes, segment, found.oldest, found.entry_index)
+    return SegmentedLog(
+        directory, found.owner, sizes, segment, found.oldest, found.entry_index, found.newest.format
+    )
 
 
 def _repair_newest(directory: Directory, newest: NewestSegment) -> int:
@@ -197,6 +200,7 @@ class _Reader:
         self._owner: Owner | None = None
         self._path = directory.path
         self._checksum = 0
+        self._format = 0
 
     @property
     def owner(self) -> Owner:
@@ -214,7 +218,7 @@ class _Reader:
             self._replay(number, record, found.chain.salt)
         self._require_intact(found, may_be_torn=may_be_torn)
         self._checksum = found.chain.checksum
-        return NewestSegment(number, data, found)
+        return NewestSegment(number, data, found, self._format)
 
     def require_all_entries(self, names: dict[int, str]) -> None:
         """Raise UnusableStorageError if the log needs entries from a segment that no longer exists."""
@@ -243,6 +247,8 @@ class _Reader:
             self.replayed = ReplayedState(before, self._log_bytes_max)
             self._checksum = header.previous_checksum
         expected = segment_header(self._owner, number, self._checksum, self.replayed.metadata)
+        expected = expected._replace(format=header.format)
+        self._format = header.format
         for field, found, wanted in zip(header._fields, header, expected, strict=True):
             if found != wanted:
                 text = f"{field} is {found!r}; expected {wanted!r} from the preceding segments"

@@ -20,11 +20,11 @@ REMEDY: Final = (
 class UnsupportedFormatError(Exception):
     """A file header is intact, but has a format version that this release cannot read."""
 
-    def __init__(self, found: int, readable: int) -> None:
-        self.is_older = found < readable
+    def __init__(self, found: int, oldest: int, newest: int) -> None:
+        self.is_older = found < oldest
         which = "an older" if self.is_older else "a newer"
         super().__init__(
-            f"has format {found}, and this version of Casty reads format {readable}. "
+            f"has format {found}, and this version of Casty reads formats {oldest} to {newest}. "
             f"Keep it: {which} version wrote it, so use that version"
         )
 

@@ -157,7 +157,9 @@ class SegmentedLog:
         segment: Segment,
         oldest: int,
         entry_index: EntryIndex,
+        segment_format: int = FORMAT,
     ) -> None:
+        self._format = segment_format
         self._directory = directory
         self._owner = owner
         self._sizes = sizes
@@ -185,6 +187,10 @@ class SegmentedLog:
         rolls = end > self._sizes.segment_bytes_max and self._segment.holds_changes
         if self._ends_after and self._ends_after <= before.covered_index:
             self._ends_after = Index(0)
+            rolls = True
+        # The previous release can still use the directory until this one adds application data to it.
+        if self._format != FORMAT and any(change.entries or change.snapshot for change in changes):
+            self._format = FORMAT
             rolls = True
         grows = rolls or end > self._segment.size
         claims = self._directory.claims
@@ -256,7 +262,7 @@ class SegmentedLog:
     def _roll(self, metadata: Metadata) -> None:
         full = self._segment
         header = segment_header(self._owner, full.number + 1, full.chain.checksum, metadata)
-        self._segment = begin_segment(self._directory, self._sizes, header)
+        self._segment = begin_segment(self._directory, self._sizes, header._replace(format=self._format))
         full.close()
         self._directory.rename(open_name(full.number), closed_name(full.number))
 

@@ -18,7 +18,7 @@ from casty.testing import check_backup
 from tests.cli.commands import casty, casty_until
 from tests.processes.nodes import ALONE, node
 
-WORDS = "has format 4, and this version of Casty reads format 5. Keep it: an older version wrote it"
+WORDS = "has format 4, and this version of Casty reads formats 5 to 6. Keep it: an older version wrote it"
 
 
 def state_of(folder: Path) -> dict[Path, object]:

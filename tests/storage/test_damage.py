@@ -225,19 +225,19 @@ def test_intact_records_with_invalid_content_are_refused(
 def test_an_unknown_format_is_named_before_anything_else(tmp_path: Path) -> None:
     """STORE-3: what follows in the file may be what this version does not know."""
     path = store_with(tmp_path / "store")
-    newer = Chain().append(RecordType.SEGMENT, b"\x93\x06\xc0\xc0")
-    (path / FIRST).write_bytes(newer + b"whatever version 6 writes")
+    newer = Chain().append(RecordType.SEGMENT, b"\x93\x07\xc0\xc0")
+    (path / FIRST).write_bytes(newer + b"whatever version 7 writes")
     assert refusal(path) == (
-        "0000000001.open: has format 6, and this version of Casty reads format 5. Keep it: "
+        "0000000001.open: has format 7, and this version of Casty reads formats 5 to 6. Keep it: "
         "a newer version wrote it, so use that version; to change the version of a member, start it with "
         "another, empty directory and replace it"
     )
 
 
-@pytest.mark.parametrize(("number", "which"), [(4, "an older"), (6, "a newer")])
+@pytest.mark.parametrize(("number", "which"), [(4, "an older"), (7, "a newer")])
 def test_a_snapshot_of_another_format_is_not_called_corrupt(tmp_path: Path, number: int, which: str) -> None:
     """STORE-3: an operator would delete it."""
     header = Chain().append(RecordType.SNAPSHOT, bytes([0x91, number]))
     text = damaged_snapshot(tmp_path, header, rest=slice(0))
-    assert text.startswith(f"has format {number}, and this version of Casty reads format 5.")
+    assert text.startswith(f"has format {number}, and this version of Casty reads formats 5 to 6.")
     assert f"{which} version wrote it" in text
