@@ -318,6 +318,10 @@ class Operations(Service):
                     ref = self._remote.ref(NodeId(node_id), ACTOR)
                     answer: dict[str, Any] = await ref.ask({"op": "status"}, timeout=ANSWER_SECONDS)
                     return answer
+                case {"op": "snapshot"} if "file_format" not in request:
+                    # The command would label the data as its own format, and 0.3 would then restore it.
+                    text = "this command runs Casty 0.3, and cannot work with later versions: upgrade it"
+                    return _answer(Result.REFUSED, text)
                 case {"op": "snapshot"}:
                     return await self._backups.part(request.get("backup"), int(request.get("offset", 0)))
                 case _:

@@ -17,13 +17,14 @@ from casty.log.disk.snapshot_files import SnapshotFiles
 from casty.monitoring.survey import ask_with_retry
 from casty.replicated.store.keys import NAME_COLLISIONS
 from casty.storage import snapshots
+from casty.storage.record_codec import FORMAT
 from casty.testing import Cluster
 from tests.cluster.inside import node_parts
 from tests.log.appliers import states_in
 from tests.log.harness import Members, Notes, Values, commit
 from tests.log.inside import raft_host_of
 
-NEW = {"op": "snapshot", "backup": None, "offset": 0}
+NEW = {"op": "snapshot", "file_format": FORMAT, "backup": None, "offset": 0}
 
 
 class Large(Values):

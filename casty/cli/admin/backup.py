@@ -33,6 +33,7 @@ from casty.replicated.store.pauses import batch_of_restore
 from casty.replicated.store.state_machine import head_of
 from casty.storage import snapshots
 from casty.storage.files import FileStorage
+from casty.storage.record_codec import FORMAT
 from casty.storage.refusals import UnsupportedFormatError
 
 CHUNK_BYTES = 1 << 20
@@ -100,7 +101,7 @@ async def _copy(system: DistributedActorSystem, node_id: str, path: Path, line: 
         return activity
 
     async def part_at(offset: int, number: int | None, seconds: float | None) -> dict[str, Any]:
-        request = {"op": "snapshot", "backup": number, "offset": offset}
+        request = {"op": "snapshot", "file_format": FORMAT, "backup": number, "offset": offset}
         part = await ask_with_retry(parts_of(system), node_id, request, seconds)
         if part["reason"]:
             raise _NoBackupError(part["reason"])

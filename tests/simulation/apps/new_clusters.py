@@ -16,6 +16,7 @@ from casty.log.entries import is_batch
 from casty.raft.types import Entry, NodeId, Snapshot, Term, base_after
 from casty.replicated.store.state_machine import Batch, Store
 from casty.storage.files import FileStorage
+from casty.storage.record_codec import FORMAT
 from casty.testing.sim.process import Host
 from tests.simulation.apps import bank
 from tests.simulation.apps.health import NOTICE_SECONDS, require_service
@@ -86,7 +87,7 @@ async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
         raise ChangeRefusedError("no member can give a backup")
     number, data = None, b""
     while True:
-        request = {"op": "snapshot", "backup": number, "offset": len(data)}
+        request = {"op": "snapshot", "file_format": FORMAT, "backup": number, "offset": len(data)}
         part = await system.ref(ACTOR, node=sources[0]).ask(request, timeout=10.0)
         if part["reason"]:
             raise ChangeRefusedError(part["reason"])
