@@ -135,9 +135,8 @@ def _decoded(item: Message) -> Message:
 def _decoded_actor(actor: Message) -> Message:
     attributes = {name: _decoded_attribute(stored) for name, stored in actor["attributes"].items()}
     decoded = actor | {"attributes": attributes, "timers": list(map(_decoded, actor["timers"]))}
-    if "jobs" in actor:  # A 0.3 leader reports neither jobs nor dead letters.
-        decoded["jobs"] = [job if job["phase"] in OUTSIDE_QUEUE else _decoded(job) for job in actor["jobs"]]
-        decoded["letters"] = list(map(_decoded, actor["letters"]))
+    decoded["jobs"] = [job if job["phase"] in OUTSIDE_QUEUE else _decoded(job) for job in actor["jobs"]]
+    decoded["letters"] = list(map(_decoded, actor["letters"]))
     return decoded
 
 
