@@ -21,6 +21,7 @@ from casty.network.routes import Routes
 from casty.network.tls import TLS, certificate_names
 from casty.raft.types import ClusterId, NodeId
 from casty.wire.frames import Frame
+from casty.wire.member_schema import UPGRADE_FROM_V0_3
 from casty.wire.messages import REQUESTS_VERSION, ErrorFrame, Hello, Ping
 
 logger = logger_of(__name__)
@@ -39,6 +40,9 @@ PERMANENT_REFUSALS = frozenset(
     }
 )
 """Error codes of rejections that persist until an operator reconfigures one of the nodes."""
+
+_REQUESTS_V0_3 = 3
+"""The request format of Casty 0.3."""
 
 TEXT_MAX = 300
 """Maximum number of characters quoted from a peer's error message."""
@@ -64,6 +68,9 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
             f"but node {me.node_id} speaks version {PROTOCOL_VERSION}; run compatible versions of Casty"
         )
         return ProtocolError("VERSION_MISMATCH", "HELLO-4", text)
+    if hello.light and hello.requests == _REQUESTS_V0_3:
+        text = f"{hello.node_id} runs Casty 0.3, and cannot work with later versions: {UPGRADE_FROM_V0_3}"
+        return ProtocolError("VERSION_MISMATCH", "CLIENT-3", text)
     if hello.light and hello.requests != REQUESTS_VERSION:
         if hello.requests is None:
             theirs = "of Casty 0.2"

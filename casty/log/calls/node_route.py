@@ -8,6 +8,7 @@ from casty.errors import NotExecutedError
 from casty.log.calls.leader_route import LeaderRoute
 from casty.log.members.identity import ClusterIdentity
 from casty.network.connection import Connection
+from casty.network.mesh import Mesh
 from casty.network.node import Node
 from casty.raft.types import ClusterId, NodeId
 from casty.remote.messaging import RemoteMessaging
@@ -16,10 +17,11 @@ from casty.remote.messaging import RemoteMessaging
 class NodeRoute(LeaderRoute):
     """Routes a node's calls to the leader, which may be the node itself."""
 
-    def __init__(self, node: Node, remote: RemoteMessaging, cluster: ClusterIdentity) -> None:
+    def __init__(self, node: Node, remote: RemoteMessaging, cluster: ClusterIdentity, mesh: Mesh) -> None:
         super().__init__(node)
         self._remote = remote
         self._cluster = cluster
+        self._mesh = mesh
         cluster.on_leader(lambda: self.follow(cluster.leader_id))
 
     @property
@@ -35,7 +37,7 @@ class NodeRoute(LeaderRoute):
     def connection(self) -> Connection:
         leader = self._cluster.leader_id
         if leader is None:
-            raise NotExecutedError("no leader is known")
+            raise NotExecutedError("; ".join(["no leader is known", *self._mesh.refusals.reasons()]))
         connection = self._remote.connection_to(leader)
         if connection is None:
             raise NotExecutedError(f"the leader, {leader}, is not connected")

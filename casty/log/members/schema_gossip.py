@@ -12,7 +12,7 @@ from casty.network.mesh import Mesh
 from casty.network.node import Node
 from casty.network.observer import MeshObserver
 from casty.raft.types import NodeId
-from casty.wire.member_schema import MACHINES_V0_2, STORE_V0_3, Schema
+from casty.wire.member_schema import MACHINES_V0_2, STORE_V0_3, UPGRADE_FROM_V0_3, Schema
 from casty.wire.messages import Peers
 
 
@@ -59,9 +59,6 @@ def _schema_in(commands: bytes, sender: NodeId) -> Schema:
         text = f"node {sender} runs Casty 0.2, and cannot share a log with later versions"
         raise ProtocolError("VERSION_MISMATCH", "PEER-16", text)
     if STORE_V0_3 in schema.machines:
-        text = (
-            f"node {sender} runs Casty 0.3, and cannot work with later versions: "
-            "stop all nodes, upgrade them, and restart them with their data"
-        )
+        text = f"node {sender} runs Casty 0.3, and cannot work with later versions: {UPGRADE_FROM_V0_3}"
         raise ProtocolError("VERSION_MISMATCH", "PEER-16", text)
     return schema
