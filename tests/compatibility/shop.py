@@ -1,6 +1,6 @@
-"""The application whose data is in `v0_3.backup`.
+"""The application whose data is in the fixtures of every release.
 
-The backup refers to this module, its classes and their fields by name, so do not rename them.
+The fixtures refer to this module, its classes and their fields by name, so do not rename them.
 """
 
 from __future__ import annotations
@@ -64,7 +64,16 @@ class Ship(casty.Job[str]):
     max_attempts = 1
 
 
-type Message = str | Get | casty.Done[Charge] | casty.Done[Ship] | casty.Failed[Charge]
+@dataclass(frozen=True)
+class Print(casty.Job[str]):
+    """Uses the limits that were added in 0.4."""
+
+    label: str
+    concurrency_per_key = 1
+    rate_limit = 10.0
+
+
+type Message = str | Get | casty.Done[Charge] | casty.Done[Ship] | casty.Done[Print] | casty.Failed[Charge]
 
 
 class Cart(casty.ReplicatedActor[Message]):
@@ -79,6 +88,11 @@ class Cart(casty.ReplicatedActor[Message]):
         self.events: list[str] = []
         self.timers: list[casty.Timer] = []
         self.job: casty.JobHandle | None = None
+
+    @property
+    def job_id(self) -> str:
+        assert self.job is not None
+        return self.job.id
 
     async def receive(self, msg: Message, ctx: casty.ReplicatedContext[Message]) -> None:
         if isinstance(msg, Get):
@@ -121,6 +135,8 @@ class Cart(casty.ReplicatedActor[Message]):
                 self.job = ctx.enqueue(Charge(ctx.key))
             case ["ship"]:
                 self.job = ctx.enqueue(Ship(ctx.key))
+            case ["print", label]:
+                ctx.enqueue(Print(label), key="printer")
             case ["checkout"] if not self.count:
                 raise casty.ApplicationError("the cart is empty")
             case ["stop"]:

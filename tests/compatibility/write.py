@@ -1,28 +1,32 @@
-"""The program that wrote `v0_3.backup`. Never regenerate that file with a later release.
+"""Write the current release's fixtures: `python -m tests.compatibility.write`.
 
-Copy this directory into a checkout of 0.3.0 (commit 69fc8431), and run there:
+The program runs in virtual time, so every time in the data lies at the start of 1970. When a release stores a
+new kind of record, write one here and check it in `test_releases.py`.
 
-    python -m tests.compatibility.write_v0_3 tests/compatibility/v0_3.backup
-
-It runs in virtual time, so every time in the backup lies at the start of 1970.
+The fixtures of 0.3 were written by copying this directory into a checkout of that release.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
+import logging
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 
+import casty.testing
 from casty import ApplicationError, DistributedActorSystem, JobContext
 from casty.testing import Cluster, run
-from tests.compatibility.shop import BACKUP_TIME, Charge, Ship, cli, setup
+from tests.compatibility.releases import CURRENT, Release, read_directory
+from tests.compatibility.shop import BACKUP_TIME, Charge, Get, Print, Ship, cli, setup
 
 
 async def handle(job: Charge | Ship, ctx: JobContext) -> str:
     if job.label == "backoff":
         raise ConnectionError("the bank is down")
     await asyncio.sleep(1 if job.label == "finished" else 1000)
-    return "by 0.3"
+    return f"by {CURRENT}"
 
 
 async def start_workers(system: DistributedActorSystem) -> None:
@@ -49,10 +53,35 @@ async def write_jobs(cluster: Cluster, system: DistributedActorSystem) -> None:
     await system.ref("cart/unwanted").ask("charge")
 
 
+async def write_limited_jobs(system: DistributedActorSystem) -> None:
+    """Leave one job running with saved progress, and another waiting for its key."""
+
+    async def print_pages(job: Print, ctx: JobContext) -> str:
+        ctx.report_progress(7)
+        return await asyncio.Future[str]()
+
+    system.worker(Print, print_pages, stop_timeout=0)
+    await system.ref("cart/printing").ask("print first")
+    await system.ref("cart/printing").ask("print second")
+
+
+async def save_directory(node: DistributedActorSystem) -> None:
+    """Archive the node's files as a crash would leave them: a snapshot, and the log that follows it."""
+    with ZipFile(CURRENT.directory, "w") as archive:
+        for name, data in read_directory().items():
+            archive.writestr(ZipInfo(name), data, ZIP_DEFLATED)
+
+
+async def save_job_ids(system: DistributedActorSystem) -> None:
+    actors = ["paused/held", "cart/backoff", "cart/running", "cart/waiting", "cart/unwanted", "cart/overdue"]
+    ids = {actor: await system.ref(actor).ask(Get("job_id")) for actor in actors}
+    CURRENT.job_ids.write_text(json.dumps(ids, indent=2) + "\n")
+
+
 async def main() -> None:
     cluster = Cluster()
     system = await cluster.start(1, setup)
-    await cluster.run_on("n1", lambda node: node.append_command("written by 0.3"))
+    await cluster.run_on("n1", lambda node: node.append_command(f"written by {CURRENT}"))
     await system.ref("cart/full").ask("fill")
     await cli(system, "actors", "migrate", "cart")
 
@@ -73,14 +102,26 @@ async def main() -> None:
     await system.ref("cart/sender").ask("send paused/inbox first")
     await system.ref("cart/sender").ask("send paused/inbox second")
     await system.ref("cart/sender").ask("send cart/dead checkout")
+    if Release(0, 3) < CURRENT:
+        await write_limited_jobs(system)
 
     await asyncio.sleep(BACKUP_TIME - cluster.now.timestamp())
     await system.ref("cart/timers").ask("schedule")
     await system.ref("cart/cancelled").ask("schedule")
     async with system.lease("printer", duration=30) as lease:
         await system.ref("cart/token").ask(str(lease.token))
-        print(await cli(system, "backup", sys.argv[1]))
+        await cluster.run_on("n1", save_directory)
+        await cli(system, "backup", str(CURRENT.backup))
+    await save_job_ids(system)
 
 
 if __name__ == "__main__":
-    run(main)
+    names = ", ".join(file.name for file in CURRENT.files)
+    if any(file.exists() for file in CURRENT.files):
+        sys.exit(f"{CURRENT} already has fixtures. If it has not been released yet, delete {names} and retry.")
+    logging.disable()  # The dead letters and failed attempts are intended.
+    with ExitStack() as stack:
+        if Release(0, 3) < CURRENT:
+            stack.enter_context(casty.testing.expect_failure(Exception, match="cart is empty|gave up"))
+        run(main)
+    print(f"Wrote {names}.")

@@ -1,0 +1,264 @@
+"""Every kind of record in the backup and the data directory of each release still works."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, asynccontextmanager
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+import pytest
+
+import casty
+from casty import DistributedActorSystem
+from casty.cli.admin.backup import log_of_restore
+from casty.cli.main import main
+from casty.log.disk.restore import begin_new_cluster
+from casty.raft.types import NodeId
+from casty.replicated.store.keys import SESSIONS
+from casty.storage import snapshots
+from casty.testing import check_backup
+from tests.compatibility.releases import CURRENT, DATA, RELEASES, Release
+from tests.compatibility.shop import BACKUP_TIME, TEA, Charge, Get, Print, Ship, Size, cli, setup
+from tests.replicated.inside import store_of
+
+
+class Saved(NamedTuple):
+    """The data that a release wrote, in one of its two forms."""
+
+    release: Release
+    form: Literal["backup", "directory"]
+
+    def __str__(self) -> str:
+        return f"{self.release}-{self.form}"
+
+    @asynccontextmanager
+    async def start(self, after: float = 1) -> AsyncGenerator[DistributedActorSystem]:
+        """Put the data on the simulated disk, `after` seconds after it was saved, and start a node."""
+        await asyncio.sleep(BACKUP_TIME + after)
+        if self.form == "backup":
+            snapshot, chunks = snapshots.read_file(self.release.backup)
+            _, log = log_of_restore(snapshot, snapshots.data_reader(self.release.backup))
+            begin_new_cluster(DATA, NodeId("n1"), snapshot.last_included_term, snapshot, chunks, [log])
+        else:
+            self.release.unpack_directory()
+        system = DistributedActorSystem("127.0.0.1", 0, [], 1, node_id="n1", persistence_dir=DATA)
+        callback_state = setup(system)
+        async with system:
+            await system.wait_ready()
+            assert callback_state == [f"written by {self.release}"]
+            yield system
+
+    async def resume(self, system: DistributedActorSystem) -> None:
+        """Lift the pause in which a restored cluster starts."""
+        if self.form == "backup":
+            await cli(system, "actors", "resume")
+
+
+def since(oldest: Release) -> list[Any]:
+    """Return the parameters of the `saved` fixture for `oldest` and all later releases."""
+    releases = [release for release in RELEASES if release >= oldest]
+    first, *others = [Saved(release, form) for release in releases for form in ("backup", "directory")]
+    return [first, *(pytest.param(saved, marks=pytest.mark.extended) for saved in others)]
+
+
+@pytest.fixture(params=since(Release(0, 3)), ids=str)
+def saved(request: pytest.FixtureRequest, virtual_time: None) -> Any:
+    return request.param
+
+
+async def events(system: DistributedActorSystem, address: str) -> Any:
+    return await system.ref(address).ask(Get("events"))
+
+
+async def read_feed(system: DistributedActorSystem, cursor: str | None) -> tuple[list[object], str]:
+    """Return the changes after `cursor`, and the next cursor."""
+    seen: list[object] = []
+    async with aclosing(system.changes("feed", Get("count"), after=cursor)) as changes:
+        while not isinstance(change := await anext(changes), casty.UpToDate):
+            seen.append((change.key, change.value if isinstance(change, casty.Changed) else type(change)))
+        return seen, change.cursor
+
+
+def report_attempt(job: Charge | Ship, ctx: casty.JobContext) -> str:
+    return f"{job.label}, attempt {ctx.attempt}"
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_the_offline_tools_accept_the_backup(release: Release, tmp_path: Path) -> None:
+    assert main(["backup", "--verify", str(release.backup)]) == 0
+    assert main(["restore", str(release.backup), str(tmp_path / "data"), "--node-id", "new"]) == 0
+    assert all(check_backup(release.backup, setup).values())
+
+
+async def test_attributes_and_tables_can_be_read_and_rewritten(saved: Saved) -> None:
+    async with saved.start() as system:
+        cart = system.ref("cart/full")
+
+        async def check() -> None:
+            assert await cart.ask(Get("scalars")) == (None, True, -7, 1.5, "text", b"\0\xff")
+            assert await cart.ask(Get("favorite")) == TEA
+            assert await cart.ask(Get("items")) == [("tea", TEA)]
+            assert await cart.ask(Get("stock")) == [((Size.SMALL, -2), 2), ((Size.SMALL, 300), 1)]
+
+        await check()
+        await cart.ask("fill")  # This would duplicate the rows if the encoding of their keys had changed.
+        await check()
+        await cli(system, "actors", "migrate", "cart")
+        for receiver in ("cart/dead", "paused/inbox"):  # `erase` objects to messages for missing actors.
+            await system.ref(receiver).ask("add")
+        await cli(system, "erase")
+        await check()
+
+
+async def test_timers_fire_and_can_be_cancelled(saved: Saved) -> None:
+    async with saved.start() as system:
+        await system.ref("cart/cancelled").ask("cancel")
+        await saved.resume(system)
+        await asyncio.sleep(110)
+        assert await events(system, "cart/timers") == []
+        await asyncio.sleep(195)
+        assert await events(system, "cart/timers") == ["idle", "every", "once", "every"]
+        assert await events(system, "cart/cancelled") == []
+
+
+async def test_a_pause_holds_messages_and_jobs_until_it_is_lifted(saved: Saved) -> None:
+    async with saved.start() as system:
+        system.worker(Charge, report_attempt)
+        await saved.resume(system)
+        await asyncio.sleep(2)
+        for key in ("inbox", "held", "finished"):
+            assert await events(system, f"paused/{key}") == []
+        await cli(system, "actors", "resume", "paused")
+        await asyncio.sleep(2)
+        assert await events(system, "paused/inbox") == ["first", "second"]
+        assert await events(system, "paused/held") == ["done: held, attempt 1"]
+        assert await events(system, "paused/finished") == [f"done: by {saved.release}"]
+
+
+async def test_open_jobs_finish_and_can_be_cancelled(saved: Saved) -> None:
+    async with saved.start() as system:
+        await system.ref("cart/unwanted").ask("cancel")
+        await saved.resume(system)
+        system.worker(Charge, report_attempt)
+        await asyncio.sleep(170)
+        assert await events(system, "cart/waiting") == ["done: waiting, attempt 1"]
+        assert await events(system, "cart/backoff") == ["done: backoff, attempt 2"]
+        assert await events(system, "cart/unwanted") == ["failed: the job was cancelled"]
+        await asyncio.sleep(110)
+        assert await events(system, "cart/running") == ["done: running, attempt 2"]
+
+
+async def test_a_stored_handle_interrupts_its_job(saved: Saved) -> None:
+    """[ACTOR-102]"""
+    running: set[str] = set()
+
+    async def charge(job: Charge, ctx: casty.JobContext) -> str:
+        running.add(ctx.actor)
+        try:
+            return await asyncio.Future[str]()
+        finally:
+            running.remove(ctx.actor)
+
+    async with saved.start() as system:
+        await saved.resume(system)
+        system.worker(Charge, charge, stop_timeout=0)
+        await asyncio.sleep(1)
+        assert running == {"cart/waiting", "cart/unwanted"}
+        await system.ref("cart/unwanted").ask("interrupt")
+        await asyncio.sleep(2)
+        assert running == {"cart/waiting"}
+        assert await events(system, "cart/unwanted") == ["failed: the job was cancelled"]
+
+
+async def test_dead_letters_can_be_retried(saved: Saved) -> None:
+    job_id = json.loads(saved.release.job_ids.read_text())["cart/overdue"]
+    async with saved.start() as system:
+        system.worker(Ship, lambda job, ctx: f"{report_attempt(job, ctx)}, id {ctx.id}")
+        await system.ref("cart/dead").ask("add")
+        await saved.resume(system)
+        outbox = json.loads(await cli(system, "actors", "outbox", "--json"))
+        for letter in outbox["letters"]:
+            await cli(system, "actors", "outbox", "--retry", letter["id"])
+        await asyncio.sleep(2)
+        assert await events(system, "cart/dead") == ["checkout"]
+        assert await events(system, "cart/overdue") == [f"done: overdue, attempt 1, id {job_id}"]
+
+
+async def test_idempotency_keys_return_the_original_outcome(saved: Saved) -> None:
+    async with saved.start() as system:
+        cart = system.ref("cart/keys")
+        assert await cart.ask("add", idempotency_key="accepted") == 2
+        with pytest.raises(casty.IdempotencyKeyReusedError):
+            await cart.ask("stop", idempotency_key="accepted")
+        with pytest.raises(casty.ResultLostError):
+            await cart.ask("add", idempotency_key="erased")
+        assert await cart.ask(Get("count")) == 2
+        await system.ref("cart/empty").ask("add")
+        with pytest.raises(casty.ApplicationError, match="the cart is empty"):
+            await system.ref("cart/empty").ask("checkout", idempotency_key="rejected")
+
+
+async def test_a_lease_is_held_until_it_expires(saved: Saved) -> None:
+    async with saved.start() as system:
+        [old_token] = await events(system, "cart/token")
+        loop = asyncio.get_running_loop()
+        started = loop.time()
+        async with system.lease("printer", timeout=60) as lease:
+            assert loop.time() - started > 25
+            assert lease.token > int(old_token)
+
+
+async def test_a_feed_with_repeated_tombstones_continues(saved: Saved) -> None:
+    async with saved.start() as system:
+        seen, cursor = await read_feed(system, None)
+        assert seen == [("kept", 2), ("back", 1)]
+        await system.ref("feed/gone").ask("add")
+        await system.ref("feed/back").ask("stop")
+        seen, _ = await read_feed(system, cursor)
+        assert seen == [("gone", 1), ("back", casty.Deleted)]
+
+
+async def test_sessions_stay_open_until_they_have_been_idle_for_an_hour(saved: Saved) -> None:
+    async with saved.start(after=3500) as system:
+        assert store_of(system).data.count(SESSIONS) == 2
+        await asyncio.sleep(120)
+        assert store_of(system).data.count(SESSIONS) == 0
+
+
+async def test_open_jobs_keep_their_ids(saved: Saved) -> None:
+    ids = json.loads(saved.release.job_ids.read_text())
+    del ids["cart/overdue"]  # This job is a dead letter.
+    async with saved.start(after=1000) as system:
+        system.worker(Charge, lambda job, ctx: ctx.id)
+        await saved.resume(system)
+        await cli(system, "actors", "resume", "paused")
+        await asyncio.sleep(310)
+        for actor, job_id in ids.items():
+            assert await events(system, actor) == [f"done: {job_id}"]
+            assert await system.ref(actor).ask(Get("job_id")) == job_id
+
+
+@pytest.mark.parametrize("saved", since(Release(0, 4)), ids=str, indirect=True)
+async def test_a_running_job_keeps_its_progress_and_its_key(saved: Saved) -> None:
+    async with saved.start() as system:
+        system.worker(Print, lambda job, ctx: f"{job.label} from {ctx.last_progress(int)}")
+        await saved.resume(system)
+        await asyncio.sleep(2)
+        assert await events(system, "cart/printing") == []
+        await asyncio.sleep(60)
+        assert await events(system, "cart/printing") == ["done: first from 7", "done: second from None"]
+
+
+def test_the_current_release_has_fixtures() -> None:
+    missing = [file.name for file in CURRENT.files if not file.exists()]
+    assert not missing, "run `python -m tests.compatibility.write`, and commit the files"
+
+
+def test_no_release_since_0_3_has_lost_its_fixtures() -> None:
+    assert RELEASES[0] == Release(0, 3)
+    for (major, minor), following in pairwise(RELEASES):
+        assert following in (Release(major, minor + 1), Release(major + 1, 0))
