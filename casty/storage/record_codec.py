@@ -29,7 +29,7 @@ from casty.storage.refusals import UnsupportedFormatError
 from casty.storage.replayed_state import Change
 
 FORMAT = 6
-"""The on-disk format version. Increment it if releases would misread each other's data."""
+"""The file format. Incrementing it prevents a rollback, so new records use a store format instead."""
 
 OLDEST_FORMAT = 5
 """The format of Casty 0.3. Its files have the same layout, but 0.3 would misread the newer records in them."""
