@@ -375,7 +375,7 @@ def ci(session: Session) -> None:
                 "-s",
                 *steps.values(),
             )
-        results = {result["name"]: result for result in json.loads(report.read_text())["sessions"]}
+        results = {result["name"]: result for result in json.loads(report.read_bytes())["sessions"]}
 
     failed = []
     for step, name in steps.items():
@@ -400,7 +400,7 @@ def select_steps(script: str, requested: list[str]) -> dict[str, str]:
 
 def install_system_packages(session: Session, steps: Collection[str]) -> None:
     """Install missing programs with apt-get. Fail with instructions if the tests still lack one."""
-    with open(ROOT / ".venv-apt.lock", "w") as lock:
+    with open(ROOT / ".venv-apt.lock", "wb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # apt-get fails if another run is using it
         packages = read_output(session, "python", "-m", "tests.support.needs", "--debian").split()
         if "hosts" in steps and not shutil.which("gcc"):
