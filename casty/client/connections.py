@@ -35,7 +35,7 @@ from casty.network.handshake import (
     check_certificate,
     check_hello,
     cluster_mismatch,
-    shown_error,
+    describe_client_refusal,
 )
 from casty.network.options import FRAME_BYTES_MAX
 from casty.network.routes import address_of
@@ -284,7 +284,7 @@ class Connections:
                 connection.send(wire.encode(Ping(number, pong=True)))
             case ErrorFrame() as said:
                 connection.has_failed = True
-                text = f"{target.address} refuses this client: {shown_error(said)}"
+                text = describe_client_refusal(target.address, said)
                 self._record_problem(target, text, said.code in PERMANENT_REFUSALS)
                 connection.close()
             case _:

@@ -441,6 +441,14 @@ def level_of(code: str) -> int:
     return logging.DEBUG if code == "SELF_CONNECTION" else logging.WARNING
 
 
+def describe_client_refusal(address: Address, said: ErrorFrame) -> str:
+    """Explain the ERROR with which the node at `address` refused this client."""
+    # Casty 0.3 refuses before it sends a hello, so only its wording reveals its version.
+    if said.text.endswith(f" of version {_REQUESTS_V0_3}: use one version of Casty for both"):
+        return f"{address} runs Casty 0.3, and cannot work with later versions: {UPGRADE_FROM_V0_3}"
+    return f"{address} refuses this client: {shown_error(said)}"
+
+
 def shown_error(said: ErrorFrame) -> str:
     """Format a peer's ERROR for the log, truncated and escaped."""
     text = said.text[:FAULT_CHARS_MAX].encode("unicode_escape").decode()

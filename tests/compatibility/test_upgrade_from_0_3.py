@@ -248,10 +248,9 @@ def test_a_member_that_was_upgraded_alone_is_refused_and_can_go_back(
     wait_until(lambda: all(UPGRADE_FROM_V0_3 in site.log(name) for name in NODES))
     site.stop("n3")
 
-    advice = "use one version of Casty for both"  # A member of 0.3 words this refusal.
     site.start_nodes(old, "n3")
-    assert advice in site.run(ROOT, *SHOPPER, "order", "refused", status=1)
-    assert advice in site.run(ROOT, *CASTY, "worker", "shop_worker:setup", status=EXIT_UNREACHABLE)
+    assert UPGRADE_FROM_V0_3 in site.run(ROOT, *SHOPPER, "order", "refused", status=1)
+    assert UPGRADE_FROM_V0_3 in site.run(ROOT, *CASTY, "worker", "shop_worker:setup", status=EXIT_UNREACHABLE)
     assert UPGRADE_FROM_V0_3 in site.run(ROOT, *CASTY, "status", status=EXIT_UNREACHABLE)
     assert UPGRADE_FROM_V0_3 in site.run(ROOT, *SHOPPER, "non-member", status=1).splitlines()[-1]
 
