@@ -92,7 +92,7 @@ async def conflict_removes_the_tail(env: CaseEnv) -> None:
     when: n3, the leader of term 3, sends one entry of term 3 after (2, 2). Then n2, the leader of term 4,
         sends (3, 2) again
     expect: success with match_index 3; entry 3 is of term 3, and there is no entry 4. Then entry 3 is of term 2
-    why: otherwise the old entries may be counted as replicated later (mofa issue 1151)
+    why: otherwise the old entries may be counted as replicated later (Raft paper, section 5.3)
     """
     scripted, n2, n3 = await follow_n2(env, entries(2, 2, 2))
     scripted.term = 3
