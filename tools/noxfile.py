@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Collection
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -90,13 +91,20 @@ def read_output(session: Session, *command: str) -> str:
 
 @nox.session
 def test(session: Session) -> None:
-    """Run pytest in the caller's directory. Without a path or the option -m, run the quick tests.
+    """Run pytest in the root of the checkout. Without a path or the option -m, run the quick tests.
 
+    Test paths are relative to the caller's directory.
     CASTY_WORKERS sets the number of processes. CASTY_COVERAGE=1 also enforces the minimum coverage.
     """
     os.chdir(session.invoked_from)
-    arguments = session.posargs
-    if not any(is_test_path(argument) for argument in arguments):
+    arguments = list(session.posargs)
+    positions = find_test_paths(arguments)
+    for position in positions:
+        path, separator, name = arguments[position].partition("::")
+        arguments[position] = os.path.relpath(path, ROOT) + separator + name
+    # Every subprocess imports from the working directory, where tests/typing would hide the standard module.
+    os.chdir(ROOT)
+    if not positions:
         arguments = ["-m", "not extended and not slow", *arguments, str(ROOT / "tests")]
 
     # Twice as many workers as cores, because many tests wait. More would cost time: each collects all tests.
@@ -107,6 +115,15 @@ def test(session: Session) -> None:
     else:
         # Replace nox, so that pytest receives the caller's signals and determines the exit status.
         os.execvp("python", ["python", *pytest])
+
+
+def find_test_paths(arguments: list[str]) -> list[int]:
+    """Return the positions of the paths among pytest's arguments. In `-k raft`, "raft" is not a path."""
+    return [
+        position
+        for position, (previous, argument) in enumerate(pairwise(["", *arguments]))
+        if previous not in ("-k", "-m") and is_test_path(argument)
+    ]
 
 
 def is_test_path(argument: str) -> bool:

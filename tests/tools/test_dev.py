@@ -93,10 +93,14 @@ def test_paths_are_relative_to_the_caller(checkout: Path) -> None:
     assert output_of(dev, "run", "python", "x.py", cwd=here) == f"python in {here}: x.py"
     assert output_of(dev, "demo", "--keep", "x", cwd=here) == f"casty in {here}: demo --keep x"
     assert output_of(dev, "conformance", "list", cwd=here) == f"conformance in {here}: list"
-    pytest_here = f"python in {here}: -m pytest --numprocesses=0 --dist=worksteal"
-    assert output_of(dev, "test", "test_log.py::test_x", cwd=here) == f"{pytest_here} test_log.py::test_x"
+    command = f"python in {checkout}: -m pytest --numprocesses=0 --dist=worksteal"
+    assert (
+        output_of(dev, "test", "test_log.py::test_x", cwd=here) == f"{command} tests/raft/test_log.py::test_x"
+    )
     quick = "-m not extended and not slow"
-    assert output_of(dev, "test", "-k", "x", cwd=here) == f"{pytest_here} {quick} -k x {checkout}/tests"
+    assert output_of(dev, "test", "-k", "x", cwd=here) == f"{command} {quick} -k x {checkout}/tests"
+    tests = checkout / "tests"
+    assert output_of("../tools/dev", "test", "-k", "raft", cwd=tests) == f"{command} {quick} -k raft {tests}"
 
 
 PYTHON = rf"""#!/bin/sh
