@@ -38,7 +38,7 @@ def metrics() -> Iterator[str]:
     )
 
 
-def _keywords(function: Callable[..., object], described: object) -> Iterator[str]:
+def _keywords(function: Callable[..., object], described: object, *, omit: str = "") -> Iterator[str]:
     """Tabulate the parameters of `function`, using the Args section in the docstring of `described`."""
     meanings: dict[str, str] = {}
     section = re.search(r"(?m)^Args:\n((?:    .*\n?)+)", inspect.getdoc(described) or "")
@@ -47,7 +47,7 @@ def _keywords(function: Callable[..., object], described: object) -> Iterator[st
     rows = (
         (f"`{name}`", "required" if of.default is of.empty else f"`{of.default!r}`", meanings[name])
         for name, of in inspect.signature(function).parameters.items()
-        if of.kind is not of.VAR_KEYWORD
+        if of.kind is not of.VAR_KEYWORD and name != omit
     )
     yield from table(("option", "default", "meaning"), rows)
 
@@ -68,7 +68,7 @@ def options() -> Iterator[str]:
     yield "\n## `DistributedActorSystem`\n\nThis class also accepts every `ActorSystem` option.\n"
     yield from _keywords(DistributedActorSystem, DistributedActorSystem)
     yield "\n## `connect` and `connect_blocking`\n\nOnly `connect` accepts `on_dead_letter`.\n"
-    yield from _keywords(ClientParts, connect)
+    yield from _keywords(ClientParts, connect, omit="owner")  # `Client` supplies it.
     yield "\n## `casty node`\n"
     yield "Settings use the same names and units everywhere. For example, the `persistence_dir` argument is"
     yield "`--persistence-dir` on the command line, `CASTY_PERSISTENCE_DIR` in the environment, and"
