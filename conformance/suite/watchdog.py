@@ -16,6 +16,11 @@ from conformance.trace.invariants import Checker, Violation
 TICK_SECONDS: Final = 0.02
 SLICE_SECONDS: Final = 0.005
 """The check of the trace takes about this much of each tick, so that it does not delay the case."""
+PAUSE_FACTOR: Final = 4
+"""After each slice, checking pauses for this many times as long as the slice took.
+
+A large frame overruns its slice. Without the pause, a node that sends many of them would stall the suite,
+and its failure would become INCONCLUSIVE."""
 GRACE_SECONDS: Final = 1.0
 """After a violation, the case has this long to fail by itself. Its own failure explains more."""
 CHECK_SECONDS: Final = 30.0
@@ -41,6 +46,7 @@ class Watchdog:
         self._records_max = RECORDS_PER_SECOND * max(60.0, seconds)
         self._checker = Checker()
         self._checked = 0
+        self._paused_until = 0.0
 
     @contextlib.asynccontextmanager
     async def watching(self) -> AsyncGenerator[None]:
@@ -73,12 +79,20 @@ class Watchdog:
             await asyncio.sleep(TICK_SECONDS)
             self._shorten_logs()
             if not self._env.is_check_deferred:
-                self._check(SLICE_SECONDS)
+                self._check_slice()
             if self._checker.violations and end.when() is None:
                 end.reschedule(loop.time() + self._env.scaled(GRACE_SECONDS))
         self.unfinished = f"the case was aborted after {len(trace):,} records with {trace.frame_bytes:,} bytes"
         if not end.expired():
             end.reschedule(loop.time())
+
+    def _check_slice(self) -> None:
+        start = monotonic()
+        if start < self._paused_until:
+            return
+        self._check(SLICE_SECONDS)
+        end = monotonic()
+        self._paused_until = end + PAUSE_FACTOR * (end - start)
 
     def _check(self, seconds: float) -> None:
         trace, deadline = self._env.trace, monotonic() + seconds

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import time
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -154,6 +155,36 @@ def test_analysis_and_cleanup_are_not_stalls(clock: Clock, tmp_path: Path) -> No
             await clock.stall(60)
 
     outcome = play(run, tmp_path)
+    assert (outcome.state, outcome.reruns) == (State.FAIL, [])
+
+
+def test_checking_a_flood_of_large_frames_does_not_stall_the_suite(
+    clock: Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checked: list[object] = []
+
+    def check_slowly(_: object, record: object) -> None:
+        clock.now += 0.5
+        checked.append(record)
+
+    monkeypatch.setattr("conformance.suite.watchdog.monotonic", lambda: clock.now)
+    monkeypatch.setattr("conformance.suite.watchdog.TICK_SECONDS", 0)
+    monkeypatch.setattr("conformance.suite.watchdog.Checker.feed", check_slowly)
+
+    async def run(env: CaseEnv) -> None:
+        checked.clear()
+        for _ in range(20):
+            env.note("a large frame")
+        while len(checked) < 20:
+            await asyncio.sleep(0)
+            env.lag.checkpoint()
+            env.lag.stop()  # the next step of the clock is idle time, not a delay
+            clock.now += 0.05
+            meters.enter_context(env.lag.measuring())
+        raise ExpectationFailed("a snapshot", "none")
+
+    with ExitStack() as meters:
+        outcome = play(run, tmp_path)
     assert (outcome.state, outcome.reruns) == (State.FAIL, [])
 
 
