@@ -18,6 +18,7 @@ and the unexpected results are listed.
 from __future__ import annotations
 
 import argparse
+import gc
 import shlex
 import shutil
 import sys
@@ -134,7 +135,7 @@ def main() -> int:
     scale = time_scale()
     reference = tuple(shlex.split(parsed.reference))
     results: list[Result] = []
-    with ProcessPoolExecutor(parsed.jobs) as pool:
+    with ProcessPoolExecutor(parsed.jobs, initializer=_prepare_worker) as pool:
         for result in pool.map(run, chosen, [scale] * len(chosen), [reference] * len(chosen)):
             results.append(result)
             verdict = "SURVIVED" if result.wrong else ("killed" if result.mutant.killed_by else "harmless")
@@ -148,6 +149,12 @@ def main() -> int:
     survivors = [result for result in results if result.wrong]
     print(f"{len(results) - len(survivors)} of {len(results)} as they should be")
     return 1 if survivors or not results else 0
+
+
+def _prepare_worker() -> None:
+    """Loads the cases and exempts them from garbage collection, whose pauses count toward a stall."""
+    load()
+    gc.freeze()
 
 
 def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) -> Result:
