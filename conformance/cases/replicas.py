@@ -68,7 +68,9 @@ def batch(
 
 async def follow_log(env: CaseEnv, *log: Entry) -> ScriptedCluster:
     """Starts n1 as a follower of n2, and waits until it has applied this log from index 2 on."""
-    scripted, _, _ = await follow_n2(env, log, commit=1 + len(log))
+    scripted, n2, _ = await follow_n2(env)
+    env.setup.end()  # how the node handles these entries is part of the test
+    await scripted.replicate(n2, (1, 1), log, commit=1 + len(log))
     await scripted.applied(1 + len(log))
     return scripted
 
