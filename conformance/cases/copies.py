@@ -408,6 +408,10 @@ async def restored_copy_is_visible(env: CaseEnv) -> None:
     await connection.ping()
     connection.finish()
     await n3.raft.ping()
+    # A node that is shutting down may still answer on its open connections, so try a new one as well.
+    await n3.restart()
+    await scripted.meet(n3)
+    await n3.raft.ping()
 
 
 async def dialled_after_restart(scripted: ScriptedCluster, peer: Peer) -> Received:
