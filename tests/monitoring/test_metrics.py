@@ -130,7 +130,7 @@ def test_mistakes_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     assert scrape(Collector(DistributedActorSystem("127.0.0.1", 0)))["node_ready"] == 0
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     monkeypatch.delitem(sys.modules, "casty.monitoring.exposition")
-    with pytest.raises(ImportError, match=r"casty\[prometheus\]"):
+    with pytest.raises(ImportError, match="pip install prometheus-client"):
         import_module("casty.monitoring.exposition")
 
 
