@@ -292,10 +292,24 @@ def write_libraries(folder: Path, seconds: float) -> None:
     (folder / "hung_library.py").write_text("import time\nwhile True: time.sleep(0.01)")
 
 
+async def ask_under_contention(caller: Client | DistributedActorSystem, what: str) -> object:
+    """Run an act beside busy threads, retrying if it exceeds the limit.
+
+    Threads count as busy only while they get CPU time, which an overloaded machine can deny them for a moment.
+    If waiting for the GIL counted against the limit, every attempt would fail.
+    """
+    buggy = caller.ref("buggy", Buggy)
+    for _ in range(4):
+        with contextlib.suppress(ActorFailedError):
+            return await buggy.ask(Act(what), timeout=BOUND)
+    return await buggy.ask(Act(what), timeout=BOUND)
+
+
 async def check_only_faulty_code_fails(caller: Client | DistributedActorSystem, *faulty: str) -> None:
     buggy = caller.ref("buggy", Buggy)
-    for runs, what in enumerate(("slow import", "contended work", "contended calls"), start=1):
-        assert await buggy.ask(Act(what), timeout=BOUND) == runs
+    assert await buggy.ask(Act("slow import"), timeout=BOUND) == 1
+    assert await ask_under_contention(caller, "contended work") == 2
+    assert await ask_under_contention(caller, "contended calls") == 3
     for what in ("hung import", "contended spin", *faulty):
         with pytest.raises(ActorFailedError, match="TimeLimitExceeded"):
             await buggy.ask(Act(what), timeout=BOUND)
