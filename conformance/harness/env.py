@@ -266,5 +266,11 @@ class CaseEnv:
         return cluster
 
     async def close(self) -> None:
-        """Closes all connections and ends all processes."""
-        await asyncio.shield(self.closing.aclose())
+        """Closes all connections and ends all processes. A cancellation takes effect only afterward."""
+        cleanup = asyncio.create_task(self.closing.aclose())
+        try:
+            await asyncio.shield(cleanup)
+        except asyncio.CancelledError:
+            # Without this wait, the event loop could close before the killed processes have been reaped.
+            await asyncio.wait([cleanup])
+            raise
