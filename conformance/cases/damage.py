@@ -103,7 +103,9 @@ async def promises_survive_a_power_cut(env: CaseEnv) -> None:
                 await check()
         except ExpectationFailed as failure:
             expected = f"{failure.expected}, although the power failed after {cut.call}"
-            raise ExpectationFailed(expected, failure.got, frame=failure.frame) from None
+            raise ExpectationFailed(
+                expected, failure.got, frame=failure.frame, seconds=failure.seconds
+            ) from None
         await scripted.node.kill()
 
 
@@ -291,6 +293,7 @@ async def damaged_file_is_refused_or_not_needed(env: CaseEnv) -> None:
                         f"status 78, or the vote and entries intact, with {name} {what}",
                         failure.got,
                         frame=failure.frame,
+                        seconds=failure.seconds,
                     ) from None
                 await scripted.node.kill()
 

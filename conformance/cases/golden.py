@@ -45,7 +45,14 @@ async def vector_cluster(env: CaseEnv, *, term: int = 1) -> tuple[ScriptedCluste
 def with_vector(vector: Vector, failure: ExpectationFailed) -> ExpectationFailed:
     """The failure, with the id and the rules of its vector."""
     expected = f"vector {vector.id} ({', '.join(vector.rules)}): {failure.expected}"
-    return ExpectationFailed(expected, failure.got, frame=failure.frame, start=failure.start, end=failure.end)
+    return ExpectationFailed(
+        expected,
+        failure.got,
+        frame=failure.frame,
+        start=failure.start,
+        end=failure.end,
+        seconds=failure.seconds,
+    )
 
 
 async def expect_accepted(connection: Connection, vector: Vector) -> None:

@@ -125,8 +125,8 @@ class Peer:
             received = await connection.receive("PEER_LIST.hello")
         except ExpectationFailed as failure:
             await self.disconnect(connection)
-            expected = f"a hello from {node} in response to the hello from {self.node_id} (HELLO-2)"
-            raise ExpectationFailed(expected, failure.got, frame=failure.frame) from None
+            failure.expected = f"a hello from {node} in response to the hello from {self.node_id} (HELLO-2)"
+            raise
         if received.message.name != node:
             raise received.failure(
                 f"a hello whose frame has the node id {node} as its name (HELLO-5)",
