@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import io
 import json
 import os
 import re
@@ -15,8 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from casty.cli.console import PLAIN, argument, complain, is_coloured, json_text
-from casty.cli.demo.view import LiveView, PlainView, Row, open_view
+from casty.cli.console import PLAIN
 from tests.support import ROOT, syntax_tree
 
 DATA = ROOT / "tests" / "tools" / "wire_dump" / "data"
@@ -175,43 +173,6 @@ def test_a_node_without_a_reader_of_its_log_ends_normally() -> None:
         assert told.returncode == 0, told
 
 
-class Terminal(io.StringIO):
-    """A stream that says it is a terminal."""
-
-    def isatty(self) -> bool:
-        return True
-
-
-@pytest.mark.parametrize(
-    ("variables", "live", "coloured"),
-    [
-        ({"TERM": "xterm", "COLUMNS": "100"}, True, True),
-        ({"TERM": "xterm", "COLUMNS": "100", "NO_COLOR": "1"}, True, False),
-        ({"TERM": "dumb", "COLUMNS": "100"}, False, False),
-        ({"TERM": "xterm", "COLUMNS": "40"}, False, True),
-    ],
-)
-def test_the_demonstration_draws_as_the_terminal_can(
-    variables: dict[str, str], live: bool, coloured: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Colours and a live view are two questions."""
-    monkeypatch.delenv("NO_COLOR", raising=False)
-    for name, value in variables.items():
-        monkeypatch.setenv(name, value)
-    out = Terminal()
-    monkeypatch.setattr(sys, "stdout", out)
-    view = open_view(plain=False)
-    assert isinstance(view, LiveView if live else PlainView)
-    assert isinstance(open_view(plain=True), PlainView)
-    assert is_coloured() is coloured
-    view.event("something " * 30, "good")
-    view.update([Row("n1", "leader", 1, 2, 3, 4), Row("n2", "killed")], "transfers: 1")
-    assert ("\x1b[1;32m" in out.getvalue()) is (live and coloured)
-    if live:
-        shown = re.sub(r"\x1b\[[0-9?;]*[A-Za-z]|\r", "", out.getvalue()).splitlines()
-        assert max(map(len, shown)) < int(variables["COLUMNS"])
-
-
 @pytest.mark.extended
 def test_text_files_and_pipes_have_an_explicit_encoding() -> None:
     """Otherwise they depend on the locale. The tests run in UTF-8, and would not notice."""
@@ -235,18 +196,6 @@ def test_text_files_and_pipes_have_an_explicit_encoding() -> None:
             if (is_text and "encoding" not in given) or given.get("text") == "True":
                 wrong.append(f"{path}:{call.lineno}: {ast.unparse(call)}")
     assert wrong == []
-
-
-def test_characters_that_a_stream_lacks_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    """By an equivalent, by the byte of a file name, or by their number."""
-    raw = io.BytesIO()
-    monkeypatch.setattr(sys, "stderr", io.TextIOWrapper(raw, "ascii", errors="casty.plain"))
-    complain("a → b… \udcff ☃")
-    assert raw.getvalue() == b"a -> b... \\xff \\u2603\n"
-    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), "utf-8"))
-    assert json_text({"a": "é"}) == '{"a": "é"}'
-    assert json_text({"a": "é\udcff"}) == '{"a": "\\u00e9\\udcff"}'
-    assert argument("\udcff é") == "\\xff é"
 
 
 def source_files() -> list[Path]:

@@ -1,0 +1,142 @@
+"""Console output adapts to terminals, limited encodings and broken streams."""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import re
+import sys
+from contextlib import redirect_stderr, redirect_stdout
+from typing import TextIO
+
+import pytest
+
+from casty.cli.admin import progress
+from casty.cli.console import EXIT_IO, argument, complain, is_coloured, json_text, program
+from casty.cli.demo.view import LiveView, PlainView, Row, open_view
+
+
+class Terminal(io.StringIO):
+    """A stream that says it is a terminal."""
+
+    def isatty(self) -> bool:
+        return True
+
+
+@pytest.mark.parametrize(
+    ("variables", "live", "coloured"),
+    [
+        ({"TERM": "xterm", "COLUMNS": "100"}, True, True),
+        ({"TERM": "xterm", "COLUMNS": "100", "NO_COLOR": "1"}, True, False),
+        ({"TERM": "dumb", "COLUMNS": "100"}, False, False),
+        ({"TERM": "xterm", "COLUMNS": "40"}, False, True),
+    ],
+)
+def test_the_demonstration_draws_as_the_terminal_can(
+    variables: dict[str, str], live: bool, coloured: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Colours and a live view are two questions."""
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    out = Terminal()
+    monkeypatch.setattr(sys, "stdout", out)
+    view = open_view(plain=False)
+    assert isinstance(view, LiveView if live else PlainView)
+    assert isinstance(open_view(plain=True), PlainView)
+    assert is_coloured() is coloured
+    view.event("something " * 30, "good")
+    view.update([Row("n1", "leader", 1, 2, 3, 4), Row("n2", "killed")], "transfers: 1")
+    assert ("\x1b[1;32m" in out.getvalue()) is (live and coloured)
+    if live:
+        shown = re.sub(r"\x1b\[[0-9?;]*[A-Za-z]|\r", "", out.getvalue()).splitlines()
+        assert max(map(len, shown)) < int(variables["COLUMNS"])
+
+
+def test_characters_that_a_stream_lacks_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """By an equivalent, by the byte of a file name, or by their number."""
+    raw = io.BytesIO()
+    monkeypatch.setattr(sys, "stderr", io.TextIOWrapper(raw, "ascii", errors="casty.plain"))
+    complain("a → b… \udcff ☃")
+    assert raw.getvalue() == b"a -> b... \\xff \\u2603\n"
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), "utf-8"))
+    assert json_text({"a": "é"}) == '{"a": "é"}'
+    assert json_text({"a": "é\udcff"}) == '{"a": "\\u00e9\\udcff"}'
+    assert argument("\udcff é") == "\\xff é"
+
+
+def test_the_live_view_restores_the_cursor() -> None:
+    terminal = Terminal()
+    LiveView(terminal).close()
+    assert terminal.getvalue() == "\x1b[?25l\x1b[?25h"
+
+
+def test_progress_is_redrawn_in_place_and_finally_cleared(monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = Terminal()
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(sys, "stderr", terminal)
+    monkeypatch.setattr(progress, "REDRAW_SECONDS", 0)
+    with progress.ProgressLine() as line:
+        for applied in (3, 8, 10):
+            line.show(progress.snapshot_progress({"node": "a", "applied": applied}, 10))
+    drawn = terminal.getvalue().split("\r\x1b[K")
+    assert drawn == ["", "a has 7 entries left to apply", "a has 2 entries left to apply", ""]
+
+
+def broken_pipe() -> TextIO:
+    reader, writer = os.pipe()
+    os.close(reader)
+    return open(writer, "w", encoding="utf-8")
+
+
+@pytest.mark.parametrize(("flush", "status"), [(True, 0), (False, 3)], ids=["while running", "at exit"])
+def test_a_broken_pipe_ends_a_program_quietly(flush: bool, status: int) -> None:
+    @program
+    def main() -> int:
+        print("result", flush=flush)
+        return 3
+
+    with broken_pipe() as pipe, redirect_stdout(pipe), redirect_stderr(io.StringIO()) as errors:
+        assert main() == status
+    assert errors.getvalue() == ""
+
+
+@pytest.mark.parametrize("flush", [True, False], ids=["while running", "at exit"])
+def test_lost_output_is_reported_instead_of_success(flush: bool) -> None:
+    @program
+    def main() -> int:
+        print("result", flush=flush)
+        sys.exit(0)
+
+    with (
+        open(os.open(os.devnull, os.O_RDONLY), "w", encoding="utf-8") as unwritable,
+        redirect_stdout(unwritable),
+        redirect_stderr(io.StringIO()) as errors,
+        pytest.raises(SystemExit) as raised,
+    ):
+        sys.exit(main())
+    assert raised.value.code == EXIT_IO
+    assert errors.getvalue() == f"standard output cannot be written: {os.strerror(errno.EBADF)}\n"
+
+
+def test_an_error_from_another_file_is_not_blamed_on_standard_output() -> None:
+    @program
+    def main() -> int:
+        raise OSError(errno.ENOSPC, "disk full", "backup")
+
+    with pytest.raises(OSError, match="backup"):
+        main()
+
+
+def test_broken_standard_error_is_redirected_to_the_null_device() -> None:
+    with broken_pipe() as pipe, redirect_stderr(pipe):
+        complain("unread")
+        assert os.path.samestat(os.fstat(pipe.fileno()), os.stat(os.devnull))
+
+
+def test_closed_standard_output_is_replaced_by_the_null_device() -> None:
+    with redirect_stdout(None):
+        assert program(lambda: 3)() == 3
+        with sys.stdout as replacement:
+            assert os.path.samestat(os.fstat(replacement.fileno()), os.stat(os.devnull))
