@@ -13,8 +13,8 @@ import pytest
 
 from casty import DistributedActorSystem
 from casty.base import _protocol as p
-from casty.cli.node.services import offer
-from casty.errors import CommitUncertainError, StorageError
+from casty.cli.node.services import Counter, Get, offer
+from casty.errors import ActorFailedError, ApplicationError, CommitUncertainError, StorageError
 from casty.raft.types import Index
 from casty.values.relocation import Relocations
 from tests.cluster.harness import cluster, leader_of, until
@@ -167,3 +167,46 @@ async def test_raft_reports_the_state_of_the_node() -> None:
         raft_host_of(leader).loop.raft = None
         assert (await raft(peer, op="status")) == {"node_id": "n1", "standing": "none", "role": "none"}
         assert await raft(peer, **{"op": "log", "from": 1, "to": 3}) == []
+
+
+async def test_a_probe_joins_and_leaves_a_group_and_stops_on_request() -> None:
+    async with served() as (leader, peer):
+        spawned = await peer.ask("$probes", {"op": "spawn", "name": "probe", "value": 7})
+        address = spawned["value"]
+        assert (await peer.ask(address, {"op": "value"}))["value"] == 7
+        await peer.ask(address, {"op": "join", "group": "room"})
+        assert len(leader.group("room").refs) == 1
+        await peer.ask(address, {"op": "leave", "group": "room"})
+        assert not leader.group("room").refs
+        await peer.ask(address, {"op": "stop"})
+        assert "value" not in await peer.ask(address, {"op": "value"})
+
+
+async def test_the_counter_rolls_back_failed_operations() -> None:
+    """KV-9."""
+    async with cluster(1) as nodes:
+        leader = await leader_of(nodes)
+        leader.replicate("counter", Counter)
+        counter = leader.ref("counter/a", Counter)
+        assert await counter.ask(["add", 5]) == 5
+        with pytest.raises(ActorFailedError, match="failed as requested"):
+            await counter.ask(["fail"])
+        with pytest.raises(ApplicationError, match="no"):
+            await counter.ask(["reject"])
+        with pytest.raises(ActorFailedError, match="accepts only"):
+            await counter.ask(["large", -1])
+        assert await counter.ask(["large", 3]) == bytes(3)
+        assert await counter.ask(Get()) == 6
+
+
+@pytest.mark.extended
+async def test_a_follower_refers_reads_and_writes_to_the_leader() -> None:
+    async with cluster(2) as nodes:
+        for system in nodes:
+            await offer(system)
+        leader = await leader_of(nodes)
+        follower = next(system for system in nodes if system is not leader)
+        async with peer_of(follower) as peer:
+            for reply in (await kv(peer, op="get", key="n"), await kv(peer, op="incr", key="n", value=1)):
+                assert reply["code"] == "not_leader"
+                assert reply["definite"]

@@ -1,0 +1,30 @@
+"""A replicated actor's handler cannot suspend, even without touching the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from casty.runtime.no_await import run_without_await
+
+
+async def test_a_handler_that_yields_is_closed_before_the_loop_is_restored() -> None:
+    loop = asyncio.get_running_loop()
+    saw_loop: list[bool] = []
+
+    async def receive() -> None:
+        try:
+            await asyncio.sleep(0)
+        finally:
+            saw_loop.append(asyncio.get_running_loop() is loop)
+
+    with pytest.raises(RuntimeError, match="must not wait"):
+        run_without_await(receive())
+    assert saw_loop == [False]
+    assert asyncio.get_running_loop() is loop
+
+
+async def test_a_handler_that_returns_a_future_is_rejected() -> None:
+    with pytest.raises(TypeError, match="must be async, but returned Future"):
+        run_without_await(asyncio.Future[None]())
