@@ -174,12 +174,11 @@ async def stuck_outbox(cluster: Cluster) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def no_worker(cluster: Cluster) -> AsyncIterator[None]:
-    """The remedy cancels the job, and drops its dead letter."""
+    """A job has no worker. The remedy cancels it, which leaves no dead letter because it never ran."""
     await cluster.ask(0, "enqueue")
     yield
-    for option, pattern in (("--cancel", r"\S+(?=  job .* waiting)"), ("--drop", r"\S+(?=  job .* failed)")):
-        found = await expect(lambda: cluster.casty("actors", "jobs", "Print"), pattern)
-        await cluster.casty("actors", "jobs", option, found)
+    waiting = await expect(lambda: cluster.casty("actors", "jobs", "Print"), r"\S+(?=  job .* waiting)")
+    await cluster.casty("actors", "jobs", "--cancel", waiting)
 
 
 @asynccontextmanager
