@@ -308,6 +308,11 @@ class Peer:
                 return True
             if received.kind == "PING":  # the answer to a ping on this connection
                 return False
+            if _is_readability_query(received):
+                # Cases store classes that the node does not know. It stays unready, and gives up leadership,
+                # until its peers confirm that they cannot read them either.
+                connection.send(message("ASK_RES", "", id=received["id"], value={"reads": False}))
+                return True
             if self.acks_heartbeats and received.kind == "APPEND_ENTRIES_REQ":
                 end = received["prev_log_index"] + len(received["entries"])
                 self.answer(received, success=True, match_index=min(self.stored, end))
@@ -315,3 +320,14 @@ class Peer:
             return True
 
         connection.on_received = take
+
+
+def _is_readability_query(received: Received) -> bool:
+    """Return whether the node is asking if this peer can decode certain stored records (CHECK-1)."""
+    if received.kind != "ASK_REQ" or received.message.name != "$replicas":
+        return False
+    match received["message"]:
+        case {"op": "reads"}:
+            return True
+        case _:
+            return False
