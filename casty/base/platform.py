@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from copy import copy
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Queue
 from random import Random, SystemRandom
 from threading import Condition, Event, Thread
 from typing import Protocol, cast
@@ -87,8 +87,10 @@ class Platform:
         """Create, but do not start, a daemon thread that inherits the caller's context variables."""
         return Thread(target=copy_context().run, args=(run,), name=name, daemon=True)
 
-    def queue[T](self) -> SimpleQueue[T]:
-        return SimpleQueue()
+    def queue[T](self) -> Queue[T]:
+        # Python 3.12's SimpleQueue is faster, but `get(timeout=...)` blocks indefinitely if the deadline
+        # passes while a signal handler is running.
+        return Queue()
 
     def event(self) -> Event:
         return Event()

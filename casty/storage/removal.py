@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from queue import SimpleQueue
+from queue import Queue
 from threading import Thread
 
 from casty.base import platform
@@ -28,7 +28,7 @@ class Remover:
         self._directory = directory
         self._threaded = threaded
         self._left: list[str] = []
-        self._names: SimpleQueue[Sequence[str] | None] = platform.current().queue()
+        self._names: Queue[Sequence[str] | None] = platform.current().queue()
         self._thread: Thread | None = None
 
     def remove(self, names: Sequence[str]) -> None:

@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from typing import NamedTuple
 
 from casty.base import platform
@@ -149,8 +149,8 @@ class LogWriter:
         self._loop = loop
         self._durable = durable
         self._failed = failed
-        self._queue: SimpleQueue[Write | None] = platform.current().queue()
-        self._finished: SimpleQueue[_Batch] = platform.current().queue()
+        self._queue: Queue[Write | None] = platform.current().queue()
+        self._finished: Queue[_Batch] = platform.current().queue()
         self._open = 0
         """Number of writes in flight."""
         self._busy_since = 0.0

@@ -8,7 +8,7 @@ import contextvars
 import gc
 import socket
 from collections.abc import Callable, Coroutine, Iterator
-from queue import SimpleQueue
+from queue import Queue
 from random import Random
 from threading import Condition, Event, Thread
 from types import AsyncGeneratorType, CoroutineType
@@ -147,7 +147,7 @@ class Process(Platform):
     def thread(self, run: Callable[[], object], name: str) -> Thread:
         return SimulatedThread(self.threads, run, name)
 
-    def queue[T](self) -> SimpleQueue[T]:
+    def queue[T](self) -> Queue[T]:
         return SimulatedQueue(self.threads)
 
     def event(self) -> Event:

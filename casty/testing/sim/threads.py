@@ -12,7 +12,7 @@ import math
 import sys
 import traceback
 from collections.abc import Callable
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from threading import Condition, Event, Lock, Thread, current_thread
 
 from casty.testing.sim.clock import Clock
@@ -194,7 +194,7 @@ class SimulatedThread(Thread):
         self._threads.wait_for(lambda: self._has_ended, timeout)
 
 
-class SimulatedQueue[T](SimpleQueue[T]):
+class SimulatedQueue[T](Queue[T]):
     def __init__(self, threads: Threads) -> None:
         super().__init__()
         self._threads = threads

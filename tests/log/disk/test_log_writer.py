@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import threading
+import time
 from collections.abc import Callable, Sequence
-from queue import SimpleQueue
+from queue import Queue
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -113,9 +115,37 @@ async def test_the_loop_waits_for_a_slow_disk_only_now_and_then(monkeypatch: pyt
     assert failed == []
 
 
+async def test_a_signal_does_not_extend_the_wait_for_a_hung_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """LEADER-1, LAUNCH-4: the wait ends even if its deadline passes while a signal handler is running."""
+    wait_seconds = 0.1
+    monkeypatch.setattr("casty.log.disk.writer.WAIT_SECONDS", wait_seconds)
+    loop_thread = threading.get_ident()
+
+    class InterruptingDisk(Disk):
+        def write(self, writes: Sequence[Write]) -> None:
+            # A signal that arrives before the loop has blocked would interrupt nothing.
+            time.sleep(wait_seconds / 2)
+            signal.pthread_kill(loop_thread, signal.SIGUSR1)
+            self.go_on.acquire(timeout=10)
+
+    disk = InterruptingDisk()
+    durable = list[int]()
+    writer = LogWriter(cast("Any", disk), asyncio.get_running_loop(), durable.append, lambda error: None)
+    previous_handler = signal.signal(signal.SIGUSR1, lambda _number, _frame: time.sleep(wait_seconds))
+    writer.start()
+    try:
+        writer.submit(write(1))
+        assert durable == []
+    finally:
+        disk.go_on.release()
+        writer.stop()
+        await asyncio.to_thread(writer.join)
+        signal.signal(signal.SIGUSR1, previous_handler)
+
+
 def test_a_few_slow_writes_of_a_fast_disk_begin_no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """LEADER-1: but a long time without them does not let the loop wait for every write of a slow disk."""
-    reports = SimpleQueue[Callable[[], None]]()
+    reports = Queue[Callable[[], None]]()
     loop = SimpleNamespace(time=lambda: 0.0, call_soon_threadsafe=reports.put)
     disk, waits = Disk(), calls_of(monkeypatch, LogWriter, "_wait")
     writer = LogWriter(cast("Any", disk), cast("Any", loop), lambda token: None, lambda error: None)
