@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
 import json
 import os
 import socket
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -52,11 +54,20 @@ def set_core_options(system: DistributedActorSystem, **changes: Any) -> None:
 
 
 def free_port() -> int:
-    """A port that was free a moment ago."""
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        port: int = sock.getsockname()[1]
-        return port
+    """Reserve a loopback port, which refuses connections until a server listens on it.
+
+    On Linux, the port stays bound until this process exits, so the kernel assigns it to no other socket,
+    even while a node restarts. A server can still bind it explicitly with SO_REUSEADDR. Other systems
+    refuse that second bind, so there the port is released immediately.
+    """
+    reservation = socket.socket()
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind(("127.0.0.1", 0))
+    port: int = reservation.getsockname()[1]
+    atexit.register(reservation.close)
+    if sys.platform != "linux":
+        reservation.close()
+    return port
 
 
 def client(*seeds: object, **options: Any) -> DistributedActorSystem:
