@@ -62,7 +62,7 @@ else:
     os.wait()
 while True:
     with contextlib.suppress(OSError):
-        print("working" if name == "program" else "")
+        os.write(1, f"{name} is running\\n".encode())
     time.sleep(0.1)
 """
 MISTAKES = [
@@ -256,7 +256,8 @@ def test_a_second_interrupt_kills_a_command_that_does_not_end(shop: Path) -> Non
 def test_an_aborted_run_fails_and_leaves_nothing(number: signal.Signals, shop: Path) -> None:
     shop.with_name("family.py").write_text(FAMILY)
     with dev("--run", "python family.py") as run:
-        run.say("", "working")
+        # Python discards a signal that reaches a forked child before `os.fork` has returned there.
+        run.say("", "program is running", "daemon is running")
         if number == signal.SIGPIPE:
             assert run.process.stdout is not None
             run.process.stdout.close()
