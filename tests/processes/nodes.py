@@ -44,6 +44,7 @@ class NodeProcess:
         self.listen = ""
         self._log = log
         self._is_under = is_under
+        self.peers: list[Peer] = []
 
     @property
     def pid(self) -> int:
@@ -85,7 +86,9 @@ class NodeProcess:
     async def connect(self, node_id: str = "peer") -> Peer:
         """A connection before the hellos."""
         host, _, port = self.listen.rpartition(":")
-        return Peer(*await asyncio.open_connection(host, int(port)), node_id, cluster="casty")
+        peer = Peer(*await asyncio.open_connection(host, int(port)), node_id, cluster="casty")
+        self.peers.append(peer)
+        return peer
 
 
 @contextlib.asynccontextmanager
@@ -109,9 +112,13 @@ async def node(
             cwd=ROOT,
             start_new_session=True,
         )
+    started = NodeProcess(process, log, is_under=under[:1] == ("strace",))
     try:
-        yield NodeProcess(process, log, is_under=under[:1] == ("strace",))
+        yield started
     finally:
+        # A socket that a failed test leaves open would fail a later test with a ResourceWarning.
+        for peer in started.peers:
+            peer.close()
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         await process.communicate()
