@@ -1,0 +1,28 @@
+"""The requests that a scripted peer answers without involving its case."""
+
+from __future__ import annotations
+
+from random import Random
+
+from conformance.harness.peer.peer import Peer
+from conformance.trace.store import Trace
+from conformance.wire.message import message
+
+
+async def test_peer_answers_the_compatibility_check_and_leaves_other_requests_to_the_case() -> None:
+    """CHECK-1: a node that gets no answer stays unready, and gives up leadership in the middle of a case."""
+    node = Peer("n1", size=3, trace=Trace(), rng=Random(1), timeout=20)
+    peer = Peer("n2", size=3, trace=Trace(), rng=Random(2), timeout=20)
+    try:
+        connection = await node.dial(await peer.listen(), "n2", lane="actor")
+        connection.send(message("ASK_REQ", "$replicas", id=1, message={"op": "reads", "keys": [b"key"]}))
+        connection.send(message("ASK_REQ", "$replicas", id=2, message={"op": "other"}))
+
+        request = await peer.requests.receive("ASK_REQ")
+        assert request["id"] == 2
+        response = await connection.receive("ASK_RES")
+        assert response["id"] == 1
+        assert response["value"] == {"reads": False}
+    finally:
+        await node.close()
+        await peer.close()
