@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import contextlib
 import functools
+import gc
 import inspect
 import logging
 import os
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
@@ -33,6 +35,21 @@ event_loop = "asyncio"
 """The loop that `run` makes. A test with the mark `event_loops` runs once with each."""
 
 
+@contextlib.contextmanager
+def _postponed_full_collections() -> Generator[None]:
+    """Keep the garbage collector from scanning its oldest generation. Explicit collections still work.
+
+    After thousands of tests, a worker's heap takes longer to scan than an election timeout lasts, so a
+    full collection would make an in-process leader step down.
+    """
+    young, middle, old = gc.get_threshold()
+    gc.set_threshold(young, middle, 2**30)
+    try:
+        yield
+    finally:
+        gc.set_threshold(young, middle, old)
+
+
 def run[T](main: Coroutine[Any, Any, T], *, timeout: float = 120.0) -> T:
     """Runs one test's coroutine in a fresh loop. The timeout is a bound, so that a hang has a traceback: many
     times what any test takes, also where ten others run."""
@@ -43,7 +60,7 @@ def run[T](main: Coroutine[Any, Any, T], *, timeout: float = 120.0) -> T:
         async with asyncio.timeout(timeout):
             return await main
 
-    with asyncio.Runner(loop_factory=LOOPS[event_loop]) as runner:
+    with _postponed_full_collections(), asyncio.Runner(loop_factory=LOOPS[event_loop]) as runner:
         return runner.run(bounded())
 
 
