@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import json
 import os
@@ -64,8 +63,9 @@ def free_port() -> int:
     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     reservation.bind(("127.0.0.1", 0))
     port: int = reservation.getsockname()[1]
-    atexit.register(reservation.close)
-    if sys.platform != "linux":
+    if sys.platform == "linux":
+        reservation.detach()  # The descriptor stays open, but leak checks do not mistake it for a node's.
+    else:
         reservation.close()
     return port
 
