@@ -14,6 +14,7 @@ import os
 import signal
 import sys
 import threading
+import traceback
 import warnings
 from collections.abc import Callable
 from fractions import Fraction
@@ -161,7 +162,9 @@ def exception_at_each_line() -> None:
     """As a signal raises it: in the first call of a client, and around the block of a lease."""
 
     def trace(frame: FrameType, event: str, argument: object) -> Any:
-        is_ours = "/casty/client/" in frame.f_code.co_filename and frame.f_code.co_name != "__del__"
+        # Python ignores exceptions in finalizers, and an earlier client may be collected at any line.
+        in_finalizer = any(caller.f_code.co_name == "__del__" for caller, _ in traceback.walk_stack(frame))
+        is_ours = "/casty/client/" in frame.f_code.co_filename and not in_finalizer
         text = linecache.getline(frame.f_code.co_filename, frame.f_lineno).lstrip()
         may_strike = event == "line" and not text.startswith("with ")  # no signal comes before `__exit__`
         if may_strike and next(left, None) is None:
