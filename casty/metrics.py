@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from concurrent.futures import Future
 from typing import TYPE_CHECKING, Final, cast
 
 from casty.base.arguments import shown_value
@@ -60,16 +61,35 @@ class Collector(BaseCollector):
         loop = getattr(self._registry, "loop", None)
         if loop is None or loop is running_loop():
             return list(families(self._sample()))
-        if loop.is_running():
-            answer = asyncio.run_coroutine_threadsafe(self._collect_in_loop(), loop)
-            try:
-                return answer.result(ANSWER_SECONDS)
-            except TimeoutError:
-                answer.cancel()
-        return families({"node_ready": 0})
+        collected = self._collect_in_loop(loop)
+        if collected is None:
+            return families({"node_ready": 0})
+        return collected
 
-    async def _collect_in_loop(self) -> Iterable[Metric]:
-        return self.collect()
+    def _collect_in_loop(self, loop: asyncio.AbstractEventLoop) -> Iterable[Metric] | None:
+        """Collect the metrics in the event loop's thread. Return None if the loop is stopped or blocked."""
+        if not loop.is_running():
+            return None
+        answer: Future[Iterable[Metric]] = Future()
+
+        def collect_unless_cancelled() -> None:
+            if not answer.set_running_or_notify_cancel():
+                return
+            try:
+                answer.set_result(self.collect())
+            except Exception as error:
+                answer.set_exception(error)
+
+        try:
+            # A loop that is shutting down discards a callback silently, whereas a task would be left pending.
+            loop.call_soon_threadsafe(collect_unless_cancelled)
+        except RuntimeError:  # the loop has closed in the meantime
+            return None
+        try:
+            return answer.result(ANSWER_SECONDS)
+        except TimeoutError:
+            answer.cancel()
+            return None
 
     def _sample(self) -> Sample:
         if self._parts is None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+from contextlib import closing
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -122,6 +124,42 @@ async def test_another_thread_scrapes_and_never_waits_long(monkeypatch: pytest.M
         thread.start()
         thread.join()  # blocks the loop
         assert seen == [{"node_ready": 0}]
+
+
+@pytest.mark.parametrize("iterations_left", [None, 0, 1, 2])
+def test_scrape_during_loop_shutdown_reports_not_ready_and_leaks_nothing(
+    iterations_left: int | None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The loop closes `iterations_left` iterations after the scrape's request, or just before it if None."""
+
+    async def run_system() -> Collector:
+        async with ActorSystem() as system:
+            await system.spawn(Worker, [])
+            return Collector(system)
+
+    monkeypatch.setattr(metrics, "ANSWER_SECONDS", 0)
+    with closing(asyncio.new_event_loop()) as loop:
+        collector = loop.run_until_complete(run_system())
+        if iterations_left is None:
+            loop.close()
+        with monkeypatch.context() as patch:
+            # The scraping thread checked just before the loop stopped.
+            patch.setattr(loop, "is_running", lambda: True)
+            assert scrape(collector) == {"node_ready": 0}
+        for _ in range(iterations_left or 0):
+            loop.stop()
+            loop.run_forever()
+        assert asyncio.all_tasks(loop) == set()
+    assert caplog.records == []
+
+
+async def test_collection_error_is_raised_in_the_scraping_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metrics, "ANSWER_SECONDS", 60)
+    monkeypatch.setattr(metrics, "collect_actor_metrics", Mock(side_effect=OSError("cannot sample")))
+    async with ActorSystem() as system:
+        await system.spawn(Worker, [])
+        with pytest.raises(OSError, match="cannot sample"):
+            await asyncio.to_thread(scrape, Collector(system))
 
 
 def test_mistakes_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
