@@ -180,17 +180,16 @@ def test_later_violations_are_only_counted() -> None:
     assert (len(checker.violations), checker.left_out) == (EACH_MAX, EACH_MAX + 3 - EACH_MAX)
 
 
-def test_memory_use_is_independent_of_trace_length(
-    monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
-) -> None:
+def test_memory_use_is_independent_of_trace_length(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attribution, "REQUESTS_OPEN_MAX", 50)
     monkeypatch.setattr(logs, "ENTRIES_MAX", 50)
     for module in (leader_term, elections):
         monkeypatch.setattr(module, "LEADER_TERMS_MAX", 10)
     checker, script = Checker(), formed()
     sizes: list[int] = []
-    gc.freeze()  # what other tests have left is not gone through each time
-    request.addfinalizer(gc.unfreeze)
+    # Hide other tests' objects from gc.get_objects(). Unfreezing afterwards would undo conftest's freeze too.
+    gc.collect()
+    gc.freeze()
     for term in range(2, 50):
         script.elect("n1", term, "n2", last=(10 * term, term - 1))
         script.replicate("n1", term, (10 * term, term - 1), [term] * 10, "n2", "n3", commit=1)
