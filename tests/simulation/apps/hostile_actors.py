@@ -149,12 +149,30 @@ def unlucky_kills(world: World) -> None:
     health.become_healthy(world)
     world.healthy_since = math.inf
     with _attack(world, "be unlucky", "repeating timer", 1, None):
-        for _ in range(3):
-            world.is_kill_due = True
-            world.until("a harmless timer goes on", lambda: not world.is_kill_due, "it does not run")
-            world.wait(0.5)
-            health.require_service(world)
-            world.wait(3.0)  # until all have heard of the crash, and the timer has run since
+        _kill_during_unlucky_messages(world)
+
+    # Each firing of a timer has its own message id, whereas identical requests share one.
+    visitor = load.start_visitor(world, _repeat_unlucky_query)
+    try:
+        _kill_during_unlucky_messages(world)
+    finally:
+        world.spare.leave()
+
+
+async def _repeat_unlucky_query(client: Client) -> None:
+    while True:
+        await client.ref("hostile/unlucky").ask(Peek("be unlucky"), timeout=PATIENCE_SECONDS)
+        await asyncio.sleep(0.3)
+
+
+def _kill_during_unlucky_messages(world: World) -> None:
+    """Kill the member that handles the next unlucky message, three times, and wait for each recovery."""
+    for _ in range(3):
+        world.is_kill_due = True
+        world.until("a harmless message keeps running", lambda: not world.is_kill_due, "it does not run")
+        world.wait(0.5)
+        health.require_service(world)
+        world.wait(3.0)  # until all have heard of the crash, and the message has run since
 
 
 def full_store(world: World) -> None:
