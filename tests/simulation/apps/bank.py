@@ -55,7 +55,8 @@ def conflicts(world: World) -> None:
             else:
                 leader.do(leader.started.transfer_leadership(world.name_of(rng.choice(world.members))))
         for node in world.running(rng.choices(world.hosts, k=5)):
-            node.do(start_calls(node))
+            if node in world.running([node.host]):  # a fault may have killed it during the previous wait
+                node.do(start_calls(node))
             world.wait(rng.choice((0.0, 0.0, world.plan.latency[0])))
         world.wait(rng.choice((0.02, 0.3)))
     world.loses_answers = False
