@@ -152,7 +152,7 @@ def unlucky_kills(world: World) -> None:
         _kill_during_unlucky_messages(world)
 
     # Each firing of a timer has its own message id, whereas identical requests share one.
-    visitor = load.start_visitor(world, _repeat_unlucky_query)
+    load.start_visitor(world, _repeat_unlucky_query)
     try:
         _kill_during_unlucky_messages(world)
     finally:
