@@ -51,6 +51,33 @@ def test_a_signal_stops_a_node_that_starts(moment: str, number: signal.Signals, 
     assert ended.stdout == "" or moment in ("while it makes its log", "while it dials")  # it may be ready then
 
 
+FAST_STARTUP = """
+import asyncio, signal
+from casty.cli.arguments import parse
+from casty.cli.node import process
+from casty.cli.node.settings import settings_from
+
+async def main():
+    try:
+        signal.raise_signal(signal.SIGTERM)
+        await asyncio.sleep(0)
+        print("READY")
+    finally:
+        signal.raise_signal(signal.SIGTERM)
+        await asyncio.sleep(0)
+        print("cleaned up")
+
+process.run(main(), settings_from(parse(["node"]), {}), lambda: print("stopped"))
+"""
+
+
+def test_a_signal_cancels_startup_at_its_next_await() -> None:
+    """[LAUNCH-4] A fast startup cannot overtake the signal, and a second signal does not interrupt cleanup."""
+    command = [sys.executable, "-c", FAST_STARTUP]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=BOUND, check=False)
+    assert (result.stdout, result.stderr, result.returncode) == ("cleaned up\nstopped\n", "", 0)
+
+
 def test_signals_are_handled_before_slow_imports() -> None:
     """[LAUNCH-4] A signal during an earlier import would kill the process."""
     program = (

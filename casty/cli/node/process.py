@@ -41,47 +41,52 @@ def run(main: Coroutine[Any, Any, None], settings: Settings, on_stopped: Callabl
 
 
 async def _serve(main: Coroutine[Any, Any, None], settings: Settings, on_stopped: Callable[[], object]) -> None:
-    stop_requested = asyncio.Event()
+    is_stopping = False
     signal_numbers = itertools.count(1)
     loop = asyncio.get_running_loop()
     logger.info("event loop: %s", event_loop.name_of(loop))
+    main_task = asyncio.create_task(main)
+
+    def request_stop() -> None:
+        # Cancel directly. Waking another task to do it takes several loop iterations, during which a fast
+        # startup could finish and print READY.
+        nonlocal is_stopping
+        if not is_stopping:  # a second cancellation would interrupt the graceful shutdown
+            is_stopping = True
+            main_task.cancel()
 
     def on_signal() -> None:
         if is_inside_setup():
             os._exit(0)  # the loop may never run again, and nothing has started
-        loop.call_soon_threadsafe(stop_requested.set)
+        loop.call_soon_threadsafe(request_stop)
         if next(signal_numbers) == 1:
             _thread.start_new_thread(exit_if_blocked, ())  # `threading` takes locks that this thread may hold
 
     def exit_if_blocked() -> None:
         for _ in range(10):  # short sleeps, so that a suspended process does not use up its grace period
             time.sleep(SIGNAL_GRACE_SECONDS / 10)
-        if not stop_requested.is_set():
+        if not is_stopping:
             end_process(f"the event loop has not run for {SIGNAL_GRACE_SECONDS:g} s after the signal", 0)
 
     with signals.handled_by(on_signal):  # asyncio's own handler would end the loop too early
         if settings.exit_on_eof:
-            _watch_standard_input(loop, stop_requested)
-        main_task = asyncio.create_task(main)
-        stop_task = asyncio.create_task(stop_requested.wait())
-        await asyncio.wait([main_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
-        stop_task.cancel()
-        main_task.cancel()
+            _watch_standard_input(loop, request_stop)
+        await asyncio.wait([main_task])
         with contextlib.suppress(asyncio.CancelledError):
             await main_task
         on_stopped()
 
 
-def _watch_standard_input(loop: asyncio.AbstractEventLoop, stop_requested: asyncio.Event) -> None:
+def _watch_standard_input(loop: asyncio.AbstractEventLoop, request_stop: Callable[[], None]) -> None:
     """Request shutdown at EOF on standard input, so that the process does not outlive its launcher."""
     try:
         descriptor = sys.stdin.fileno()
-        loop.add_reader(descriptor, _read, descriptor, loop, stop_requested)
+        loop.add_reader(descriptor, _read, descriptor, loop, request_stop)
     except (AttributeError, OSError, ValueError):  # closed, or a file, which ends at once
-        stop_requested.set()
+        loop.call_soon(request_stop)
 
 
-def _read(descriptor: int, loop: asyncio.AbstractEventLoop, stop_requested: asyncio.Event) -> None:
+def _read(descriptor: int, loop: asyncio.AbstractEventLoop, request_stop: Callable[[], None]) -> None:
     try:
         more = os.read(descriptor, 4096)
     except BlockingIOError:
@@ -90,4 +95,4 @@ def _read(descriptor: int, loop: asyncio.AbstractEventLoop, stop_requested: asyn
         more = b""
     if not more:
         loop.remove_reader(descriptor)
-        stop_requested.set()
+        request_stop()
