@@ -71,7 +71,7 @@ async def _serve(main: Coroutine[Any, Any, None], settings: Settings, on_stopped
     with signals.handled_by(on_signal):  # asyncio's own handler would end the loop too early
         if settings.exit_on_eof:
             _watch_standard_input(loop, request_stop)
-        await asyncio.wait([main_task])
+        await asyncio.wait([main_task])  # outside `suppress`, so that this task's own cancellation propagates
         with contextlib.suppress(asyncio.CancelledError):
             await main_task
         on_stopped()
@@ -95,4 +95,4 @@ def _read(descriptor: int, loop: asyncio.AbstractEventLoop, request_stop: Callab
         more = b""
     if not more:
         loop.remove_reader(descriptor)
-        request_stop()
+        loop.call_soon(request_stop)  # uvloop may report EOF before the main task has started

@@ -87,6 +87,9 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
 
 
 def _log_shutdown(system: DistributedActorSystem) -> None:
+    if system.node_id is None:
+        logger.info("the node has shut down during startup")
+        return
     logger.info("node %s has shut down", system.node_id, extra={"node": system.node_id})
 
 
