@@ -6,7 +6,6 @@ The mixins are stateless: they validate arguments and delegate to the node's `Pa
 from __future__ import annotations
 
 import inspect
-import typing
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -14,6 +13,7 @@ from types import MappingProxyType
 from typing import Any, cast, get_origin, overload
 
 from casty.actor import Actor, ActorRef, Receiver, Supervision, checked_strategy
+from casty.base.annotations import partial_hints_of
 from casty.base.arguments import (
     checked_callable,
     checked_flag,
@@ -686,13 +686,9 @@ class SnapshotMixin(ClusterSystem):
         return await self._parts.raft_host.create_snapshot()
 
 
-def _parameter_types(callback: ApplyCallback) -> tuple[Any, ...]:
-    """Return the callback's parameter annotations, or an empty tuple if they cannot be resolved."""
-    try:
-        if inspect.isroutine(callback):
-            hints = typing.get_type_hints(callback)
-        else:
-            hints = typing.get_type_hints(type(callback).__call__)
-        return tuple(hints[name] for name in inspect.signature(callback).parameters if name in hints)
-    except Exception:  # an annotation may be any expression, also one that only type checkers can resolve
-        return ()
+def _parameter_types(callback: ApplyCallback) -> list[Any]:
+    """Return the callback's parameter annotations, as far as they can be resolved."""
+    function = callback if inspect.isroutine(callback) else type(callback).__call__
+    hints = partial_hints_of(function)
+    hints.pop("return", None)
+    return [part for parts in hints.values() for part in parts]

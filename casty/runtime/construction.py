@@ -8,6 +8,7 @@ from types import MemberDescriptorType
 from typing import Any, cast
 
 from casty.actor import Actor, Receiver
+from casty.base.annotations import signature_of
 from casty.base.arguments import checked_timeout
 from casty.base.exceptions import line_of, text_of
 from casty.errors import ActorStartError
@@ -100,7 +101,7 @@ def _check(kind: type[Actor[Any]]) -> None:
             )
         is_bound = hasattr(type(found), "__get__") and not isinstance(found, (staticmethod, classmethod))
         try:
-            signature = inspect.signature(hook)
+            signature = signature_of(hook)
         except (TypeError, ValueError):
             continue  # a callable without a readable signature
         try:

@@ -9,6 +9,7 @@ import typing
 from typing import Any, ForwardRef, Literal, NewType, TypeAliasType, TypeVar
 
 from casty.actor import Actor, Receiver, Request
+from casty.base.annotations import bounds_of
 from casty.values.registry import wire_name
 
 type Types = tuple[type, ...]
@@ -177,8 +178,7 @@ def _evaluate(annotation: str | ForwardRef, owner: Any) -> Any:
 
 
 def _bound(variable: TypeVar) -> Any:
-    if variable.__constraints__:
-        return typing.Union[variable.__constraints__]  # noqa: UP007 (built from a tuple)
-    if variable.__bound__ is None:
+    bounds = bounds_of(variable)
+    if not bounds:
         raise _AnythingError
-    return variable.__bound__
+    return typing.Union[bounds]  # noqa: UP007 (built from a tuple)

@@ -21,6 +21,7 @@ from operator import attrgetter
 from types import FunctionType, MemberDescriptorType
 from typing import Any, Final, TypeGuard
 
+from casty.base.annotations import signature_of
 from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
 from casty.values.keys import has_generated
@@ -417,7 +418,7 @@ def _reject_unbuildable(cls: Any, at_init: frozenset[str]) -> None:
             f"{cls.__qualname__} is a dataclass that inherits from a built-in type; its content would be lost. "
             "Store the content in a field instead"
         )
-    for parameter in inspect.signature(cls).parameters.values():
+    for parameter in signature_of(cls).parameters.values():
         if (
             parameter.default is parameter.empty
             and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)

@@ -13,11 +13,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NewType, TypeAliasType
 
+from casty.base.annotations import value_of
 from casty.values.dataclass_codec import DataclassCodec, is_sendable_class
 from casty.values.extensions import COLLECTIONS, ENCODERS
 from casty.values.record_codecs import ConvertedCodec
 from casty.values.round_trip import PLAIN
-from casty.values.type_hints import field_hints, value_of
+from casty.values.type_hints import field_hints
 
 _KINDS: Final[frozenset[object]] = PLAIN | {*ENCODERS, *COLLECTIONS, list, dict, tuple, set, frozenset}
 _NUMBERS: Final[Mapping[type, tuple[type, ...]]] = {float: (float, int), complex: (complex, float, int)}

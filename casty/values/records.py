@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from dataclasses import MISSING
 from typing import Any, Final
 
+from casty.base.annotations import annotations_of
+
 EXTRA: Final = "$extra"
 """The synthetic field that holds the extra values of a pydantic model with `extra="allow"`."""
 UNSET: Final = "$unset"
@@ -49,7 +51,7 @@ def record_fields(cls: Any) -> tuple[dataclasses.Field[Any], ...]:
         return dataclasses.fields(cls)
     hints: dict[str, object] = {}
     for base in reversed(cls.__mro__):
-        hints |= getattr(base, "__annotations__", {})
+        hints |= annotations_of(base)
     return tuple(
         _field(name, hints.get(name), default=cls._field_defaults.get(name, MISSING)) for name in cls._fields
     )

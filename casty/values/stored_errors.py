@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import inspect
 from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, ClassVar, Final, get_origin, get_type_hints
+from typing import Any, ClassVar, Final, get_origin
 
+from casty.base.annotations import annotations_of, hints_of
 from casty.base.text import shown
 from casty.errors import ApplicationError, UnknownTypeError
 from casty.values.application_errors import ORIGINAL
@@ -81,12 +81,11 @@ def build_error(codec: DataclassCodec, fields: dict[str, Any], *, is_request: bo
 @functools.lru_cache(1024)
 def _record_of(kind: Any) -> DataclassCodec:
     """Return the codec of a dataclass that mirrors an error class's fields, defaults and `migrate` hook."""
+    resolved = hints_of(kind)
     hints: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
         if base not in ApplicationError.__mro__:
-            hints |= dict.fromkeys(inspect.get_annotations(base), Any)
-    with suppress(Exception):  # annotations may use names imported only under TYPE_CHECKING
-        hints = {key: hint for key, hint in get_type_hints(kind).items() if key in hints}
+            hints |= {key: resolved.get(key, Any) for key in annotations_of(base)}
     names = [key for key in hints if (get_origin(hints[key]) or hints[key]) is not ClassVar and key[:2] != "__"]
     defaults = {key: getattr(kind, key) for key in names if hasattr(kind, key)}
     # Descriptors, such as slots, are class attributes but not defaults.

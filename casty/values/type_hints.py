@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
-import sys
 import typing
 from collections.abc import Iterable, Iterator
 from enum import Enum
-from types import SimpleNamespace
 from typing import Any, NewType, TypeAliasType, TypeVar
 
+from casty.base.annotations import bounds_of, hints_of, partial_hints_of, resolve_in, value_of
 from casty.values.dataclass_codec import is_sendable_class
 from casty.values.records import is_record, is_validated, record_fields
 
@@ -17,7 +15,7 @@ from casty.values.records import is_record, is_validated, record_fields
 def classes_in(hints: Iterable[object]) -> set[type]:
     """Return the record and enum classes in `hints` and, recursively, in their field annotations.
 
-    Names that cannot be resolved at runtime are ignored.
+    Names that cannot be resolved at runtime are ignored, but the other names in the same annotation are not.
     """
     found: set[type] = set()
     seen: set[int] = set()
@@ -41,7 +39,7 @@ def _parts(hint: Any) -> Iterator[object]:
     if isinstance(hint, TypeAliasType):
         yield value_of(hint)
     elif isinstance(hint, TypeVar):
-        yield from hint.__constraints__ or (hint.__bound__,)
+        yield from bounds_of(hint)
     elif isinstance(hint, NewType):
         yield hint.__supertype__
     elif isinstance(hint, Enum):  # in a Literal
@@ -52,38 +50,23 @@ def _parts(hint: Any) -> Iterator[object]:
         yield origin
         yield from typing.get_args(hint)
     elif isinstance(hint, type) and is_record(hint):
-        yield from field_hints(hint).values()
+        yield from _field_parts(hint)
 
 
-def value_of(alias: TypeAliasType) -> object:
-    """Return the target of a type alias, or None if it cannot be resolved at runtime."""
-    try:
-        return alias.__value__
-    except Exception:  # it uses names that only type checkers can resolve
-        return None
+def _field_parts(cls: type) -> Iterator[object]:
+    """Yield the type hints of a record's fields, or their resolvable parts."""
+    if is_validated(cls):
+        yield from field_hints(cls).values()
+        return
+    parts = partial_hints_of(cls)
+    for field in record_fields(cls):
+        yield from parts.get(field.name, ())
 
 
 def field_hints(cls: Any) -> dict[str, object]:
     """Return a record's type hints by field name, as far as they can be resolved at runtime."""
     fields = record_fields(cls)
     if is_validated(cls):  # pydantic has filled in the type arguments, but perhaps not resolved all names
-        known = [field for field in fields if field.type is not None]
-        return {field.name: _hint_alone(cls, field).get(field.name, field.type) for field in known}
-    try:
-        hints = typing.get_type_hints(cls)
-    except Exception:  # one field cannot be resolved, so resolve each one alone
-        hints = dict[str, Any]()
-        for field in fields:
-            if field.type is not None:
-                hints |= _hint_alone(cls, field)
+        return {field.name: resolve_in(cls, field.type) for field in fields if field.type is not None}
+    hints = hints_of(cls)
     return {field.name: hints[field.name] for field in fields if field.name in hints}
-
-
-def _hint_alone(cls: type, field: dataclasses.Field[Any]) -> dict[str, object]:
-    names: dict[str, object] = {}
-    for base in reversed(cls.__mro__):
-        names |= vars(sys.modules.get(base.__module__, SimpleNamespace()))
-    try:
-        return typing.get_type_hints(SimpleNamespace(__annotations__={field.name: field.type}), globalns=names)
-    except Exception:
-        return {}

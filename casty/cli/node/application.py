@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any, Final, NamedTuple, cast
 
+from casty.base.annotations import signature_of
 from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_APPLICATION
 
@@ -80,11 +81,9 @@ def load(name: str, argument: str) -> Application:
     if not callable(setup):
         raise ValueError(f"{module.__file__} has no function {function!r}")
     try:
-        inspect.signature(setup).bind(None)
+        signature_of(setup).bind(None)
     except TypeError:
-        raise ValueError(
-            f"{name} must take one argument, the {argument}, not {inspect.signature(setup)}"
-        ) from None
+        raise ValueError(f"{name} must take one argument, the {argument}, not {signature_of(setup)}") from None
     if inspect.isgeneratorfunction(plain := inspect.unwrap(setup)) or inspect.isasyncgenfunction(plain):
         hint = ""
         if argument == "system":

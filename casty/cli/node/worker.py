@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import inspect
 import os
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from casty.base.annotations import signature_of
 from casty.base.logs import logger_of
 from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_APPLICATION, EXIT_UNREACHABLE, EXIT_USAGE
@@ -83,8 +83,8 @@ def _client(name: str | None, settings: Settings, options: Mapping[str, Any]) ->
             "worker --help` for how to set it"
         )
     node_options = {
-        *inspect.signature(DistributedActorSystem).parameters,
-        *inspect.signature(ActorSystem).parameters,
+        *signature_of(DistributedActorSystem).parameters,
+        *signature_of(ActorSystem).parameters,
     }
     unused = node_options - ClientOptions.__optional_keys__
     try:

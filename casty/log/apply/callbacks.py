@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Final, cast
 
+from casty.base.annotations import signature_of
 from casty.base.arguments import checked_callable
 from casty.base.exceptions import safe_exception
 from casty.base.threads import run_in_thread
@@ -174,7 +175,7 @@ def _restore_chunks(restore: Callable[[Iterator[bytes]], object], chunks: Iterat
 def _with_position(callback: Callable[..., object]) -> Callable[[Any, LogPosition], object]:
     """Adapt an apply callback so that it can always be called with a command and a log position."""
     try:
-        parameters = list(inspect.signature(callback).parameters.values())
+        parameters = list(signature_of(callback).parameters.values())
     except (TypeError, ValueError):  # some functions written in C have no signature
         parameters = []
     needed = [each for each in parameters if each.kind in _POSITIONAL and each.default is each.empty]
@@ -191,7 +192,7 @@ def _check_call(function: Callable[..., object], *arguments: str) -> None:
     Without this early check, a bad `restore` callback would go unnoticed until a node needed it.
     """
     try:
-        signature = inspect.signature(function)
+        signature = signature_of(function)
     except (TypeError, ValueError):  # some functions written in C have no signature
         return
     try:

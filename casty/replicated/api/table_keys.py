@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import suppress
 from datetime import date, datetime, timedelta
 from enum import Enum, Flag
 from types import NoneType, UnionType
-from typing import Any, Final, NewType, TypeAliasType, Union, cast, get_args, get_origin, get_type_hints
+from typing import Any, Final, NewType, TypeAliasType, Union, cast, get_args, get_origin
 from uuid import UUID
 
+from casty.base.annotations import hints_of, value_of
 from casty.base.text import shown
 from casty.values.records import is_named_tuple, record_fields
 
@@ -102,7 +102,7 @@ def pattern_of(hint: Any, outer: tuple[object, ...] = ()) -> str:
     if isinstance(hint, NewType):
         return pattern_of(hint.__supertype__, inner)
     if isinstance(hint, TypeAliasType):
-        return pattern_of(hint.__value__, inner)
+        return pattern_of(value_of(hint), inner)
     if origin in (Union, UnionType):  # pyright: ignore[reportDeprecated]
         return f"(?:{'|'.join(pattern_of(each, inner) for each in arguments)})"
     if origin is tuple and arguments and ... not in arguments:
@@ -114,9 +114,7 @@ def pattern_of(hint: Any, outer: tuple[object, ...] = ()) -> str:
 
 def _pattern_of_class(cls: type[object], outer: tuple[object, ...]) -> str:
     if is_named_tuple(cls):
-        hints: dict[str, object] = {}
-        with suppress(NameError):  # a type that is local, or imported only for type checkers
-            hints = get_type_hints(cls)
+        hints = hints_of(cls)
         return f"t{''.join(pattern_of(hints.get(field.name, Any), outer) for field in record_fields(cls))};"
     if tuple in cls.__mro__:
         return f"t{ANY_KEYS};"

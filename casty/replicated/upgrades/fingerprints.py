@@ -19,16 +19,17 @@ from enum import Enum
 from functools import partial
 from pathlib import Path
 from types import FunctionType, MethodType
-from typing import Any, Final, NamedTuple, NewType, TypeAliasType, cast, get_args, get_origin, get_type_hints
+from typing import Any, Final, NamedTuple, NewType, TypeAliasType, cast, get_args, get_origin
 from weakref import WeakKeyDictionary
 
+from casty.base.annotations import annotations_of, hints_of, value_of
 from casty.base.version import __version__
 from casty.replicated.execution.actor_class import ActorClass
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.values.packing import pack, unpack
 from casty.values.records import is_record, is_validated, record_fields
 from casty.values.registry import TypeRegistry, qualname_in, wire_name
-from casty.values.type_hints import field_hints, value_of
+from casty.values.type_hints import field_hints
 
 _DIGEST_BYTES: Final = 8
 _UNVERIFIED: Final = b"unverified"
@@ -175,7 +176,9 @@ def _describe_type(cls: Any) -> object:
         parts.append(getattr(cls, "__dataclass_params__", None))
     else:
         # The annotated attributes of an application error count as its fields.
-        parts += [(name, hint, getattr(cls, name, MISSING)) for name, hint in get_type_hints(cls).items()]
+        hints = hints_of(cls)
+        for base in cls.__mro__:
+            parts += [(name, hints.get(name), getattr(cls, name, MISSING)) for name in annotations_of(base)]
     if is_validated(cls):
         parts += [getattr(cls, name, None) for name in ("model_config", "__pydantic_config__")]
         parts += [(info.annotation, info.metadata) for info in cls.__pydantic_fields__.values()]
