@@ -15,11 +15,14 @@ import shutil
 import signal
 import tempfile
 import time
-from contextlib import AsyncExitStack
+from collections import defaultdict
+from contextlib import AsyncExitStack, chdir
 from pathlib import Path
 from unittest.mock import patch
 
-from casty import connect
+from casty import TLS, connect
+from casty.cli.arguments import parse
+from casty.cli.node.settings import settings_from
 from tests.cli.commands import PAUSE_SECONDS, casty
 from tests.cluster.harness import free_port
 from tests.processes.nodes import BOUND, NodeProcess, node
@@ -58,7 +61,7 @@ NEW_SECONDS = 6.0
 
 async def with_output() -> dict[Path, str]:
     """The pages with the output that their commands have now."""
-    with tempfile.TemporaryDirectory() as folder, patch.dict(os.environ):
+    with tempfile.TemporaryDirectory() as folder, chdir(folder), patch.dict(os.environ):
         async with AsyncExitStack() as started:
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
             machines = Machines(Path(folder), started)
@@ -69,7 +72,7 @@ async def _run_page(page: str, machines: Machines) -> str:
     written, end = "", 0
     for step in STEP.finditer(page):
         if step["event"] == "fill":
-            await _fill()
+            await machines.fill()
         for machine in (step["machines"] or "").split():
             await machines.signal(machine, EVENTS[step["event"]])
         written += page[end : step.start("commands")]
@@ -81,12 +84,6 @@ async def _run_page(page: str, machines: Machines) -> str:
     return written + page[end:]
 
 
-async def _fill() -> None:
-    async with connect(os.environ["CASTY_SEEDS"].split(",")) as client:
-        for key in ("ann", "bob"):
-            await client.ref(f"cart/{key}").ask("create", timeout=BOUND)
-
-
 class Machines:
     """The machines of the page. The address 10.0.0.3:8001 is a free port of this one."""
 
@@ -96,8 +93,18 @@ class Machines:
         self._folder = folder
         self._started = started
         self._nodes: dict[str, NodeProcess] = {}
+        # Each machine has its own certificate. The administrator's machine has the empty name.
+        self._tls_variables = defaultdict[str, dict[str, str]](dict)
         self._names = {f"10.0.0.{number}:8001": f"127.0.0.1:{free_port()}" for number in range(1, 6)}
         self._names["monday.casty"] = str(folder / "monday.casty")
+
+    async def fill(self) -> None:
+        """Store two carts, using the administrator's certificate."""
+        variables = self._tls_variables[""]
+        tls = TLS(variables["CASTY_TLS_CERT"], variables["CASTY_TLS_KEY"], variables["CASTY_TLS_CA"])
+        async with connect(os.environ["CASTY_SEEDS"].split(","), tls=tls) as client:
+            for key in ("ann", "bob"):
+                await client.ref(f"cart/{key}").ask("create", timeout=BOUND)
 
     async def signal(self, machine: str, number: signal.Signals) -> None:
         """Ends the node on that machine."""
@@ -109,20 +116,28 @@ class Machines:
         names = {**self._names, "data": str(self._folder / machine / "data")}
         words = [_replaced(word, names) for word in shlex.split(line)]
         match words:
-            case ["export", assignment]:
-                name, _, value = assignment.partition("=")
-                os.environ[name] = value
+            case ["export", *assignments]:
+                for assignment in assignments:
+                    name, _, value = assignment.partition("=")
+                    if name.startswith("CASTY_TLS_"):
+                        self._tls_variables[machine][name] = str(self._folder / value)
+                    else:
+                        os.environ[name] = value
             case ["rm", "-r", directory]:
                 shutil.rmtree(directory)
             case ["casty", "node", *options]:
-                await self._start(machine, options)
+                with patch.dict(os.environ, self._tls_variables[machine]):
+                    await self._start(machine, options)
             case ["casty", *arguments]:
-                return await self._ask(arguments, expected, {there: here for here, there in names.items()})
+                with patch.dict(os.environ, self._tls_variables[machine]):
+                    return await self._ask(arguments, expected, {there: here for here, there in names.items()})
             case _:
                 raise AssertionError(f"the tests cannot run {line}")
         return ""
 
     async def _start(self, machine: str, options: list[str]) -> None:
+        # The node will listen on loopback, so check first that the page's own address would be accepted.
+        assert settings_from(parse(["node", *options]), os.environ).tls is not None
         at = options.index("--port")
         address = self._names[f"{options[options.index('--host') + 1]}:{options[at + 1]}"]
         options[at - 1 : at + 2] = address.replace(":", " --port ").split()
@@ -159,7 +174,8 @@ def _replaced(text: str, names: dict[str, str]) -> str:
 
 
 def settled(text: str) -> str:
-    """The text without what differs from run to run: who leads, the length of the log, disk use and version."""
+    """Mask what differs from run to run: the leader, the length of the log, disk use, versions and dates."""
+    text = re.sub(r"until \d{4}-\d\d-\d\d", "until DATE", text)
     text = re.sub(r" leader | voter  ", " voter ", text)
     text = re.sub(r"(?<= )…?[\d,]+(?=  )|(?<=entry )[\d,]+", "N", text)
     text = re.sub(r"\d+% +\d\S*", "DISK VERSION", text)

@@ -37,9 +37,14 @@ BAD: dict[str, tuple[list[str], str]] = {
     "size too long": (["CF_N=" + "9" * 5000], "CF_N must be a whole number from 1 to 64, not '999"),
     "port": (["--port", "65536"], "--port must be a whole number from 0 to 65535, not 65536"),
     "port below 0": (["CF_PORT=-1"], "CF_PORT must be a whole number from 0 to 65535, not -1"),
-    "no such interface": (["--host", "203.0.113.1"], "cannot listen on 203.0.113.1:0: cannot assign"),
-    "no such host": (["--host", "a b"], "cannot listen on a b:0: "),
-    "no host name": (["CF_HOST=" + "a" * 70], "cannot listen on aaa"),
+    "no such interface": (
+        ["--host", "203.0.113.1", "--insecure"],
+        "cannot listen on 203.0.113.1:0: cannot assign",
+    ),
+    "no such host": (["--host", "a b", "--insecure"], "cannot listen on a b:0: "),
+    "no host name": (["CF_HOST=" + "a" * 70, "--insecure"], "cannot listen on aaa"),
+    "exposed without TLS": (["--host", "203.0.113.1"], "--host is '203.0.113.1', which is not a loopback"),
+    "exposed without TLS, the remedy": (["CASTY_HOST=203.0.113.1"], "or --insecure (CASTY_INSECURE=1)"),
     "seed without port": (["--seeds", "a:1,nowhere"], "--seeds: an address must be host:port or [v6]:port"),
     "seed without brackets": (["CF_SEEDS=::1:80"], "CF_SEEDS: an IPv6 address needs brackets"),
     "advertise": (["--advertise", "me:0"], "--advertise: an address must be host:port"),
@@ -263,6 +268,36 @@ def test_valid_values_of_every_kind(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.parametrize("host", ["0.0.0.0", "::", "[::]", "[]", "0", "10.0.0.1", "localhost.example.org"])
+def test_non_loopback_host_needs_tls_or_insecure(host: str, tmp_path: Path) -> None:
+    """Every spelling of an exposed address is refused, and any source of settings can allow it."""
+    command = ["node", "--host", host]
+    for environment in ({}, {"CASTY_INSECURE": "0"}):
+        with pytest.raises(ValueError, match="not a loopback address"):
+            settings_from(parse(command), environment)
+
+    file = tmp_path / "config.json"
+    file.write_text(json.dumps({"insecure": True}))
+    assert settings_from(parse([*command, "--insecure"]), {}).host == host
+    for environment in (
+        {"CASTY_INSECURE": "1"},
+        {"CF_INSECURE": "1"},
+        {"CASTY_CONFIG": str(file)},
+        {"CASTY_TLS_CERT": "a", "CASTY_TLS_KEY": "b", "CASTY_TLS_CA": "c"},
+    ):
+        assert settings_from(parse(command), environment).host == host
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2", "::1", "[::1]", "localhost"])
+def test_loopback_host_needs_no_tls(host: str) -> None:
+    assert settings_from(parse(["node", "--host", host, "--advertise", "n1:8001"]), {}).host == host
+
+
+def test_insecure_does_not_turn_tls_off() -> None:
+    environment = {"CASTY_TLS_CERT": "a", "CASTY_TLS_KEY": "b", "CASTY_TLS_CA": "c"}
+    assert settings_from(parse(["node", "--host", "0.0.0.0", "--insecure"]), environment).tls is not None
+
+
 KEYWORDS: dict[str, Any] = {
     "host": "127.0.0.2",
     "port": 8001,
@@ -325,5 +360,5 @@ def test_a_node_under_test_ignores_the_seeds_of_a_real_cluster() -> None:
 
 def test_a_command_reads_only_its_own_variables() -> None:
     """Kubernetes sets such a CASTY_PORT in all pods if a service is named casty."""
-    environment = {"CASTY_SEEDS": "a:1", "CASTY_PORT": "tcp://10.0.0.1:8001"}
+    environment = {"CASTY_SEEDS": "a:1", "CASTY_PORT": "tcp://10.0.0.1:8001", "CASTY_HOST": "0.0.0.0"}
     assert settings_from(parse(["status"]), environment) == Settings(seeds=("a:1",))

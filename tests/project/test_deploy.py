@@ -36,10 +36,12 @@ def test_the_page_of_the_alerts_is_up_to_date() -> None:
 
 
 @pytest.mark.parametrize("launch", [files.unit(), files.image(), files.pod(0)], ids=["unit", "image", "pod"])
-def test_a_deployed_node_has_a_disk_and_fixed_ports(launch: files.Launch) -> None:
+def test_a_deployed_node_has_a_disk_fixed_ports_and_tls(launch: files.Launch) -> None:
     settings = settings_of(launch)
     assert (settings.persistence_dir or "").startswith("/var/lib/casty")
     assert (settings.host, settings.port, (settings.http or "")[-5:]) == ("0.0.0.0", 8001, ":9400")
+    assert settings.tls is not None
+    assert not settings.insecure
 
 
 def test_the_worker_unit_takes_its_settings_from_the_environment() -> None:

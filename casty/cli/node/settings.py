@@ -35,6 +35,8 @@ from casty.network.options import (
     STORE_BYTES_MAX,
     checked_cluster_name,
     checked_node_id,
+    is_loopback,
+    listen_address,
 )
 from casty.network.tls import TLS, Certificates
 from casty.network.x509 import Caller
@@ -200,7 +202,9 @@ class Settings:
         "directory for the log and snapshots (default: keep them in memory)",
         suite="data_dir",
     )
-    host: str = _row("127.0.0.1", _text(), "HOST", "address to listen on")
+    host: str = _row(
+        "127.0.0.1", _text(), "HOST", "address to listen on; needs TLS unless it is a loopback address"
+    )
     port: int = _row(0, _number(0, 65535), "PORT", "port to listen on; 0 picks a free port")
     advertise: str | None = _row(
         None,
@@ -281,6 +285,12 @@ class Settings:
     tls_key: str | None = _row(None, _text(absolute), "FILE", "private key for the certificate")
     tls_ca: str | None = _row(None, _text(absolute), "FILE", "CA certificates used to verify peers")
     tls_check_node_id: bool = _row(False, _boolean, "", "require a peer's certificate to match its node id")
+    insecure: bool = _row(
+        False,
+        _boolean,
+        "",
+        "allow a non-loopback host without TLS; anyone who can reach the port has full access",
+    )
     http: str | None = _row(
         None,
         _text(http_address),
@@ -360,6 +370,13 @@ def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str])
     missing = [name for name in TLS_FILES if name not in found]
     if missing and (settings.tls_check_node_id or len(missing) < len(TLS_FILES)):  # it would start without TLS
         raise ValueError(f"{', '.join(TLS_FILES)} must be set together: {', '.join(missing)} missing")
+    is_exposed = not is_loopback(listen_address(settings.host, settings.port).host)
+    if is_exposed and settings.tls is None and not settings.insecure:
+        raise ValueError(
+            f"{found['host'].source} is {settings.host!r:.80}, which is not a loopback address, and without "
+            "TLS anyone who can reach the node has full access; pass --tls-cert, --tls-key and --tls-ca "
+            "(see `casty certificates --help`), or --insecure (CASTY_INSECURE=1) if you trust the whole network"
+        )
     if settings.heartbeat_interval >= settings.election_timeout:
         heartbeat, election = (
             found[name].source if name in found else f"the default {name}"
