@@ -128,8 +128,14 @@ class Counter(Actor[Add]):
 
 @of_block
 async def starlette() -> None:
-    """The application is served as a server does it: its lifespan, and requests meanwhile."""
+    """The application starts twice, as it does in a user's tests."""
     app = code("starlette", Add=Add, Counter=Counter)["app"]
+    for _ in range(2):
+        await serve_asgi(app)
+
+
+async def serve_asgi(app: Any) -> None:
+    """Run the application's lifespan as a server does, and check its responses during and after it."""
     received, sent = asyncio.Queue[dict[str, Any]](), asyncio.Queue[dict[str, Any]]()
     state: dict[str, Any] = {}
     scope: dict[str, Any] = {"type": "lifespan", "asgi": {"version": "3.0"}, "state": state}
@@ -154,11 +160,13 @@ async def starlette() -> None:
 
 @of_block
 async def aiohttp() -> None:
-    app = code("aiohttp", Add=Add, Counter=Counter)["create_app"]()
-    async with TestClient(TestServer(app)) as client:
-        for total in (1, 2):
-            async with client.post("/count") as response:
-                assert (response.status, await response.json()) == (200, total)
+    """The application starts twice, as it does in a user's tests."""
+    create_app = code("aiohttp", Add=Add, Counter=Counter)["create_app"]
+    for _ in range(2):
+        async with TestClient(TestServer(create_app())) as client:
+            for total in (1, 2):
+                async with client.post("/count") as response:
+                    assert (response.status, await response.json()) == (200, total)
 
 
 @pytest.mark.parametrize("name", TESTS)

@@ -7,7 +7,7 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Annotated
 from uuid import NAMESPACE_URL, uuid5
 
-from fastapi import FastAPI, Header, Path, Request, Response
+from fastapi import Depends, FastAPI, Header, Path, Request, Response
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field, PositiveInt
 
@@ -18,16 +18,20 @@ from shop import Cancel, Checkout, Customer, Delivered, OpenOrders, Order, Produ
 ASK_SECONDS = 20  # long enough for a failover
 WAIT_SECONDS = 15
 
-client = casty.connect(os.environ["CASTY_SEEDS"].split(","))
-
 
 @asynccontextmanager
-async def lifespan(app: FastAPI) -> AsyncGenerator[None]:
-    async with client:
-        yield
+async def lifespan(app: FastAPI) -> AsyncGenerator[dict[str, object]]:
+    async with casty.connect(os.environ["CASTY_SEEDS"].split(",")) as client:
+        yield {"casty": client}
+
+
+async def get_client(request: Request) -> casty.Client:
+    client: casty.Client = request.state.casty
+    return client
 
 
 app = FastAPI(lifespan=lifespan)
+Client = Annotated[casty.Client, Depends(get_client)]
 Name = Annotated[str, Path(pattern=r"^[a-z0-9-]{1,40}$")]
 
 
@@ -43,6 +47,7 @@ async def check_out(
     cart: Cart,
     idempotency_key: Annotated[str, Header(pattern=r"^[!-~]{1,255}$")],
     response: Response,
+    client: Client,
 ) -> dict[str, Summary]:
     """Place an order and wait until it ships or is canceled. After a 202 or 503, retry with the same key."""
     key = str(uuid5(NAMESPACE_URL, f"{customer}/{idempotency_key}"))  # Retries reach the same actor.
@@ -59,17 +64,17 @@ async def check_out(
 
 
 @app.get("/customers/{customer}/orders")
-async def open_orders(customer: Name) -> dict[str, Summary]:
+async def open_orders(customer: Name, client: Client) -> dict[str, Summary]:
     return await client.ref(f"customer/{customer}", Customer).ask(OpenOrders(), timeout=ASK_SECONDS)
 
 
 @app.post("/orders/{key}/cancel", status_code=202, response_class=Response)
-async def cancel(key: Name) -> None:
+async def cancel(key: Name, client: Client) -> None:
     await client.ref(f"order/{key}", Order).ask(Cancel("cancelled by the customer"), timeout=ASK_SECONDS)
 
 
 @app.post("/orders/{key}/delivered", status_code=204)
-async def delivered(key: Name) -> None:
+async def delivered(key: Name, client: Client) -> None:
     """Handle the carrier's delivery webhook."""
     await client.ref(f"order/{key}", Order).ask(Delivered(), timeout=ASK_SECONDS)
 

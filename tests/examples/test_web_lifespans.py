@@ -1,0 +1,97 @@
+"""The manual's web applications can start repeatedly in one process, as they must in a user's test suite.
+
+The Flask example has no lifespan. `tests/project/test_services_page.py` restarts those of the web guide.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import re
+import runpy
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+import uvicorn
+
+import casty
+import shop
+import tickets
+from tests.examples.pages import EXAMPLES
+from tests.examples.test_embedded_guide import AS_CLIENT, LIKES, WEB, WITHOUT_PORT
+
+pytestmark = pytest.mark.extended
+
+# For each example, the method, path and JSON body of a request that calls a replicated actor.
+REQUESTS: dict[str, tuple[str, str, object]] = {
+    "assistant_web.py": ("POST", "/conversations/acme/first/turns", {"prompt": "Hello"}),
+    "shop_web.py": ("GET", "/customers/ann/orders", None),
+    "tickets_web.py": ("POST", "/seats/1/hold?customer=ann", None),
+}
+
+
+@asynccontextmanager
+async def serving(app: Any) -> AsyncIterator[str]:
+    """Run the application in a new thread and event loop, as Starlette's `TestClient` does. Yield its URL."""
+    server = uvicorn.Server(uvicorn.Config(app, lifespan="on", log_config=None, ws="none"))
+    listener = socket.create_server(("127.0.0.1", 0))
+    url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+
+    def serve() -> None:
+        with listener:  # If startup fails, closing the socket fails the waiting request.
+            try:
+                server.run([listener])
+            except SystemExit as error:
+                raise AssertionError("the application failed to start; see the captured log") from error
+
+    running = asyncio.create_task(asyncio.to_thread(serve))
+    try:
+        yield url
+    finally:
+        server.should_exit = True
+        await running
+
+
+async def request_after_each_of_two_starts(file: Path, method: str, path: str, body: object) -> list[object]:
+    """Import the application once, start it twice, and return the two responses, which must be successes."""
+    app = runpy.run_path(str(file))["app"]
+    responses: list[object] = []
+    for _ in range(2):
+        async with (
+            serving(app) as url,
+            aiohttp.request(method, url + path, json=body, raise_for_status=True) as response,
+        ):
+            responses.append(await response.json())
+    return responses
+
+
+@pytest.mark.parametrize("name", sorted(path.name for path in EXAMPLES.glob("*_web.py")))
+async def test_example_starts_twice(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def setup(system: casty.DistributedActorSystem) -> None:
+        shop.setup(system)
+        tickets.setup(system)
+
+    monkeypatch.chdir(tmp_path)
+    async with casty.embedded("cluster", setup, port=0) as system:
+        monkeypatch.setenv("CASTY_SEEDS", str(system.listen))
+        await request_after_each_of_two_starts(EXAMPLES / name, *REQUESTS[name])
+
+
+async def test_embedded_guide_starts_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The application starts twice with an embedded node, and twice more after it has become a client."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "likes.py").write_text(LIKES)
+    web = tmp_path / "web.py"
+    web.write_text(WEB)
+    assert await request_after_each_of_two_starts(web, "POST", "/posts/1/likes", None) == [1, 2]
+
+    async with casty.embedded("data", importlib.import_module("likes").setup, port=0) as system:
+        connect = re.sub(r"127\.0\.0\.1:\d+", str(system.listen), AS_CLIENT)
+        web.write_text(WEB.replace(WITHOUT_PORT, connect))
+        assert await request_after_each_of_two_starts(web, "POST", "/posts/1/likes", None) == [3, 4]
