@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+import yaml
 
 from casty.cli.arguments import parse
 from casty.cli.node.settings import SETTINGS, Settings, settings_from
@@ -59,6 +60,19 @@ def test_the_pods_are_each_other_s_seeds() -> None:
         ("casty-2", 3),
     ]
     assert all(pod.seeds == tuple(each.advertise for each in pods) and pod.tls for pod in pods)
+
+
+def test_network_policy_matches_the_labels_and_ports_of_the_pods() -> None:
+    """Kubernetes accepts a selector or port name that matches nothing, leaving the pods open or cut off."""
+    objects = {each["kind"]: each for each in yaml.safe_load_all(files.text_of("statefulset.yaml"))}
+    pod = objects["StatefulSet"]["spec"]["template"]
+    members = {"matchLabels": pod["metadata"]["labels"]}
+    policy = yaml.safe_load(files.text_of("networkpolicy.yaml"))["spec"]
+    sources = {port["port"]: rule["from"] for rule in policy["ingress"] for port in rule["ports"]}
+
+    assert policy["podSelector"] == members
+    assert sources.keys() == {port["name"] for port in pod["spec"]["containers"][0]["ports"]}
+    assert {"podSelector": members} in sources["cluster"]
 
 
 def test_a_missing_program_is_an_error_that_says_how_to_install_it(

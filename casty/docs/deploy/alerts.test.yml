@@ -63,6 +63,8 @@ tests:
       - {series: 'casty_job_failing_seconds{instance="good",job_class="shop:Ship"}', values: 900x40}
       - {series: 'casty_refusals_total{instance="bad",reason="shed"}', values: 0+10x40}
       - {series: 'casty_refusals_total{instance="good",reason="shed"}', values: 0x17 500x22} # one burst
+      - {series: 'casty_refusals_total{instance="bad",reason="role"}', values: 0x9 1x30} # a single refusal
+      - {series: 'casty_refusals_total{instance="good",reason="role"}', values: 3x40} # long ago
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 10m
@@ -89,6 +91,7 @@ tests:
           - {labels: '{alertname="CastyJobsUnattended",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyOverloaded",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobKeepsFailing",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyRoleRefusals",instance="bad"}', value: 1}
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing",alertname="CastyPaused"})
         eval_time: 16m
         exp_samples:

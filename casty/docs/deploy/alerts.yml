@@ -242,3 +242,16 @@ groups:
           remedy: >-
             Find the busiest actors with `casty actors top`. Move slow work from `receive` into jobs, and make sure
             that clients retry with backoff.
+
+      - alert: CastyRoleRefusals
+        expr: increase(casty_refusals_total{reason="role"}[15m]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has refused a request that the sender's role does not permit"
+          reason: >-
+            A process with a valid certificate attempted an operation that needs another role. Either it was given
+            the wrong certificate, or someone is trying out a stolen key. A single refusal triggers this alert.
+          remedy: >-
+            Search the node's log for `refused`, which names the certificate and the operation. If the operation is
+            legitimate, issue a certificate with the required role. Otherwise, revoke the certificate by rotating the CA.
