@@ -104,6 +104,9 @@ class MessagingMixin(ClusterSystem):
         package is not marked as trusted if you pass `encode` and `decode`, or if you list the trusted
         packages yourself with the `trusted_modules` option.
 
+        Clients and workers may send a registered class, its subclasses and the classes of its fields, but
+        not the rest of its package (ACTOR-108).
+
         The message types of spawned actors are registered automatically. You can call this method at any
         time.
 

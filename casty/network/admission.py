@@ -42,7 +42,16 @@ from casty.network.roles import (
 )
 from casty.values.packing import CHEAP_BYTES_MAX, decoding_cost, decoding_cost_limit, too_expensive_error
 from casty.wire.frames import Frame
-from casty.wire.messages import ActorMessage, AskRequest, AskResponse, ErrorFrame, Peers, Undecodable
+from casty.wire.messages import (
+    ActorMessage,
+    AskRequest,
+    AskResponse,
+    ErrorFrame,
+    Hello,
+    MessageCodec,
+    Peers,
+    Undecodable,
+)
 
 logger = logger_of(__name__)
 
@@ -126,20 +135,22 @@ class AdmissionControl:
         self.refuse("handshakes", "the oldest handshake of the busiest host", text)
         return oldest
 
-    def open(self, connection: Connection, *, is_member: bool) -> None:
-        """Assign a resource quota to a connection whose handshake has succeeded.
+    def open(self, connection: Connection, hello: Hello) -> None:
+        """Assign a resource quota and restrictions to a connection whose handshake has succeeded.
 
-        `is_member` says whether the peer claims to be a member. With TLS, the certificate's role is used
-        instead.
+        With TLS, they depend on the certificate's role. Without it, a peer that claims to be a member is
+        believed.
         """
         self.handshakes.discard(connection)
         caller = connection.caller
         if caller is None:
             identity = identity_of_host(connection.peer_host)
-            is_privileged = is_member
+            is_privileged = hello.member and not hello.light
+            connection.is_restricted = not is_privileged
         else:
             identity = f"{caller.role}:{caller.name}"
             is_privileged = caller.role >= ADMINISTRATOR
+            connection.is_restricted = hello.light or caller.role is not MEMBER
         refuse = partial(self._refuse_peer, connection, identity)
         if is_privileged:
             connection.quota = self._new_quota(identity, self._new_pools(), refuse, None)
@@ -285,13 +296,19 @@ class AdmissionControl:
                 quota.admitted = usage, size
             elif kind == p.ACTOR_MSG:
                 self._sent = quota, size + ASK_BYTES
-        message = self._node.wire.decode(frame)
+        message = self.codec_for(connection).decode(frame)
         if is_for_actor and name[:1] == "$":
             return self._admit_call(connection, frame, cast("ActorMessage | AskRequest", message))
         if kind == p.PEER_LIST and isinstance(message, Peers) and connection.role < MEMBER:
             # Only members are trusted to announce the addresses of other nodes.
             return Peers(message.node_id, (), leaving=message.leaving, client_of=message.client_of)
         return message
+
+    def codec_for(self, connection: Connection) -> MessageCodec:
+        """Return the codec that decodes the frames and values from a connection."""
+        if connection.is_restricted:
+            return self._node.restricted_wire
+        return self._node.wire
 
     def _has_role(self, connection: Connection, frame: Frame) -> bool:
         """Return whether the peer's role allows it to send a frame, and reject the frame if not.

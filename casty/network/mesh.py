@@ -361,7 +361,7 @@ class Mesh:
             self._drop_address(connection, dial)
             return
         self.routes.pending.discard(connection)
-        self.admission.open(connection, is_member=hello.member and not hello.light)
+        self.admission.open(connection, hello)
         if hello.light:
             self.clients.accept(connection, hello, self._handshakes.hello(hello.lane, light=True))
             return

@@ -110,8 +110,12 @@ class Node(Endpoint):
     server: ServerId
     """The node id paired with the storage id. Set by `identify`."""
 
-    def __init__(self, options: NodeOptions, registry: Registry, wire: MessageCodec) -> None:
+    def __init__(
+        self, options: NodeOptions, registry: Registry, wire: MessageCodec, restricted_wire: MessageCodec
+    ) -> None:
         super().__init__(wire, registry.dead_letters, registry.tracing)
+        self.restricted_wire = restricted_wire
+        """Like `wire`, but decodes only the classes that the application declared (spec VALUE-13)."""
         self.options = options
         self.listen = options.listen
         """The listening address, which includes the actual port once the node has started."""

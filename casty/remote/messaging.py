@@ -490,7 +490,8 @@ class RemoteMessaging(MeshObserver):
         elif error is not None and not self.mesh.admission.admit_inner(connection, error):
             fail(ask, ApplicationError(text or ""))
         elif error is not None:
-            fail(ask, application_error(self.node.wire.values, text or "", error))
+            codec = self.mesh.admission.codec_for(connection)
+            fail(ask, application_error(codec.values, text or "", error))
         else:
             fail(ask, decode_error(message, connection.node_id))
 

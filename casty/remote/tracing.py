@@ -66,7 +66,7 @@ class RemoteContext(MeshObserver):
         if not self._gate.admit_inner(connection, message.values):
             return
         try:
-            values = self._node.wire.values.decode(message.values)
+            values = self._gate.codec_for(connection).values.decode(message.values)
         except SerializationError as error:
             self._log_dropped("from", connection.node_id, str(error))
         else:

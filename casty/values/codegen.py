@@ -172,7 +172,7 @@ def _decoder_lines(
             yield f"    if cls.__init__ is init: return cls({_variables(codec)})"
         yield "    return cls(**fields)"
         yield "except Exception as error:"  # the class may be abstract
-        yield "    raise construction_error(codec.name, error) from error"
+        yield "    raise construction_error(codec, error, fields) from error"
     elif not stored:
         yield "return codec.build(fields, exact=exact)"
     elif is_pydantic:

@@ -22,8 +22,9 @@ from types import FunctionType, MemberDescriptorType
 from typing import Any, Final, TypeGuard
 
 from casty.base.annotations import signature_of
-from casty.base.text import clipped, shown, text_of
+from casty.base.text import clipped, shown
 from casty.errors import SerializationError
+from casty.values.error_text import describe_error
 from casty.values.keys import has_generated
 from casty.values.packing import is_array
 from casty.values.records import UNSET, is_record, record_fields
@@ -119,7 +120,7 @@ class DataclassCodec:
         except (SerializationError, KeyboardInterrupt):
             raise
         except BaseException as error:  # user code must not stop the node, even with SystemExit
-            raise construction_error(self.name, error) from error
+            raise construction_error(self, error, fields) from error
 
     def restore(self, fields: dict[str, Any]) -> object:
         """Rebuild a stored instance, undoing any changes that the constructor makes to the given fields.
@@ -139,7 +140,7 @@ class DataclassCodec:
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            raise construction_error(self.name, error) from error
+            raise construction_error(self, error, fields) from error
 
     def reject_other_attributes(self, value: object) -> None:
         """Raise `SerializationError` if `value` has a non-field attribute that `restore` would not recreate."""
@@ -262,7 +263,7 @@ class EnumCodec:
         except BaseException as error:
             here: Iterable[object] = getattr(self.cls, "_value2member_map_", ())
             raise SerializationError(
-                f"{construction_error(self.name, error)}; the valid values are {listed(here)}"
+                f"{construction_error(self, error, {'value': value})}; the valid values are {listed(here)}"
             ) from error
 
     def name_of(self, member: Any) -> str | list[str | int] | None:
@@ -330,9 +331,11 @@ def deep_copy(value: object) -> object:
         return value
 
 
-def construction_error(name: str, error: BaseException) -> SerializationError:
-    """Wrap an exception raised by a user's constructor in a `SerializationError`."""
-    return SerializationError(f"{name} could not be created: {type(error).__name__}: {clipped(text_of(error))}")
+def construction_error(
+    codec: DataclassCodec | EnumCodec, error: BaseException, fields: Mapping[str, object]
+) -> SerializationError:
+    """Wrap the exception that a user's constructor raised for `fields` in a `SerializationError`."""
+    return SerializationError(f"{codec.name} could not be created: {describe_error(error, codec.cls, fields)}")
 
 
 def listed(names: Iterable[object]) -> str:

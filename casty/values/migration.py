@@ -12,9 +12,9 @@ from contextlib import suppress
 from dataclasses import MISSING
 from typing import Any, cast
 
-from casty.base.text import clipped, text_of
 from casty.errors import SerializationError
 from casty.values.dataclass_codec import DataclassCodec, deep_copy, has_varying_default, listed
+from casty.values.error_text import describe_error
 from casty.values.field_types import mismatched_fields
 from casty.values.packing import is_array
 from casty.values.records import EXTRA, LOOSE, UNSET, record_fields
@@ -235,7 +235,7 @@ def _migrated(codec: DataclassCodec, fields: dict[str, Any], stored: Collection[
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # user code must not stop the node, even with SystemExit
-        why = f"migrate raised {type(error).__name__}: {clipped(text_of(error))}"
+        why = f"migrate raised {describe_error(error, cls, fields)}"
         raise _unreadable(codec, stored, why) from error
     if not isinstance(result, dict):
         raise _unreadable(codec, stored, f"migrate returned a {type(result).__name__} instead of a dict")

@@ -196,6 +196,13 @@ def unpack_checked(data: bytes, extension_hook: Callable[[int, bytes], object]) 
     return unpackb(data, ext_hook=extension_hook, object_pairs_hook=_map_of, strict_map_key=False)
 
 
+def unpack_pairs(data: bytes, extension_hook: Callable[[int, bytes], object]) -> object:
+    """Decode one msgpack value, with each map as a tuple of pairs, so that no key is hashed or dropped."""
+    if len(data) > _CHECK_BYTES_MIN:
+        check_msgpack(data)
+    return unpackb(data, ext_hook=extension_hook, object_pairs_hook=tuple, strict_map_key=False)
+
+
 def _map_of(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
     check_keys([key for key, _ in pairs])
     return dict(pairs)

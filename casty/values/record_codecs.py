@@ -17,6 +17,7 @@ from casty.values.dataclass_codec import (
     has_plain_attributes,
     listed,
 )
+from casty.values.error_text import describe_error
 from casty.values.packing import is_array, is_map
 from casty.values.records import EXTRA, UNSET, is_model
 
@@ -111,7 +112,7 @@ class PydanticCodec(DataclassCodec):
         except (SerializationError, KeyboardInterrupt):
             raise
         except BaseException as error:
-            raise construction_error(self.name, error) from error
+            raise construction_error(self, error, fields) from error
         self.mark_unset(value, unset)
         return value
 
@@ -255,10 +256,11 @@ class ConvertedCodec(DataclassCodec):
         except KeyboardInterrupt:
             raise
         except BaseException as error:  # user code must not stop the node, even with SystemExit
-            text = (
-                f"the {role} function of {self.name} raised {type(error).__name__}: {clipped(text_of(error))}"
-            )
-            raise SerializationError(text) from error
+            if role == "decode":
+                problem = describe_error(error, self._kind, {"value": value})
+            else:
+                problem = f"{type(error).__name__}: {clipped(text_of(error))}"
+            raise SerializationError(f"the {role} function of {self.name} raised {problem}") from error
 
 
 _set: Final = object.__setattr__  # works for frozen classes, too

@@ -3,6 +3,8 @@
 A name received from the network never triggers an import. It is looked up among the registered classes and,
 if its package is trusted, among the dataclasses and enums that are already imported (VALUE-2). In this
 module, "dataclass" includes named tuples and pydantic models.
+
+Clients are held to a stricter rule: they may name only the classes that the application declared (VALUE-13).
 """
 
 from __future__ import annotations
@@ -11,18 +13,19 @@ import functools
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import EnumType
-from types import ModuleType, get_original_bases
-from typing import Any, get_args
+from types import ModuleType
+from typing import Any, cast
 
 from casty.base.text import shown
 from casty.errors import ApplicationError, SerializationError, UnknownTypeError
 from casty.values.application_errors import error_classes, error_codec
 from casty.values.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
+from casty.values.declarations import Declarations, UndeclaredTypeError
 from casty.values.extensions import COLLECTIONS, ENCODERS
 from casty.values.record_codecs import Converted, ConvertedCodec, NamedTupleCodec, PydanticCodec
 from casty.values.records import is_named_tuple, is_validated
 from casty.values.round_trip import PLAIN
-from casty.values.type_hints import classes_in
+from casty.values.type_hints import all_classes_in, base_arguments, classes_in
 
 _MAIN = "__main__"
 _MAINS = (_MAIN, "__mp_main__")
@@ -34,6 +37,10 @@ _BUILT_IN = PLAIN | {*ENCODERS, *COLLECTIONS, list, dict, tuple, set, frozenset,
 _ADVICE = (
     "import its module before such messages arrive, and register it with system.register_type(...) or list "
     "its package in trusted_modules; if it was renamed, register the class under this name"
+)
+_CLIENT_ADVICE = (
+    "name it in the annotations of a message, reply or job, or register it on the receiving nodes with "
+    "system.register_type(...)"
 )
 ADVICE_ON_SCRIPTS = (
     f"a program that runs as a script calls its own module {_MAIN}; start it with `python -m MODULE`, or "
@@ -77,6 +84,9 @@ class TypeRegistry:
         """Classes watched for a module reload: wire name -> (module namespace, attribute, last seen value)."""
         self._observers: list[Callable[[], None]] = []
         self._own: set[object] = set()
+        self._declarations = Declarations()
+        self._declared_names: set[str] = set()
+        """The wire names that clients have used and that turned out to be declared."""
         self._error_names: dict[type, str] = {}
         self._errors_by_name: dict[str, type[ApplicationError]] = {}
         self.add_own(error_codec(self.error_name, self.error_named))
@@ -120,6 +130,7 @@ class TypeRegistry:
         known = (self._admitted | self._errors_by_name).get(name or wire_name(cls), cls)
         if wire_name(known) != wire_name(cls):
             raise ValueError(f"{name!r} is already registered for {known!r}; choose another name for {cls!r}")
+        self._declarations.add(cls)
         if _is_error(cls):
             self._name_error(cls, name or wire_name(cls))
             if not is_sendable_class(cls):
@@ -190,8 +201,9 @@ class TypeRegistry:
         types are replaced when their module is reloaded. Otherwise they stay fixed, because a running actor
         still expects the original classes.
         """
-        for cls in classes_in(hints):
-            if not is_local(cls) and cls not in self._own:
+        for cls in all_classes_in(hints):
+            self._declarations.add(cls)
+            if is_sendable_class(cls) and not is_local(cls) and cls not in self._own:
                 before = self._codecs_by_name.get(wire_name(cls))
                 self._admit(cls, wire_name(cls))
                 if for_replies:
@@ -274,6 +286,31 @@ class TypeRegistry:
             codec = self._codecs_by_name[name] = self._converted.get(cls) or _new_codec(cls, name)
         return codec
 
+    def declared_codec_named(self, name: str) -> DataclassCodec | EnumCodec:
+        """Return the codec for a wire name that a client sent (VALUE-13).
+
+        Raises:
+            UndeclaredTypeError: The type would be accepted only from a member.
+            UnknownTypeError: The type is not accepted from anyone.
+        """
+        if name not in self._declared_names:
+            cls = self._class_named(name)
+            is_listed = self._trusted is not None  # `_class_named` has found the class in `trusted_modules`
+            if not (is_listed or cls in self._own or self._declarations.includes(cls)):
+                raise UndeclaredTypeError(f"type {shown(name)} is not accepted from clients: {_CLIENT_ADVICE}")
+            self._declared_names.add(name)
+        return self.codec_named(name)
+
+    def declare_named(self, name: str) -> None:
+        """Let clients name an accepted class, and the classes that it declares."""
+        self._declarations.add(self._class_named(name))
+
+    def _class_named(self, name: str) -> type:
+        codec = self._codecs_by_name.get(name)
+        if codec is None:
+            return self._find(name)
+        return cast("type", codec.cls)
+
     def names(self) -> Mapping[str, Collection[str]]:
         """Return the wire names of all accepted classes, grouped by `__qualname__`.
 
@@ -336,10 +373,9 @@ class TypeRegistry:
 
     def _admit_replies(self, cls: type) -> None:
         """Accept the type arguments of the class's generic bases, such as `R` in `Request[R]`."""
-        for reply in classes_in(
-            hint for base in cls.__mro__ for old in get_original_bases(base) for hint in get_args(old)
-        ):
-            if not is_local(reply) and wire_name(reply) not in self._admitted:
+        for reply in all_classes_in(base_arguments(cls)):
+            self._declarations.add(reply)
+            if is_sendable_class(reply) and not is_local(reply) and wire_name(reply) not in self._admitted:
                 self._admitted[wire_name(reply)] = reply
                 self._watch_reload(reply)
 
@@ -397,6 +433,16 @@ class CommonTypes:
                 "before set_apply_callback(...) or replicate(...)"
             )
         return self._types.codec_for(cls)
+
+
+class DeclaredTypes:
+    """A view of a `TypeRegistry` that decodes only declared types, for the values that clients send."""
+
+    def __init__(self, types: TypeRegistry) -> None:
+        self.sent_as = types.sent_as
+        self.codec_for = types.codec_for
+        self.codec_named = types.declared_codec_named
+        self.codec_sent_as = types.codec_sent_as
 
 
 def wire_name(cls: type) -> str:

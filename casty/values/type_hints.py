@@ -5,7 +5,8 @@ from __future__ import annotations
 import typing
 from collections.abc import Iterable, Iterator
 from enum import Enum
-from typing import Any, NewType, TypeAliasType, TypeVar
+from types import get_original_bases
+from typing import Any, NewType, TypeAliasType, TypeVar, cast
 
 from casty.base.annotations import bounds_of, hints_of, partial_hints_of, resolve_in, value_of
 from casty.values.dataclass_codec import is_sendable_class
@@ -17,6 +18,11 @@ def classes_in(hints: Iterable[object]) -> set[type]:
 
     Names that cannot be resolved at runtime are ignored, but the other names in the same annotation are not.
     """
+    return {cls for cls in all_classes_in(hints) if is_sendable_class(cls)}
+
+
+def all_classes_in(hints: Iterable[object]) -> set[type]:
+    """Like `classes_in`, but include classes that cannot be sent themselves, such as abstract base classes."""
     found: set[type] = set()
     seen: set[int] = set()
     open_hints = list(hints)
@@ -29,9 +35,22 @@ def classes_in(hints: Iterable[object]) -> set[type]:
         parts = list(_parts(hint))
         kept_alive += parts
         open_hints += parts
-        if is_sendable_class(hint):
-            found.add(hint)
+        if issubclass(type(hint), type):  # `isinstance` would trigger the import behind a lazy proxy
+            found.add(cast("type", hint))
     return found
+
+
+def base_arguments(cls: type) -> Iterator[object]:
+    """Yield the type arguments of a class's generic bases, such as `R` in `Request[R]` or `Job[R]`."""
+    for ancestor in cls.__mro__:
+        for base in get_original_bases(ancestor):
+            for argument in typing.get_args(base):
+                yield resolve_in(ancestor, argument)
+
+
+def declared_classes(cls: type) -> set[type]:
+    """Return the classes that `cls` names in its field annotations and as its reply or result type."""
+    return all_classes_in([cls, *base_arguments(cls)])
 
 
 def _parts(hint: Any) -> Iterator[object]:
@@ -51,6 +70,9 @@ def _parts(hint: Any) -> Iterator[object]:
         yield from typing.get_args(hint)
     elif isinstance(hint, type) and is_record(hint):
         yield from _field_parts(hint)
+    elif typing.is_typeddict(hint):
+        for parts in partial_hints_of(hint).values():
+            yield from parts
 
 
 def _field_parts(cls: type) -> Iterator[object]:

@@ -15,7 +15,7 @@ from casty.base.text import packable, shown
 from casty.errors import ProtocolError, SerializationError
 from casty.raft.messages import Message as RaftMessage
 from casty.raft.types import Boot, ClusterId, NodeId, StoreId
-from casty.values.packing import is_array, is_map, is_packed_map, pack, packed_field, split_map
+from casty.values.packing import is_array, is_map, is_packed_map, pack, packed_field, split_map, unpack
 from casty.values.value_codec import ValueCodec
 from casty.wire.frames import Frame, encode_frame
 from casty.wire.raft_codec import decode_raft, encode_raft
@@ -362,7 +362,10 @@ class MessageCodec:
         data = packed_field(frame.payload, "id")
         if data is None or len(data) > _U64_BYTES_MAX:
             return None
-        id = self._value(data)
+        try:
+            id = unpack(data)  # not `_value`, which could construct a class whose name is short enough
+        except Exception:
+            return None
         return id if is_u64(id) else None
 
     def decode_hello(self, frame: Frame) -> Hello:

@@ -127,7 +127,7 @@ class Introduce:
     to: ActorRef[Any]
 
 
-class Host(Actor[Any]):
+class Host(Actor[Introduce | str]):
     """Sends to refs it is given, and replies with refs to new actors."""
 
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:

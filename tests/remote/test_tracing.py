@@ -49,6 +49,8 @@ async def test_context_variables_propagate_to_other_nodes() -> None:
     """MSG-13, [ACTOR-48] Also values of other types, and each with its own message."""
     async with pair(context=[request_id]) as (a, b):
         await a.spawn(Teller, name="teller")
+        a.register_type(Point)
+        b.register_type(Point)
         teller = await b.lookup("teller")
         assert await told(teller, "r1", Point(1, 2)) == ("r1", Point(1, 2))
         assert await told(teller) == ("unset", "unset")

@@ -57,6 +57,7 @@ async def test_every_kind_of_value_comes_back_as_it_was_sent(value: object) -> N
         await a.spawn(Echo, name="echo")
         for kind in (Point, Nested, Color):
             a.register_type(kind)
+            b.register_type(kind)
         reply = await (await b.lookup("echo")).ask(value)
         assert reply == value
         assert type(reply) is type(value)

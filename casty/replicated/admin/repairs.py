@@ -153,6 +153,7 @@ class Repairs(PipelineObserver):
             raise SerializationError(
                 f"the value is {shown(value)}; expected an encoded value (valid msgpack bytes)"
             ) from error
+        self._registry.type_filter.check(value)
         return await self._pipeline.change(partial(self._set, address, name, value, None if force else kind))
 
     def _set(

@@ -158,7 +158,7 @@ class Feeds:
         if switch is None or switch.unindexed is not None:
             return self._wait(keys, frame, request)
         try:
-            self._executor.check_query(self._view(), name, query)
+            self._executor.check_query(self._view(), name, query, frame.caller.owner)
         except UnreadableError as error:
             return failure(error.kind, str(error))
         # Deriving the id from all of these invalidates a cursor when any of them changes.

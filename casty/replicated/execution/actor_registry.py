@@ -19,6 +19,7 @@ from casty.replicated.protocol.requests import (
 from casty.values.packing import broken_rule, unpack
 from casty.values.registry import TypeRegistry
 from casty.values.relocation import Relocations
+from casty.values.type_filter import TypeFilter
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import ClassSchema
 
@@ -46,6 +47,7 @@ class ActorRegistry:
         self.relocations = relocations
         self.states = states
         """The codec for states and messages."""
+        self.type_filter = TypeFilter(types, relocations)
 
     def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object]) -> None:
         """Register one of the application's actor classes.
@@ -90,6 +92,9 @@ class ActorRegistry:
         else:
             decode = self.states.decode_request
         try:
+            # The bytes may outlive this call, in an idempotency record, so check even fields that are skipped.
+            if name in self.classes and invocation.is_sender_restricted:
+                self.type_filter.check(data)
             message = decode(data)
             if type(message) is Done:
                 message = job_results.checked(cast("Done[object]", message))

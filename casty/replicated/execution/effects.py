@@ -17,6 +17,7 @@ from casty.replicated.protocol.context import encode_context
 from casty.replicated.protocol.handles import StoredJob, StoredTimer, running
 from casty.replicated.protocol.job_messages import SETTINGS, Entry, Limits
 from casty.replicated.protocol.replies import reply_in
+from casty.replicated.protocol.requests import Owner
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.clock import due_after
@@ -206,9 +207,10 @@ class Effects:
             queue = next(iter(invocation.enqueued))
             self.ask_queue(queue, job_messages.enqueue(*invocation.enqueued.pop(queue)))
 
-    def ask_queue(self, queue: str, message: bytes) -> object:
+    def ask_queue(self, queue: str, message: bytes, sender: Owner | None = None) -> object:
         invocation = self._invocation
-        return reply_in(invocation.environment.replies, invocation.call(queue, message), queue, message)
+        response = invocation.call(queue, message, sender)
+        return reply_in(invocation.environment.replies, response, queue, message)
 
     def start_timer(self, kind: TimerKind, due: int, interval: int, message: object, *details: str) -> Timer:
         invocation = self._invocation

@@ -108,6 +108,7 @@ class Executor:
             registry.classes,
             registry.types,
             registry.relocations,
+            registry.type_filter,
             registry.states,
             replies,
             node.tracing,
@@ -167,9 +168,9 @@ class Executor:
         return Result(status, data, writes, sent, transaction.read, transaction.conversions)
 
     @contextmanager
-    def _inspecting(self, view: View, address: str) -> Generator[Invocation]:
+    def _inspecting(self, view: View, address: str, sender: Owner) -> Generator[Invocation]:
         """Provide a temporary invocation for decoding messages without running the actor."""
-        invocation = Invocation(self._environment, Transaction(view), address)
+        invocation = Invocation(self._environment, Transaction(view), address, sender)
         token = current.set(invocation)
         try:
             yield invocation
@@ -193,9 +194,9 @@ class Executor:
             if place := limit.leave():
                 raise InspectionTimeoutError(f"took longer than {limit.seconds:g} s, at {place}")
 
-    def check_query(self, view: View, name: str, message: bytes) -> None:
+    def check_query(self, view: View, name: str, message: bytes, sender: Owner) -> None:
         """Raise UnreadableError unless clients may send this query to actors of the type `name`."""
-        with self._inspecting(view, name) as invocation:
+        with self._inspecting(view, name, sender) as invocation:
             try:
                 _, query = self._guard.call(self._registry.decode, invocation, message)
             except AbortedError as error:
@@ -204,7 +205,7 @@ class Executor:
             text = f"{type(query).__qualname__} is not a Query that clients may send"
             raise UnreadableError("TypeError", f"{text}; subclass Query, but not Internal", name)
 
-    def are_equal(self, view: View, address: str, first: bytes, second: bytes) -> bool:
+    def are_equal(self, view: View, address: str, first: bytes, second: bytes, sender: Owner) -> bool:
         """Return whether two encoded messages are equal. Raise UnreadableError if decoding either fails."""
 
         def compare(invocation: Invocation, message: bytes) -> bool:
@@ -216,7 +217,7 @@ class Executor:
             except BaseException:  # a user-defined `__eq__` may raise anything
                 return False
 
-        with self._inspecting(view, address) as invocation:
+        with self._inspecting(view, address, sender) as invocation:
             try:
                 return self._guard.call(compare, invocation, second)
             except AbortedError:

@@ -67,7 +67,7 @@ def run_once(
     if first is not None and first.expires > view.now:
         is_same = first.is_erased or first.message == message
         # Equal messages can have different encodings, so differing bytes do not prove reuse.
-        if is_same or executor.are_equal(view, address, first.message, message):
+        if is_same or executor.are_equal(view, address, first.message, message, sender):
             return Result(first.status, first.data, Writes())
         text = f"idempotency key {key!r} was already used with another message; use a new key for each request"
         return Result(*failure(KEY_REUSED, text), Writes())

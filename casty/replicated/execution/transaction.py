@@ -33,7 +33,7 @@ class UnreadableError(Exception):
     """This application version cannot run a message, although another version might.
 
     `kind` is the error type reported to the caller, and `address` identifies the actor. If a table row
-    could not be decoded, `row` holds its bytes.
+    or a job's result could not be decoded, `row` holds its bytes.
     """
 
     def __init__(self, kind: str, text: str, address: str, row: bytes | None = None) -> None:

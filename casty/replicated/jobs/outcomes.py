@@ -5,14 +5,16 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from casty.errors import ApplicationError, SerializationError
+from casty.errors import ApplicationError, NotPermittedError, SerializationError, UnknownTypeError
 from casty.replicated.execution.context import SystemContext
+from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.job_messages import (
     DONE_TYPE,
     FAILED_TYPE,
     Entry,
 )
+from casty.replicated.protocol.requests import NIL, OVERLOADED
 from casty.replicated.store import ids
 from casty.replicated.store.keys import DeadLetterRecord, JobEnd, OutboxMessage
 from casty.values.application_errors import ORIGINAL, describe_encoded_error
@@ -24,6 +26,7 @@ from casty.values.packing import (
     record_of_packed,
     too_expensive_error,
 )
+from casty.wire.member_schema import type_name_of
 
 PROBLEM_MAX: Final = 1000
 """The maximum length of an error message that is stored for operators."""
@@ -38,6 +41,42 @@ def check_value(context: SystemContext, what: str, data: bytes) -> None:
     most = decoding_cost_limit(context.environment.bytes_max)
     if decoding_cost(data, most) > most:
         raise too_expensive_error(most)
+
+
+def accepted_result(context: SystemContext, entry: Entry, result: bytes) -> bytes:
+    """Return the result to store for a job, after checking the classes that it names (spec VALUE-13).
+
+    Raises:
+        NotPermittedError: The result is malformed or names an undeclared class, so the job must fail.
+        UnreadableError: This application version lacks one of the classes. The worker keeps the result and
+            reports it again, which succeeds once the leader's version declares the class.
+    """
+    try:
+        _check_types(context, entry, result)
+    except SerializationError as error:
+        if not entry.takes_done:
+            return NIL  # the actor will not receive the result, so the job need not fail
+        if type(error) is UnknownTypeError:
+            text = f"the leader cannot accept the job's result yet: {error}"
+            raise UnreadableError(OVERLOADED, text, context.address, result) from error
+        raise NotPermittedError(str(error)) from error
+    return result
+
+
+def check_progress_types(context: SystemContext, entry: Entry, progress: bytes) -> None:
+    """Raise NotPermittedError if a progress value names a class that is not declared (spec VALUE-13)."""
+    try:
+        _check_types(context, entry, progress)
+    except SerializationError as error:
+        raise NotPermittedError(str(error)) from error
+
+
+def _check_types(context: SystemContext, entry: Entry, data: bytes) -> None:
+    if context.is_sender_restricted:
+        type_filter = context.environment.type_filter
+        # An actor's message type need not mention the class of a job that it enqueues.
+        type_filter.declare(type_name_of(entry.job) or "")
+        type_filter.check(data)
 
 
 def send_done(context: SystemContext, revision: bytes, entry: Entry, result: bytes) -> None:
@@ -70,10 +109,13 @@ def record_late_success(context: SystemContext, entry: Entry, result: bytes) -> 
 def readable_error(context: SystemContext, error: bytes) -> bytes:
     """Return a worker's error in a form that this node can decode, falling back to its text.
 
-    The error may contain types that only the worker has, and those must not delay `Failed` (ACTOR-77).
+    The error may contain types that only the worker has or that it may not name, and those must not delay
+    `Failed` (ACTOR-77).
     """
     states = context.environment.states
     with suppress(SerializationError):
+        if context.is_sender_restricted:
+            context.environment.type_filter.check(error)
         decoded = states.decode_request(error)
         if isinstance(decoded, ApplicationError):
             if ORIGINAL in vars(decoded):

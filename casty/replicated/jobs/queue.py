@@ -133,7 +133,7 @@ class JobQueue(SystemActor):
             case [operation, *_] if (
                 ctx.is_new and operation in ("status", *_WORKER_OPERATIONS) and (queue := self._earlier_queue())
             ):
-                ctx.reply(self.context.effects.ask_queue(queue, pack(msg)))
+                ctx.reply(self.context.effects.ask_queue(queue, pack(msg), sender))
             case ["report", bytes(revision), int(serial), str(outcome), bytes(data)] if outcome in _OUTCOMES:
                 self._report(revision, serial, cast("Outcome", outcome), data)
             case _:
@@ -358,6 +358,7 @@ class JobQueue(SystemActor):
             if job is None or job.phase == "failed":
                 continue
             if job.is_current(serial):
+                outcomes.check_progress_types(self.context, self._entry(revision), data)
                 self.context.write(store_keys.progress_key(revision), self.context.view.new_revision() + data)
             elif job.can_revive(serial, self._now):
                 to_resend.append([revision, serial])
@@ -370,6 +371,8 @@ class JobQueue(SystemActor):
         job = self._find(revision)
         if job is None:
             return
+        if outcome == "done":
+            data = outcomes.accepted_result(self.context, self._entry(revision), data)
         if job.phase == "failed":
             if outcome == "done":
                 outcomes.record_late_success(self.context, self._entry(revision), data)

@@ -27,6 +27,7 @@ from casty.errors import (
     CommitUncertainError,
     MessageTooLargeError,
     NotExecutedError,
+    OverloadedError,
     SerializationError,
 )
 from casty.log.entries import check_size
@@ -391,7 +392,9 @@ class Worker:
             try:
                 response = await self._client.session.call(queue, message, None, CALL_SECONDS)
                 self._client.reply_in(response, queue, "report")
-            except (NotExecutedError, CommitUncertainError):
+            except (NotExecutedError, CommitUncertainError) as error:
+                if isinstance(error, OverloadedError):  # the leader may lack a class, which needs a deploy
+                    self._warn("report", f"cannot report the outcome of a job to {queue}, will retry: {error}")
                 self._unreported.add((attempt.revision, attempt.serial))
                 await asyncio.sleep(PAUSE_SECONDS)
             except CastyError as error:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from casty.base.addresses import actor_type_of
+from casty.base.addresses import actor_type_of, is_reserved
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.sorted_map import OrderedMap, end_of
@@ -38,6 +38,7 @@ from casty.replicated.store.keys import (
 )
 from casty.replicated.store.pending import PendingState
 from casty.values.application_errors import ERROR_TYPE
+from casty.values.declarations import UndeclaredTypeError
 from casty.values.registry import qualname_in
 from casty.values.relocation import find_candidates
 from casty.wire.member_schema import AnyFields, Fields, Schema, Shape, first_unreadable, type_name_of
@@ -80,6 +81,8 @@ class MixedVersions:
 
     def _codes_for(self, data: OrderedMap, address: str, message: bytes, error: UnreadableError) -> set[int]:
         """Return the schema checksums of the other application versions that can run `message`."""
+        if isinstance(error.__cause__, UndeclaredTypeError):
+            return set()  # a schema does not say whether a version accepts a class from clients
         needs: dict[str, tuple[bytes | None, bytes | None]] = {error.address: (None, error.row)}
         needs[address] = message, error.row if error.address == address else None
         return {
@@ -173,6 +176,8 @@ def can_run(schema: Schema, data: OrderedMap, address: str, message: bytes | Non
 
     The answer is optimistic where the schema is inconclusive: a missing field may have a default.
     """
+    if is_reserved(address):  # every version has the built-in actors, but it may lack the class of a result
+        return row is not None and _can_decode(schema, data, [row])
     record = data.get(store_keys.actor_key(address))
     attributes = None if record is None else store_keys.attributes_of(record)
     actor = schema.classes.get(actor_type_of(address))
@@ -180,31 +185,44 @@ def can_run(schema: Schema, data: OrderedMap, address: str, message: bytes | Non
         attributes and not actor.migrates and store_keys.looks_renamed(attributes, actor.attributes)
     ):
         return False
-    types: dict[str, Shape | AnyFields] = dict.fromkeys((*OWN_TYPES, ERROR_TYPE), AnyFields())
-    for kind, shape in (schema.types or {}).items():
-        lenient = Fields(frozenset(), shape.needed | shape.others) if isinstance(shape, Fields) else shape
-        types[kind] = AnyFields() if kind in schema.migrating else lenient
     known = [
         value
         for key, value in (attributes or {}).items()
         if key.removesuffix(UNKNOWN_SUFFIX) in actor.attributes
     ]
     values = [value for value in (message, row, *known) if isinstance(value, bytes)]
-
-    def meaning(name: str) -> str:
-        if name in types:
-            return name
-        alike = [each for each in types if qualname_in(each) == qualname_in(name)]
-        return next(iter(find_candidates(name, alike, stored_groups(data, qualname_in(name)))), name)
-
     try:
         sent = None if message is None else type_name_of(message)
-        is_taken = (
-            actor.messages is None or sent is None or sent in actor.messages or meaning(sent) in actor.messages
-        )
-        return is_taken and (
-            schema.types is None
-            or not any(first_unreadable(each, types, schema.members, meaning) for each in values)
-        )
     except Exception:  # a client may send any bytes
         return False
+    is_accepted = (
+        actor.messages is None
+        or sent is None
+        or sent in actor.messages
+        or _name_in(schema, data, sent) in actor.messages
+    )
+    return is_accepted and _can_decode(schema, data, values)
+
+
+def _can_decode(schema: Schema, data: OrderedMap, values: list[bytes]) -> bool:
+    """Return whether a member with `schema` has the classes and fields that the encoded values need."""
+    if schema.types is None:
+        return True
+    types: dict[str, Shape | AnyFields] = dict.fromkeys((*OWN_TYPES, ERROR_TYPE), AnyFields())
+    for kind, shape in schema.types.items():
+        lenient = Fields(frozenset(), shape.needed | shape.others) if isinstance(shape, Fields) else shape
+        types[kind] = AnyFields() if kind in schema.migrating else lenient
+    current_name = partial(_name_in, schema, data)
+    try:
+        return not any(first_unreadable(each, types, schema.members, current_name) for each in values)
+    except Exception:  # a client may send any bytes
+        return False
+
+
+def _name_in(schema: Schema, data: OrderedMap, name: str) -> str:
+    """Return the wire name that a class has in the version with `schema`, where it may have moved."""
+    names = schema.types or {}
+    if name in names:
+        return name
+    alike = [each for each in names if qualname_in(each) == qualname_in(name)]
+    return next(iter(find_candidates(name, alike, stored_groups(data, qualname_in(name)))), name)

@@ -87,6 +87,8 @@ class Owner(NamedTuple):
     """The sender's role and name, or an empty string without TLS."""
     is_member: bool
     may_work: bool
+    is_restricted: bool = False
+    """Whether the sender may name only the classes that the application declared (spec VALUE-13)."""
 
 
 class Response(NamedTuple):

@@ -24,8 +24,10 @@ from casty.replicated.protocol.requests import (
     LOST,
     REQUEST_TYPES,
     Answer,
+    FeedRequest,
     IncomingRequest,
     MessageRequest,
+    ObserveRequest,
     Owner,
     QueryRequest,
     RequestFrame,
@@ -35,12 +37,15 @@ from casty.replicated.protocol.requests import (
 )
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.values.packing import CHEAP_BYTES_MAX, decoding_cost, too_expensive_error
+from casty.values.type_filter import TypeFilter
 
 PROMISED_BYTES_MAX: Final = 4 << 20
 """The maximum size of one caller's responses awaiting commit: roughly what the batches in flight can hold."""
 
 REQUEST_BYTES: Final = 256
 """The approximate memory overhead of a decoded request, excluding its payload."""
+
+_WITH_CONTEXT: Final = (MessageRequest, QueryRequest, ObserveRequest, FeedRequest)
 
 
 @dataclass(slots=True, eq=False)
@@ -153,7 +158,7 @@ class RequestQueue:
             request = REQUEST_TYPES[frame.requests.kind](*items[frame.position - 1])
             try:
                 is_refused = frame.max_cost is not None and frame.refuse_if_too_expensive(request)
-                is_done = is_refused or self._run(frame, request)
+                is_done = is_refused or self._run(frame, self._caller.with_checked_context(request))
             except Exception:
                 self.resume()  # the scheduler forgets a source that raises, but the other requests still wait
                 raise
@@ -178,6 +183,7 @@ class Caller:
         quota: Quota,
         send: Callable[[list[Answer]], None],
         out: SendQueue | None,
+        type_filter: TypeFilter,
     ) -> None:
         self.owner = owner
         self.quota = quota
@@ -187,6 +193,7 @@ class Caller:
         self._scheduler = scheduler
         self._send = send
         self._out = out
+        self._type_filter = type_filter
         self._queues: dict[Kind, RequestQueue] = {}
         self._promised_bytes = 0
         self._unsent: deque[Answer] = deque()
@@ -204,6 +211,20 @@ class Caller:
         for kind in kinds:
             if kind in self._queues:
                 self._queues[kind].refuse(error)
+
+    def with_checked_context(self, request: IncomingRequest) -> IncomingRequest:
+        """Return the request, without its propagated context if that names a forbidden class (spec VALUE-13).
+
+        As with any context that cannot be decoded, the request itself still runs.
+        """
+        if not self.owner.is_restricted or not isinstance(request, _WITH_CONTEXT) or request.context is None:
+            return request
+        try:
+            self._type_filter.check(request.context)
+        except SerializationError as error:
+            self.quota.refuse("decoding", f"the propagated context of a request was dropped: {error}")
+            return request._replace(context=None)
+        return request
 
     def drop_reads(self) -> None:
         """Discard a closed connection's reads. Refusing them one by one would block the event loop."""

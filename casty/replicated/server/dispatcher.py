@@ -31,6 +31,7 @@ from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.server.reads import Reads
 from casty.replicated.store.clock import LogClock
 from casty.values.packing import CHEAP_BYTES_MAX, pack
+from casty.values.type_filter import TypeFilter
 from casty.wire.messages import Requests, Responses
 
 
@@ -46,6 +47,7 @@ class Dispatcher(MeshObserver, PipelineObserver):
         pipeline: Pipeline,
         messages: ClientWrites,
         reads: Reads,
+        type_filter: TypeFilter,
     ) -> None:
         self._node = node
         self._mesh = mesh
@@ -54,6 +56,7 @@ class Dispatcher(MeshObserver, PipelineObserver):
         self._pipeline = pipeline
         self._messages = messages
         self._reads = reads
+        self._type_filter = type_filter
         self._callers: dict[Connection, Caller] = {}
         self._writers: OrderedSet[Caller] = OrderedSet()
         """The callers that may have queued writes, including those whose connection has closed."""
@@ -67,8 +70,10 @@ class Dispatcher(MeshObserver, PipelineObserver):
         caller = self._callers.get(connection)
         if caller is None:
             send = partial(self._send, connection)
-            owner = _owner_of(connection.caller)
-            caller = Caller(self._node, self._scheduler, owner, connection.quota, send, connection.out)
+            owner = _owner_of(connection.caller)._replace(is_restricted=connection.is_restricted)
+            caller = Caller(
+                self._node, self._scheduler, owner, connection.quota, send, connection.out, self._type_filter
+            )
             self._callers[connection] = caller
         self._dispatch(caller, requests, len(message.requests))
 
@@ -78,7 +83,13 @@ class Dispatcher(MeshObserver, PipelineObserver):
             certificates = self._mesh.certificates
             owner = _owner_of(None if certificates is None else certificates.own)
             self._own = Caller(
-                self._node, self._scheduler, owner, self._mesh.admission.own_quota(), respond, None
+                self._node,
+                self._scheduler,
+                owner,
+                self._mesh.admission.own_quota(),
+                respond,
+                None,
+                self._type_filter,
             )
         self._dispatch(self._own, requests, size)
 

@@ -117,7 +117,9 @@ class Engine:
             self._indexes.declared,
         )
         messages = ClientWrites(node, pipeline, executor, registry, telemetry, self.timers, versions)
-        self.handler = Dispatcher(node, host.mesh, clock, scheduler, pipeline, messages, self.reads)
+        self.handler = Dispatcher(
+            node, host.mesh, clock, scheduler, pipeline, messages, self.reads, registry.type_filter
+        )
         self.route = LocalRoute(node, to_leader, sender, host, self.handler, lambda: self.reads.is_able)
         host.mesh.handle({p.REQUESTS: self.handler.receive})
         host.mesh.handle({p.RESPONSES: sender.receive})

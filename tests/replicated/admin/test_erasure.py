@@ -75,6 +75,7 @@ class Order(ReplicatedActor[Any]):
 
 
 def setup(system: DistributedActorSystem) -> None:
+    system.register_type(Address)
     system.replicate("order", Order, changes=True)
 
 

@@ -59,7 +59,7 @@ class Kept(Query[list[Any]]):
     pass
 
 
-class Keeper(ReplicatedActor[Any]):
+class Keeper(ReplicatedActor[Keep | Kept]):
     """Keeps values."""
 
     def __init__(self) -> None:

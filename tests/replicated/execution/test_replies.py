@@ -36,7 +36,7 @@ class Count(Query[int]):
     pass
 
 
-class Forgetful(ReplicatedActor[Any]):
+class Forgetful(ReplicatedActor[Required | Nullable | Unanswered | Count | str]):
     def __init__(self) -> None:
         self.count = 0
 

@@ -35,7 +35,7 @@ from casty import (
 from casty.base import platform
 from casty.replicated.jobs.queue import JobQueue
 from casty.testing import Cluster
-from tests.replicated.inside import calls_of, cut, hold_commits, now, stored, until
+from tests.replicated.inside import calls_of, cut, followers, hold_commits, now, stored, until
 
 pytestmark = pytest.mark.extended
 
@@ -386,7 +386,12 @@ async def test_a_result_that_cannot_be_read_holds_up_no_other(world: World) -> N
     async def admit(system: DistributedActorSystem) -> None:
         system.register_type(HTTPStatus)
 
-    world.cluster.worker(Once, lambda job, ctx: job.how or HTTPStatus.GONE)
+    async def start_worker(system: DistributedActorSystem) -> None:
+        system.worker(Once, lambda job, ctx: job.how or HTTPStatus.GONE)
+
+    # The leader stores a member's result without checking its classes (VALUE-13).
+    [follower, _] = await followers(world.cluster)
+    await world.cluster.run_on(follower, start_worker)
     await world.begin(Once(), Once("later"))
     await asyncio.sleep(2)
     assert await world.ends() == ["later"]

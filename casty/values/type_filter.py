@@ -1,0 +1,92 @@
+"""Check the class names in a client's encoded value, without constructing anything (VALUE-13).
+
+A node stores or forwards some values without decoding them, such as a job's result. Whoever decodes them later
+no longer knows where they came from, so they are checked on arrival.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from casty.base import _protocol as p
+from casty.errors import SerializationError, UnknownTypeError
+from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec
+from casty.values.declarations import UndeclaredTypeError
+from casty.values.packing import broken_rule, check_value, is_array, unpack_pairs
+from casty.values.registry import TypeRegistry
+from casty.values.relocation import Relocations
+
+
+class TypeFilter:
+    """Rejects encoded values that name a class which the application has not declared."""
+
+    def __init__(self, types: TypeRegistry, relocations: Relocations) -> None:
+        self._types = types
+        self._relocations = relocations
+
+    def check(self, data: bytes) -> None:
+        """Raise an error unless `data` is well-formed and names only declared classes.
+
+        Raises:
+            UndeclaredTypeError: This node has one of the classes, but clients may not name it.
+            UnknownTypeError: This node does not have one of the classes. Another version might.
+            SerializationError: The value is malformed, so some names may have been missed.
+        """
+        try:
+            check_value(data)
+            unpack_pairs(data, self._check_extension)
+        except SerializationError:
+            raise
+        except Exception as error:
+            raise SerializationError(f"the value cannot be decoded: {broken_rule(error)[1]}") from error
+
+    def declare(self, name: str) -> None:
+        """Declare the class with a wire name that the application itself has stored, if this node has it."""
+        with suppress(UnknownTypeError):
+            self._types.declare_named(self._current_name(name))
+
+    def _check_extension(self, code: int, body: bytes) -> None:
+        if code in p.EXT_RAW or code not in p.EXT_NAMES:
+            return
+        content = unpack_pairs(body, self._check_extension)
+        if code not in (p.EXT_DATACLASS, p.EXT_ENUM, p.EXT_MEMBER):
+            return
+        if not (is_array(content) and len(content) == 2 and type(content[0]) is str):
+            raise SerializationError(
+                f"a {p.EXT_NAMES[code]} cannot be decoded: its body is not an array of a type and a value"
+            )
+        codec = self._codec_of(content[0])
+        if isinstance(codec, DataclassCodec) and type(content[1]) is tuple:
+            self._check_optional_fields(codec, content[1])
+
+    def _check_optional_fields(self, codec: DataclassCodec, fields: Any) -> None:
+        """Check the fields that have their default value, which are nested as bytes (COMMIT-8)."""
+        for key, data in fields:
+            is_optional = type(key) is str and key.endswith(OPTIONAL) and key not in codec.names
+            if not is_optional or type(data) is not bytes or len(data) > p.OPTIONAL_BYTES_MAX:
+                continue
+            try:
+                self.check(data)
+            except UndeclaredTypeError:
+                raise
+            except UnknownTypeError:
+                # A newer client may have added both the field and its class. This version skips the field.
+                if key.removesuffix(OPTIONAL) in codec.names:
+                    raise
+
+    def _codec_of(self, name: str) -> DataclassCodec | EnumCodec:
+        try:
+            return self._types.declared_codec_named(name)
+        except UndeclaredTypeError:
+            raise
+        except UnknownTypeError as error:
+            return self._types.declared_codec_named(self._relocations.class_for(name, error))
+
+    def _current_name(self, name: str) -> str:
+        """Return the wire name that a class has in this version, in which it may have moved (VALUE-11)."""
+        try:
+            self._types.codec_named(name)
+        except UnknownTypeError as error:
+            return self._relocations.class_for(name, error)
+        return name
