@@ -131,7 +131,7 @@ class RequestQueue:
 
     def resume(self) -> None:
         if self._frames:
-            self._scheduler.add(self._kind, self._step)
+            self._scheduler.add(self._kind, self._step, self._caller.quota.identity)
 
     def refuse(self, error: CastyError) -> None:
         """Refuse all queued requests with `error`."""

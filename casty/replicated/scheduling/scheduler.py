@@ -1,12 +1,16 @@
 """A cooperative, fair scheduler for all of a member's work on replicated actors.
 
 Work is done in steps, such as one message, timer or query. A *source* is a function that performs one step
-and returns whether it has more. Scheduling is round-robin, first among the kinds of work and then among the
-sources of each kind. A thousand clients together thus get no more turns than the timers, and no client gets
-more than another.
+and returns whether it has more. Scheduling is round-robin on three levels: among the kinds of work, among the
+client identities of each kind, and among the sources of each identity, which are its connections. A thousand
+clients together thus get no more turns than the timers, and a client gains nothing by opening more connections.
+
+A step cannot be preempted, so an identity that overruns its turn skips turns until the others have caught up.
+This is deficit round-robin (Shreedhar and Varghese, 1995), with time as the cost.
 
 Blocking the event loop would delay heartbeats, so work runs in short time slices, with other tasks in between.
-A source whose step ran long is throttled for an equal time, which leaves half of the time to the others.
+A source whose step ran long is throttled for an equal time, which leaves half of the time to the others. If a
+second source of the same identity does so meanwhile, the whole identity is throttled.
 """
 
 from __future__ import annotations
@@ -15,8 +19,9 @@ import asyncio
 import contextlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Final
+from typing import Final, NamedTuple
 
 from casty.base.exceptions import for_log
 from casty.base.futures import fail, resolve
@@ -46,6 +51,9 @@ the scheduler has been idle for `IDLE_SECONDS`."""
 type Step = Callable[[], bool]
 """Performs one step of work, if there is any, and returns whether there may be more."""
 
+type Identity = str | Step
+"""Whose share of the time a source uses: a client identity, or the source itself for the member's own work."""
+
 
 class Kind(Enum):
     RENEWALS = auto()
@@ -59,6 +67,21 @@ class Kind(Enum):
     CHECK = auto()
 
     __hash__ = object.__hash__  # Enum.__hash__ is written in Python, and is slow
+
+
+@dataclass(slots=True)
+class _Share:
+    """One identity's sources for one kind of work, in the order in which they will get their turns."""
+
+    sources: OrderedDict[Step, None] = field(default_factory=OrderedDict[Step, None])
+    debt_seconds: float = 0.0
+    """The time by which the identity has overrun its turns, less the turns that it has skipped."""
+
+
+class _Throttle(NamedTuple):
+    kind: Kind
+    identity: Identity
+    end: float
 
 
 class SliceObserver:
@@ -79,24 +102,36 @@ class Scheduler:
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
-        self._sources: dict[Kind, OrderedDict[Step, None]] = {kind: OrderedDict() for kind in Kind}
+        self._shares: dict[Kind, OrderedDict[Identity, _Share]] = {kind: OrderedDict() for kind in Kind}
         self._turns: OrderedDict[Kind, None] = OrderedDict()
         """The kinds of work that are ready to run, in the order in which they will get their turns."""
         self._paused: set[Kind] = set()
         self._observers: list[SliceObserver] = []
         self._is_due = False
-        self._throttled: dict[Step, tuple[Kind, float]] = {}
+        self._throttled: dict[Step, _Throttle] = {}
+        self._throttled_identities: dict[tuple[Kind, Identity], _Throttle] = {}
         self._throttle_timer = Timer(self._release_throttled)
         self._worked_at = 0.0
 
     def subscribe(self, observer: SliceObserver) -> None:
         self._observers.append(observer)
 
-    def add(self, kind: Kind, step: Step) -> None:
-        """Schedule a source of work. If it is already queued, it keeps its position."""
+    def add(self, kind: Kind, step: Step, identity: Identity | None = None) -> None:
+        """Schedule a source of work. If it is already queued, it keeps its position.
+
+        Sources with the same `identity` divide one share of the time. A source without one has its own share.
+        """
+        if identity is None:
+            identity = step
         if step in self._throttled:
             return
-        self._sources[kind][step] = None
+        if (kind, identity) in self._throttled_identities:
+            self._throttled[step] = self._throttled_identities[kind, identity]
+            return
+        shares = self._shares[kind]
+        if identity not in shares:
+            shares[identity] = _Share()
+        shares[identity].sources[step] = None
         if kind not in self._paused:
             self._turns[kind] = None
             self._wake()
@@ -110,7 +145,7 @@ class Scheduler:
     def resume(self, kinds: Iterable[Kind]) -> None:
         for kind in kinds:
             self._paused.discard(kind)
-            if self._sources[kind]:
+            if self._shares[kind]:
                 self._turns[kind] = None
                 self._wake()
 
@@ -158,10 +193,14 @@ class Scheduler:
     def _release_throttled(self) -> None:
         loop = self._endpoint.loop
         now = loop.time()
-        for step, (kind, end) in list(self._throttled.items()):
-            if now >= min(end, self._worked_at + IDLE_SECONDS):
+        is_idle = now >= self._worked_at + IDLE_SECONDS
+        for key, throttle in list(self._throttled_identities.items()):
+            if is_idle or now >= throttle.end:
+                del self._throttled_identities[key]
+        for step, throttle in list(self._throttled.items()):
+            if is_idle or now >= throttle.end:
                 del self._throttled[step]
-                self.add(kind, step)
+                self.add(throttle.kind, step, throttle.identity)
         if self._throttled:
             self._throttle_timer.set(loop, now + IDLE_SECONDS)
         else:
@@ -169,7 +208,9 @@ class Scheduler:
 
     def _run_turn(self, kind: Kind, end: float) -> int:
         """Give the next source of `kind` its turn, and return the number of steps that it ran."""
-        sources = self._sources[kind]
+        shares = self._shares[kind]
+        identity, share = _next_share(shares)
+        sources = share.sources
         time = self._endpoint.loop.time
         paused = self._paused
         step, _ = sources.popitem(last=False)
@@ -184,15 +225,35 @@ class Scheduler:
         finally:
             late = time() - end
             if late > LONG_SECONDS and kind is not Kind.RENEWALS:
-                sources.pop(step, None)
-                self._throttled[step] = kind, end + late + min(late, THROTTLE_SECONDS_MAX)
+                self._throttle(kind, identity, step, min(late, THROTTLE_SECONDS_MAX))
             elif has_more:
                 sources[step] = None
+            if late > 0:
+                share.debt_seconds += min(late, LONG_SECONDS)
+            if not sources:
+                del shares[identity]
             # Remove and reinsert the kind to move it to the back of the rotation.
             self._turns.pop(kind, None)
-            if sources and kind not in paused:
+            if shares and kind not in paused:
                 self._turns[kind] = None
         return steps
+
+    def _throttle(self, kind: Kind, identity: Identity, step: Step, seconds: float) -> None:
+        """Suspend a source that has blocked the event loop, or its whole identity if it is not the first to.
+
+        One faulty process should not hold up the others that use its certificate. But if only sources were
+        throttled, the connections of one client could take turns at blocking the loop.
+        """
+        now = self._endpoint.loop.time()
+        sources = self._shares[kind][identity].sources
+        sources.pop(step, None)
+        if not any(each.kind is kind and each.identity == identity for each in self._throttled.values()):
+            self._throttled[step] = _Throttle(kind, identity, now + seconds)
+            return
+        throttle = _Throttle(kind, identity, now + 2 * seconds)  # the identity has run two long steps
+        self._throttled_identities[kind, identity] = throttle
+        self._throttled |= dict.fromkeys([*sources, step], throttle)
+        sources.clear()
 
     def _report(self, kind: Kind, error: Exception) -> None:
         endpoint = self._endpoint
@@ -202,3 +263,14 @@ class Scheduler:
             logger.error(text, kind.name.lower(), suffix, exc_info=for_log(error))
         for observer in self._observers:
             observer.step_failed()
+
+
+def _next_share(shares: OrderedDict[Identity, _Share]) -> tuple[Identity, _Share]:
+    """Advance the rotation to the next identity that owes less than a turn, and return it with its share."""
+    while True:
+        identity = next(iter(shares))
+        shares.move_to_end(identity)
+        share = shares[identity]
+        if share.debt_seconds < TURN_SECONDS:
+            return identity, share
+        share.debt_seconds -= TURN_SECONDS

@@ -6,10 +6,12 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from itertools import count
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +19,7 @@ from casty import Client, StorageError
 from casty.replicated.scheduling.scheduler import (
     SLICE_SECONDS,
     SLICE_STEPS,
+    TURN_SECONDS,
     TURN_STEPS,
     Kind,
     Scheduler,
@@ -83,6 +86,46 @@ def test_kinds_get_equal_shares_and_so_do_their_sources(seed: int, step_seconds:
     longest = max(map(len, bench.slices))
     assert longest < SLICE_STEPS + TURN_STEPS
     assert (longest - 1) * step_seconds < 1.2 * SLICE_SECONDS
+
+
+def time_used(step_seconds: float, connections: dict[str, int], *, slow: int) -> list[float]:
+    """Keep each identity's connections busy for 20 seconds, and return the fraction of the time that each used.
+
+    The steps of the first `slow` connections take `step_seconds`, and those of the others half a turn.
+    """
+    clock = 0.0
+    due: list[Callable[[], None]] = []
+    loop = SimpleNamespace(time=lambda: clock, call_soon=due.append, call_at=lambda *_: Mock())
+    scheduler = Scheduler(cast("Any", SimpleNamespace(loop=loop)))
+    identities = list(Counter(connections).elements())
+    used = [0.0] * len(identities)
+
+    def step(number: int) -> bool:
+        nonlocal clock
+        seconds = step_seconds if number < slow else TURN_SECONDS / 2
+        clock += seconds
+        used[number] += seconds
+        return True
+
+    for number, identity in enumerate(identities):
+        scheduler.add(Kind.CLIENTS, partial(step, number), identity)
+    while clock < 20:
+        due.pop()()
+    return [seconds / clock for seconds in used]
+
+
+@pytest.mark.parametrize("step_seconds", [0.0005, 0.004, 0.09, 0.2])
+def test_neither_connections_nor_slow_requests_gain_an_identity_more_time(step_seconds: float) -> None:
+    """[ACTOR-71], REPLICA-15."""
+    *greedy, other = time_used(step_seconds, {"greedy": 30, "other": 1}, slow=30)
+    assert other > 0.45
+    assert min(greedy) > 0.4 * max(greedy)
+
+
+def test_one_blocking_connection_leaves_half_of_the_time_to_the_rest_of_its_identity() -> None:
+    """[ACTOR-85], REPLICA-15."""
+    _, neighbor = time_used(0.2, {"web": 2}, slow=1)
+    assert neighbor > 0.45
 
 
 def test_a_pause_ends_the_present_turn_and_loses_no_work() -> None:

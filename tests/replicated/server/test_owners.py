@@ -6,18 +6,20 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from typing import cast
 
 import pytest
 
 import casty
 from casty import DistributedActorSystem, SerializationError
 from casty.replicated.leader import sessions
-from casty.replicated.protocol.requests import CLOSE, EXPIRED, FORWARD, OK, RENEW
+from casty.replicated.protocol.requests import CLOSE, EXPIRED, FORWARD, OK, QUERY, RENEW
+from casty.replicated.scheduling.scheduler import Kind
 from casty.testing import Probe
-from casty.values.packing import pack
+from casty.values.packing import pack, unpack
 from tests.cluster.harness import BOUND, CLUSTER, node, until
 from tests.network.test_tls import authority
-from tests.replicated.inside import RawClient, stored
+from tests.replicated.inside import RawClient, engine_of, stored
 from tests.replicated.scripts import ADD, echo, setup
 
 MINUTE = 60_000
@@ -108,6 +110,26 @@ async def test_a_client_that_opens_many_sessions_ends_only_its_own(
         statuses = [(await greedy.message(each, 1, "it", ADD)).status for each in many]
         assert statuses == [EXPIRED] * 3 + [OK] * 3
         assert (await web.message(session, 1, "it", ADD)).status == OK
+
+
+async def test_a_certificate_with_many_connections_gets_no_more_turns(tmp_path: Path) -> None:
+    """[ACTOR-71], REPLICA-15."""
+    async with secured(tmp_path) as cluster:
+        clients = [await cluster.connect(name) for name in ["greedy"] * 8 + ["web"]]
+        sessions = [await client.open() for client in clients]
+        engine = engine_of(cluster.member)
+        engine.scheduler.pause([Kind.CLIENTS])
+        replies = [
+            asyncio.gather(*(client.message(session, serial, "it", ADD) for serial in range(1, 201)))
+            for client, session in zip(clients, sessions, strict=True)
+        ]
+        for client in clients:
+            # A query is answered during the pause, and shows that the messages before it have arrived.
+            await asyncio.create_task(client.request(QUERY, "$lease/job", pack(["look"]), None))
+        engine.scheduler.resume([Kind.CLIENTS])
+        *_, web = await asyncio.gather(*replies)
+        # Each reply counts the messages so far. With a turn per connection, the last one would be near 1,800.
+        assert cast("int", unpack(web[-1].data)) < 1000
 
 
 async def test_only_members_forward_queries(tmp_path: Path) -> None:
