@@ -112,6 +112,21 @@ def unpack_values(data: bytes, count: int) -> list[Any]:
     return values
 
 
+def leading_string(data: bytes) -> str | None:
+    """Return the first element of an encoded array if it is a short string, and None for any other data.
+
+    Only the first 32 bytes are read, which is enough for a string of 22 bytes in any msgpack format.
+    """
+    start = data[:32]
+    unpacker: Any = Unpacker(max_buffer_size=len(start) + 1)
+    unpacker.feed(start)
+    try:
+        first = unpacker.unpack() if unpacker.read_array_header() else None
+    except Exception:  # msgpack raises several unrelated types for invalid or incomplete data
+        return None
+    return first if type(first) is str else None
+
+
 def split_pairs(chunks: Iterable[bytes], group_bytes: int) -> Iterator[tuple[list[Any], bytes]]:
     """Split a msgpack stream into groups of whole pairs, and yield each group's values and original bytes.
 

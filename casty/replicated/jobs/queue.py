@@ -22,7 +22,6 @@ from typing import Any, Final, cast, get_args
 
 from casty.base import platform
 from casty.base.text import shown
-from casty.errors import NotPermittedError
 from casty.replicated.api.actor import ReplicatedContext
 from casty.replicated.api.job_settings import JOB_KEY_BYTES_MAX, check_worker_limits
 from casty.replicated.api.table import Table
@@ -126,10 +125,6 @@ class JobQueue(SystemActor):
                 self._on_timer(revision)
             case ["open"] if sender is None:
                 self._open_bucket()
-            case [operation, *_] if (
-                operation in _WORKER_OPERATIONS and sender is not None and not sender.may_work
-            ):
-                raise NotPermittedError("a worker needs a certificate with the role worker or member")
             case [operation, *_] if (
                 ctx.is_new and operation in ("status", *_WORKER_OPERATIONS) and (queue := self._earlier_queue())
             ):

@@ -245,6 +245,9 @@ class ClientWrites:
         if not address:  # a no-op request only consumes its sequence number
             pipeline.commit(Writes(), Priority.EXEMPT, reply_bytes=len(NIL))
             return Response(OK, NIL)
+        forbidden = caller.check_role(address, message)
+        if forbidden is not None:
+            return self._fail(forbidden)
         try:
             if key is None or self._registry.is_built_in(address):
                 result = self._executor.run(pipeline.pending, address, message, context, caller.owner)

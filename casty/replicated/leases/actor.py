@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from casty.base.addresses import is_reserved
 from casty.base.node_ids import is_node_id
 from casty.base.text import shown
 from casty.replicated.api.actor import ReplicatedContext
@@ -44,7 +43,7 @@ class LeaseActor(SystemActor):
                 else:
                     ctx.reply([self.token, self.holder, self.store, self.boot])
             case ["take", int(seen), str(holder), bytes(store), bytes(boot), int(millis)] if sender is not None:
-                _check_take(ctx.key, holder, store, boot, millis, is_member=sender.is_member)
+                _check_take(holder, store, boot, millis)
                 # A data directory is locked by one process at a time, so the earlier process has exited.
                 is_earlier_boot = is_owner and seen == self.token and store == self.store and boot != self.boot
                 if ctx.is_new or is_earlier_boot:
@@ -84,9 +83,7 @@ class LeaseActor(SystemActor):
         self.renewals = 0
 
 
-def _check_take(name: str, holder: str, store: bytes, boot: bytes, millis: int, *, is_member: bool) -> None:
-    if is_reserved(name) and not is_member:
-        raise PermissionError(f"the lease {name!r} is reserved for Casty; only cluster members may acquire it")
+def _check_take(holder: str, store: bytes, boot: bytes, millis: int) -> None:
     if not MILLIS_MIN <= millis <= MILLIS_MAX:
         raise ValueError(
             f"the lease duration must be {MILLIS_MIN} to {MILLIS_MAX:,} milliseconds, not {millis:,}"

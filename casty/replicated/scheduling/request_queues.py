@@ -18,6 +18,7 @@ from casty.network.endpoint import TICK_SECONDS, Endpoint
 from casty.network.quotas import Quota, Usage
 from casty.network.send_queue import SendQueue
 from casty.raft.types import Millis
+from casty.replicated.protocol.permissions import refusal_of_message
 from casty.replicated.protocol.requests import (
     FRAME_BYTES,
     ITEM_BYTES,
@@ -81,10 +82,14 @@ class QueuedFrame:
         else:
             self.caller.respond_soon(refusal(number, outcome))
 
-    def refuse(self, error: CastyError) -> None:
+    def refuse(self, outcome: Response | CastyError) -> None:
         """Refuse all of the frame's requests that have not run yet."""
         self.usage.add(-self.size)
-        self.caller.respond([refusal(number, error) for number, *_ in self.requests.items[self.position :]])
+        numbers = [number for number, *_ in self.requests.items[self.position :]]
+        if isinstance(outcome, Response):
+            self.caller.respond([(number, outcome.status, outcome.data) for number in numbers])
+        else:
+            self.caller.respond([refusal(number, outcome) for number in numbers])
 
     def refuse_name(self, number: int, error: SerializationError) -> None:
         """Refuse a request whose address or key is invalid."""
@@ -237,6 +242,13 @@ class Caller:
         return any(self._queues.values())
 
     # --------------------------------------------------------------------------------------------- the limits
+
+    def check_role(self, address: str, message: bytes) -> Response | None:
+        """Return the refusal of a message that the caller's role forbids, or None. Call it before decoding."""
+        refused = refusal_of_message(self.owner, address, message)
+        if refused is not None:
+            self.quota.refuse("role", refused.data.decode())
+        return refused
 
     def promise(self, size: int) -> None:
         """Account for a response of `size` bytes that is held back until its batch is applied."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from casty.base.containers import OrderedSet
-from casty.errors import CastyError, OverloadedError, SerializationError
+from casty.errors import CastyError, OverloadedError
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.node import Node
@@ -15,9 +15,9 @@ from casty.network.roles import MEMBER
 from casty.network.x509 import Caller as Certified
 from casty.replicated.leader.client_writes import ClientWrites
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
+from casty.replicated.protocol.permissions import refusal_of_kind
 from casty.replicated.protocol.requests import (
     FEED,
-    FORWARD,
     HEARTBEAT,
     OBSERVE,
     READS,
@@ -25,6 +25,7 @@ from casty.replicated.protocol.requests import (
     Answer,
     Owner,
     RequestFrame,
+    Response,
 )
 from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, QueuedFrame
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
@@ -122,12 +123,13 @@ class Dispatcher(MeshObserver, PipelineObserver):
             self._messages.on_arrival(frame)
             caller.queue(Kind.CLIENTS, self._messages.run).add(frame)
 
-    def _refusal(self, frame: QueuedFrame) -> CastyError | None:
+    def _refusal(self, frame: QueuedFrame) -> Response | CastyError | None:
         kind = frame.requests.kind
         quota = frame.caller.quota
-        if kind == FORWARD and not frame.caller.owner.is_member:
-            quota.refuse("role", text := f"a request of the kind {FORWARD} needs the role {MEMBER}")
-            return SerializationError(text)
+        forbidden = refusal_of_kind(frame.caller.owner, kind)
+        if forbidden is not None:
+            quota.refuse("role", f"a request of the kind {kind} needs another role")
+            return forbidden
         if not frame.usage.has_room(frame.size):
             return OverloadedError(quota.refuse_more(frame.usage))
         return None if kind in READS else self._pipeline.refusal()

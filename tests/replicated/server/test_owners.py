@@ -13,11 +13,23 @@ import pytest
 import casty
 from casty import DistributedActorSystem, SerializationError
 from casty.replicated.leader import sessions
-from casty.replicated.protocol.requests import CLOSE, EXPIRED, FORWARD, OK, QUERY, RENEW
+from casty.replicated.protocol.requests import (
+    CLOSE,
+    EXPIRED,
+    FAILED,
+    FORWARD,
+    HEARTBEAT,
+    MESSAGE,
+    OBSERVE,
+    OK,
+    QUERY,
+    RENEW,
+)
 from casty.replicated.scheduling.scheduler import Kind
 from casty.testing import Probe
 from casty.values.packing import pack, unpack
 from tests.cluster.harness import BOUND, CLUSTER, node, until
+from tests.network.inside import node_of
 from tests.network.test_tls import authority
 from tests.replicated.inside import RawClient, engine_of, stored
 from tests.replicated.scripts import ADD, echo, setup
@@ -137,3 +149,31 @@ async def test_only_members_forward_queries(tmp_path: Path) -> None:
     async with secured(tmp_path) as cluster:
         with pytest.raises(SerializationError, match="needs the role member"):
             await (await cluster.connect("web")).request(FORWARD, "it", pack(1), None)
+
+
+@pytest.mark.parametrize(
+    ("address", "operation", "error", "kind"),
+    [
+        *(("$jobs/any", "heartbeat", b"$NotPermittedError", kind) for kind in (HEARTBEAT, QUERY, OBSERVE)),
+        *(("$jobs/any", each, b"$NotPermittedError", MESSAGE) for each in ("take", "report", "progress")),
+        *(("$lease/$singleton/x", "take", b"PermissionError", kind) for kind in (MESSAGE, QUERY, OBSERVE)),
+    ],
+)
+async def test_a_forbidden_request_is_refused_without_being_decoded(
+    address: str, operation: str, error: bytes, kind: str, tmp_path: Path
+) -> None:
+    """HELLO-15: decoding this message would fail with another error, because its second element is invalid."""
+    longest_format = b"\xdd" + (2).to_bytes(4) + b"\xdb" + len(operation).to_bytes(4) + operation.encode()
+    async with secured(tmp_path) as cluster:
+        web = await cluster.connect("web")
+        session = await web.open()
+        for sequence, start in enumerate((b"\x92" + pack(operation), longest_format), 1):
+            message = start + b"\xc1"
+            if kind == MESSAGE:
+                response = await web.request(kind, sequence, 0, address, message, None, None, session=session)
+            else:
+                context_and_version = {HEARTBEAT: [], QUERY: [None], OBSERVE: [None, None]}[kind]
+                response = await web.request(kind, address, message, *context_and_version)
+            assert response.status == FAILED
+            assert error in response.data
+        assert node_of(cluster.member).refused == {"role": 2}

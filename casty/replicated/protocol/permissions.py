@@ -1,0 +1,42 @@
+"""Decides whether a sender's role allows a request, without decoding the request (spec HELLO-15). Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from casty.base.addresses import actor_type_of
+from casty.base.text import shown
+from casty.errors import SerializationError
+from casty.replicated.protocol import job_messages, lease_messages
+from casty.replicated.protocol.requests import FORWARD, HEARTBEAT, NOT_PERMITTED, Owner, Response, failure
+from casty.values.packing import leading_string
+
+_RESERVED_LEASES: Final = lease_messages.PREFIX + "$"
+
+_NOT_A_WORKER: Final = failure(NOT_PERMITTED, "a worker needs a certificate with the role worker or member")
+
+
+def refusal_of_kind(sender: Owner, kind: str) -> Response | SerializationError | None:
+    """Return the answer to a kind of request that `sender` may never use, or None if the kind is allowed."""
+    if kind == FORWARD and not sender.is_member:
+        return SerializationError(f"a request of the kind {FORWARD} needs the role member")
+    if kind == HEARTBEAT and not sender.may_work:
+        return _NOT_A_WORKER
+    return None
+
+
+def refusal_of_message(sender: Owner, address: str, message: bytes) -> Response | None:
+    """Return the answer to a message or query that `sender` may not send, or None if it is allowed.
+
+    Only the built-in actors restrict their operations (spec JOB-1, LEASE-1).
+    """
+    if sender.is_member:
+        return None
+    is_for_queue = actor_type_of(address) == job_messages.NAME
+    if is_for_queue and not sender.may_work and leading_string(message) != "status":
+        return _NOT_A_WORKER
+    if address.startswith(_RESERVED_LEASES) and leading_string(message) == "take":
+        name = address.removeprefix(lease_messages.PREFIX)
+        text = f"the lease {shown(name)} is reserved for Casty; only cluster members may acquire it"
+        return failure("PermissionError", text)
+    return None
