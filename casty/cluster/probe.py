@@ -45,7 +45,10 @@ class Probe:
             self._commits.append(raft.leader_commit)
 
     def health(self) -> NodeHealth:
-        """Return the node's current health. Thread-safe."""
+        """Return the node's current health. Thread-safe.
+
+        A reason may quote an error only after a colon, because the HTTP port hides that part.
+        """
         node = self._host.node
         if node.failure.error is not None:
             return NodeHealth(False, False, f"Raft has stopped on this node: {node.failure.error}")

@@ -312,8 +312,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             hosts: Additional names to accept in the `Host` header, or `"*"` for any. IP addresses, private
                 names and the hosts of `address` and `advertise` are always accepted. Other requests get
                 status 421.
-            browse: Show the contents of replicated actors, jobs and dead letters on the page. Anyone who
-                can reach the port can then read your application's data.
+            browse: Show actor keys, error messages, and the contents of replicated actors, jobs and dead
+                letters. Anyone who can reach the port can then read your application's data.
 
         Returns:
             The address that the server listens on.

@@ -23,8 +23,10 @@ from casty.base.logs import logger_of
 from casty.base.text import shown
 from casty.cluster.admin import status
 from casty.cluster.parts import Parts
+from casty.cluster.probe import NodeHealth
 from casty.monitoring.browse import BadQueryError, NotStoredError, StoreBrowser
 from casty.monitoring.metrics import class_label, collect_node_metrics, measure
+from casty.monitoring.redaction import redact_health, redact_report, redact_status
 from casty.monitoring.report import conclusions, job_rows, rows, several_clusters, top_rows
 from casty.monitoring.survey import survey
 from casty.network.address import Address, parse_address
@@ -46,7 +48,14 @@ EVENTS_MAX: Final = 30
 BUSY_MAX: Final = 10
 CLUSTER_PATHS: Final = ("/cluster", "/top")
 """Paths that are only available while the node is running."""
-POLICY: Final = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
+POLICY: Final = (
+    "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; "
+    "frame-ancestors 'none'"
+)
+BROWSING_IS_OFF: Final = (
+    "Browsing is off, because this port has no authentication. To show actor keys and stored data to everyone "
+    "who can reach it, use casty node --http-browse or serve_http(..., browse=True)."
+)
 PRIVATE_DOMAINS: Final = (".localhost", ".internal", ".svc", ".cluster.local")
 """Domain suffixes that cannot be registered in the public DNS."""
 _HOST: Final = re.compile(r"\r\nhost:[ \t]*(\[[^\]\r]*\]|[^:\r]*)", re.IGNORECASE)
@@ -61,7 +70,8 @@ class Answer(NamedTuple):
         head = (
             f"HTTP/1.1 {self.status.value} {self.status.phrase}\r\nContent-Type: {self.kind}\r\n"
             f"Content-Length: {len(self.body)}\r\nContent-Security-Policy: {POLICY}\r\nAllow: GET, HEAD\r\n"
-            "Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nConnection: close\r\n\r\n"
+            "Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nX-Frame-Options: DENY\r\n"
+            "Connection: close\r\n\r\n"
         )
         return head.encode() + (self.body if has_body else b"")
 
@@ -105,7 +115,10 @@ def is_own_host(host: str, names: Collection[str]) -> bool:
 
 
 class HttpPort:
-    """The HTTP server of one node. `hosts` lists additional names to accept in the `Host` header."""
+    """The HTTP server of one node. `hosts` lists additional names to accept in the `Host` header.
+
+    Unless `browse` is true, no response contains an actor's key or name, or the text of an error.
+    """
 
     def __init__(self, parts: Parts, hosts: Collection[str], *, browse: bool) -> None:
         advertise = parts.node.options.advertise
@@ -203,12 +216,14 @@ class HttpPort:
         if method not in ("GET", "HEAD"):
             return _text(HTTPStatus.METHOD_NOT_ALLOWED, "this port is read-only: use GET")
         path, _, query = target.partition("?")
-        health = self._parts.probe.health()
+        health = self._health()
         match path:
             case "/livez" if health.is_live:
                 return _text(HTTPStatus.OK, "ok")
             case "/readyz" if health.is_ready:
                 return _text(HTTPStatus.OK, "ok")
+            case "/top" if self._browser is None:
+                return _text(HTTPStatus.FORBIDDEN, BROWSING_IS_OFF)
             case _ if path in ("/metrics", "/status") or (
                 path in CLUSTER_PATHS and self._parts.node.is_running
             ):
@@ -228,15 +243,11 @@ class HttpPort:
 
     async def _browse(self, query: str) -> Answer:
         if self._browser is None:
-            return _text(
-                HTTPStatus.FORBIDDEN,
-                "Browsing is off, because this port has no authentication. To show stored data to everyone "
-                "who can reach it, use casty node --http-browse or serve_http(..., browse=True).",
-            )
+            return _text(HTTPStatus.FORBIDDEN, BROWSING_IS_OFF)
         if not self._parts.node.options.member:
             return _text(HTTPStatus.NOT_FOUND, "A non-member node stores no data. Open the page of a member.")
         if not self._parts.node.is_running:
-            return _text(HTTPStatus.SERVICE_UNAVAILABLE, self._parts.probe.health().reason)
+            return _text(HTTPStatus.SERVICE_UNAVAILABLE, self._health().reason)
         try:
             return _json(await self._browser.render(query))
         except BadQueryError as error:
@@ -272,25 +283,40 @@ class HttpPort:
         text = await self._exposition.text_of(collect_node_metrics(self._parts))
         return Answer(HTTPStatus.OK, text, "text/plain; version=0.0.4; charset=utf-8")
 
+    def _health(self) -> NodeHealth:
+        health = self._parts.probe.health()
+        if self._browser is None:
+            return redact_health(health)
+        return health
+
     def _status(self) -> dict[str, object]:
         parts = self._parts
         sample = collect_node_metrics(self._parts)
+        own = status(parts.raft_host, parts.engine) if parts.node.is_running else {}
         cells = [cell for cell in parts.node.registry.cells() if cell.queued and cell.ref.address[0] != "$"]
+        mailboxes = [
+            {"actor": cell.ref.address, "class": class_label(cell.kind), "messages": cell.queued}
+            for cell in heapq.nlargest(BUSY_MAX, cells, key=lambda cell: cell.queued)
+        ]
+        if self._browser is None:
+            own = redact_status(own)
+            for mailbox in mailboxes:
+                del mailbox["actor"]  # an actor's name often contains a key, such as a user id
         return {
-            "health": dataclasses.asdict(parts.probe.health()),
-            **(status(parts.raft_host, parts.engine) if parts.node.is_running else {}),
+            "health": dataclasses.asdict(self._health()),
+            **own,
+            "browse": self._browser is not None,
             "time": platform.current().time(),
             "events": list(self._events),
             "actors": {name: value for name, value in sample.items() if name.startswith("actor")},
-            "mailboxes": [
-                {"actor": cell.ref.address, "class": class_label(cell.kind), "messages": cell.queued}
-                for cell in heapq.nlargest(BUSY_MAX, cells, key=lambda cell: cell.queued)
-            ],
+            "mailboxes": mailboxes,
         }
 
     async def _cluster(self) -> dict[str, object]:
         """Return the `casty status` report as JSON-compatible data for the web page."""
         report = await survey(self._parts)
+        if self._browser is None:
+            report = redact_report(report)
         several = several_clusters(report)
         return {
             "exit_status": report.exit_status,

@@ -97,7 +97,7 @@ async def test_http_port_answers_from_before_startup_until_shutdown(tmp_path: Pa
     answers = [
         (await get(port, path))[0] for path in ("/livez", "/metrics", "/status", "/", "/cluster", "/top")
     ]
-    assert answers == [200, 200, 200, 200, 503, 503]
+    assert answers == [200, 200, 200, 200, 503, 403]
     assert await get(port, "/readyz") == (503, "it has not started yet\n")
     async with system:
         await system.wait_ready()
@@ -113,7 +113,7 @@ async def test_http_port_answers_from_before_startup_until_shutdown(tmp_path: Pa
         for _ in range(3):
             await stuck.send(release)
         status = json.loads((await get(port, "/status"))[1])
-        assert status["mailboxes"] == [{"actor": "stuck", "class": f"{__name__}.Stuck", "messages": 2}]
+        assert status["mailboxes"] == [{"class": f"{__name__}.Stuck", "messages": 2}]
         ending = asyncio.create_task(system.shutdown())
         assert await get(port, "/readyz") == (503, "it is shutting down\n")
         assert await get(port, "/livez") == (200, "ok\n")
@@ -220,7 +220,7 @@ async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
         await enqueue(leader, 1, Ship(), Ship())
         system, release, name = others(systems, leader)[0], asyncio.Event(), "<img src=x onerror=alert(1)>"
         await leader.ref(f"it/{name}", scripts.Scripted).ask(scripts.note(bytes(5000)))
-        async with page_at(f"http://{await system.serve_http(0)}/") as page:
+        async with page_at(f"http://{await system.serve_http(0, browse=True)}/") as page:
             await expect(page.locator("#health")).to_have_text("ready")
             await expect(page.locator("#conclusions")).to_contain_text("3 of 3 voters")
             stuck = await system.spawn(Stuck, name=name)

@@ -1,0 +1,70 @@
+"""Removes application data from a node's status, for an HTTP port on which browsing is off. Pure.
+
+An error message can quote an actor's key or a stored value. So text is hidden unless its field is listed here,
+and a field that is added to the status later is hidden by default.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any, Final, cast
+
+from casty.cluster.probe import NodeHealth
+from casty.monitoring.report import Report, Status
+
+HIDDEN: Final = "(hidden while browsing is off; see `casty status` or the node's log)"
+
+PUBLIC_FIELDS: Final = frozenset(
+    {
+        "address",
+        "check.findings.class",
+        "check.findings.kind",
+        "check.findings.name",
+        "classes",
+        "cluster",
+        "expiring",
+        "leader",
+        "members",
+        "node",
+        "outlook",
+        "paused",
+        "refusing",
+        "role",
+        "servers",
+        "stale",
+        "state",
+        "twins",
+        "version",
+    }
+)
+"""The paths of the status fields whose text describes only nodes, resources, classes and actor types."""
+
+
+def redact_status(status: Status) -> Status:
+    """Return a copy of a status in which all text outside `PUBLIC_FIELDS` is replaced with `HIDDEN`."""
+    return {name: _redact(value, name) for name, value in status.items()}
+
+
+def redact_report(report: Report) -> Report:
+    """Return a copy of a report in which the status of every node is redacted."""
+    nodes = {node_id: status and redact_status(status) for node_id, status in report.nodes.items()}
+    return dataclasses.replace(report, nodes=nodes)
+
+
+def redact_health(health: NodeHealth) -> NodeHealth:
+    """Return a copy of `health` without the details of its reason, which follow the first colon."""
+    summary, _, _ = health.reason.partition(": ")
+    return dataclasses.replace(health, reason=summary)
+
+
+def _redact(value: object, path: str) -> object:
+    if path in PUBLIC_FIELDS:
+        return value
+    if isinstance(value, dict):
+        fields = cast("dict[str, Any]", value)
+        return {name: _redact(each, f"{path}.{name}") for name, each in fields.items()}
+    if isinstance(value, list | tuple):
+        return [_redact(each, path) for each in cast("list[Any]", value)]
+    if isinstance(value, str) and value:
+        return HIDDEN
+    return value

@@ -1,0 +1,121 @@
+"""The HTTP port reveals actor keys only with browsing on, and its pages cannot be framed."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from playwright.async_api import expect
+
+from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, StorageError
+from casty.monitoring.redaction import HIDDEN, redact_status
+from casty.network.address import Address
+from tests.cluster.harness import BOUND, node, until
+from tests.log.inside import raft_host_of
+from tests.monitoring.test_http import Stuck, get, request
+from tests.network.inside import node_of
+from tests.replicated.inside import engine_of
+from tests.support.browser import page_at
+
+KEY = "ann@example.com"
+PATHS = ("/", "/livez", "/readyz", "/metrics", "/status", "/cluster", "/top", "/browse?view=type&name=user")
+
+
+class User(ReplicatedActor[str]):
+    def __init__(self) -> None:
+        self.name = ""
+
+    async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+        self.name = msg
+
+
+class NextUser(ReplicatedActor[str]):
+    """A later version of `User`, which cannot read its state."""
+
+    __qualname__ = User.__qualname__
+
+    def __init__(self) -> None:
+        self.other = 0
+
+    async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+        pass
+
+
+def member(directory: Path, actor_class: type[ReplicatedActor[Any]]) -> DistributedActorSystem:
+    system = node(size=1, node_id="n1", persistence_dir=directory)
+    system.replicate("user", actor_class)
+    return system
+
+
+async def paths_with_key(port: Address) -> set[str]:
+    answers = {path: await get(port, path) for path in PATHS}
+    assert all(status != 500 for status, _ in answers.values())
+    return {path.partition("?")[0] for path, (_, body) in answers.items() if KEY in body}
+
+
+async def assert_key_needs_browsing(system: DistributedActorSystem, paths: set[str]) -> None:
+    """Check that the key appears on at least these paths with browsing on, and on none with browsing off."""
+    assert await paths_with_key(await system.serve_http(0, browse=True)) >= paths
+    assert await paths_with_key(await system.serve_http(0)) == set()
+
+
+async def test_rankings_and_mailboxes_show_keys_only_with_browsing_on(tmp_path: Path) -> None:
+    async with member(tmp_path, User) as system:
+        await system.ref(f"user/{KEY}", User).ask("Ann", timeout=BOUND)
+        release = asyncio.Event()
+        stuck = await system.spawn(Stuck, name=f"session-{KEY}")
+        for _ in range(3):
+            await stuck.send(release)
+        await assert_key_needs_browsing(system, {"/top", "/status", "/browse"})
+        release.set()
+
+
+async def test_unreadable_actors_are_named_only_with_browsing_on(tmp_path: Path) -> None:
+    async with member(tmp_path, User) as system:
+        await system.ref(f"user/{KEY}", User).ask("Ann", timeout=BOUND)
+    async with member(tmp_path, NextUser) as system:
+        await until(lambda: engine_of(system).check.status()["findings"])
+        await assert_key_needs_browsing(system, {"/status", "/cluster"})
+        _, body = await get(await system.serve_http(0), "/cluster")
+        assert "1 of the actors of 'user'" in body
+
+
+async def test_the_error_that_stopped_a_node_is_shown_only_with_browsing_on(tmp_path: Path) -> None:
+    system = member(tmp_path, User)
+    await system.start()
+    try:
+        await system.wait_ready(BOUND)
+        node_of(system).failure.set_error(StorageError(f"cannot read user/{KEY}"))
+        await assert_key_needs_browsing(system, {"/livez", "/readyz", "/status"})
+    finally:
+        await system.shutdown()
+
+
+async def test_a_snapshot_error_is_shown_only_with_browsing_on(tmp_path: Path) -> None:
+    async with member(tmp_path, User) as system:
+        await system.wait_ready(BOUND)
+        raft_host_of(system).applier.snapshotter.failure = repr(KeyError(KEY))
+        await assert_key_needs_browsing(system, {"/status", "/cluster"})
+
+
+def test_text_in_a_field_of_a_later_version_is_hidden() -> None:
+    status = {"node": "n1", "new": [{"node": KEY, "count": 1, "error": ""}]}
+    assert redact_status(status) == {"node": "n1", "new": [{"node": HIDDEN, "count": 1, "error": ""}]}
+
+
+async def test_no_response_may_be_framed() -> None:
+    async with node(size=1, node_id="n1") as system:
+        port = await system.serve_http(0)
+        for path in (*PATHS, "/missing"):
+            head = await request(port, f"HEAD {path} HTTP/1.1\r\n\r\n".encode())
+            assert b"frame-ancestors 'none'" in head
+            assert b"\r\nX-Frame-Options: DENY\r\n" in head
+
+
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
+async def test_the_page_says_why_it_shows_no_rankings(tmp_path: Path) -> None:
+    async with member(tmp_path, User) as system, page_at(f"http://{await system.serve_http(0)}/") as page:
+        await expect(page.locator("#largest")).to_contain_text("Hidden while browsing is off")
