@@ -13,7 +13,6 @@ import codecs
 import errno
 import json
 import os
-import re
 import sys
 from collections.abc import Callable
 from functools import wraps
@@ -63,7 +62,6 @@ PLAIN: Final = {
 }
 """ASCII fallbacks for the non-ASCII characters that the programs print."""
 _LOST: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EBADF))
-_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 
 def program[**P](main: Callable[P, int]) -> Callable[P, int]:
@@ -118,10 +116,10 @@ def is_live(stream: TextIO | None = None) -> bool:
 
 
 def json_text(value: Any) -> str:
-    """Format a value as one line of JSON, escaping characters that standard output cannot encode."""
+    """Format a value as one line of JSON, escaping what standard output cannot encode or safely show."""
     is_unicode = codecs.lookup(sys.stdout.encoding or "ascii").name.startswith("utf")
     text = json.dumps(value, ensure_ascii=not is_unicode)
-    if is_unicode and _SURROGATE.search(text):
+    if not text.isprintable():  # JSON allows DEL and the C1 controls, which a terminal may interpret
         return json.dumps(value)
     return text
 

@@ -8,9 +8,10 @@ from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Final
 
-from conformance.console import complain, is_lost, program
+from conformance.console import is_lost, program
 from wire_dump.arguments import EXIT_INTERRUPTED, EXIT_IO, EXIT_NO_INPUT, EXIT_USAGE, parse
 from wire_dump.errors import SourceError, UsageError
+from wire_dump.terminal import complain
 
 _MODULES: Final = {"decode": "codec", "encode": "codec", "follow": "show"}
 """The modules of `wire_dump.commands` whose names differ from the command's."""

@@ -14,13 +14,14 @@ from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.read.requests import decode_items
 from wire_dump.read.traces import Clock
 from wire_dump.select.fields import ABOUT, SPECIFIED, is_known, shown
-from wire_dump.text import Lines, Style, printable
+from wire_dump.terminal import printable
+from wire_dump.text import Lines, Style
 
 FORMATS = "text, json, hex, or fields=NAME,NAME…"
 
 
 class Writer(Protocol):
-    """Formats events as lines."""
+    """Formats events as lines, in which all control characters from the input are escaped."""
 
     def lines(self, event: Event) -> Iterable[str]: ...
 
@@ -121,4 +122,4 @@ class _Columns:
 
     def lines(self, event: Event) -> Iterator[str]:
         if isinstance(event, Seen):
-            yield "\t".join(shown(event, name) for name in self._names)
+            yield "\t".join(printable(shown(event, name)) for name in self._names)

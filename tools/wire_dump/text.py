@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 from conformance import _protocol as p
 from conformance.trace.record import Closed, Marked, Opened
@@ -15,6 +15,7 @@ from conformance.wire.problem import PayloadError
 from conformance.wire.replicas import batch_lines
 from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.read.traces import Clock
+from wire_dump.terminal import printable
 
 _KIND_WIDTH: Final = max(len(name) for name in p.TYPE_NAMES.values())
 _NODE_WIDTH_MAX: Final = 21
@@ -57,6 +58,19 @@ class Style:
     """Whether to list the writes of batches even below detail level 2."""
 
 
+class _Painted(NamedTuple):
+    """Text to show in a colour."""
+
+    text: str
+    colour: str
+
+
+type _Line = Sequence[str | _Painted]
+"""The parts of a line, not yet escaped."""
+
+_INDENT: Final = " " * 12
+
+
 class Lines:
     """Formats events as lines. The columns grow with the longest name so far."""
 
@@ -68,85 +82,100 @@ class Lines:
 
     def lines(self, event: Event) -> Iterator[str]:
         """The lines of one event; none if it belongs to a higher level of detail."""
+        lines: Iterable[_Line]
+        if isinstance(event, Seen) and self._style.characters_max is not None:
+            with expanded_values():
+                lines = list(self._event(event))
+        else:
+            lines = self._event(event)
+        for line in lines:
+            yield "".join(map(self._render, line))
+
+    def _render(self, part: str | _Painted) -> str:
+        """Escape a part of a line and then colour it, so that the only escape sequences are our own."""
+        if isinstance(part, str):
+            return printable(part)
+        text = printable(part.text)
+        return f"\x1b[{part.colour}m{text}\x1b[0m" if self._style.colour and text else text
+
+    def _event(self, event: Event) -> Iterator[_Line]:
         match event:
-            case Seen() if self._style.characters_max is not None:
-                with expanded_values():
-                    lines = list(self._frame(event))
-                yield from lines
             case Seen():
                 yield from self._frame(event)
             case Trouble():
                 yield from self._trouble(event)
             case Marked(_, node, name, text):
                 said = " ".join(filter(None, (f"{node}:" if node else "", name, text)))
-                yield f"{self._time(event.time)} {self._paint(f'── {printable(said)}', _MAGENTA)}"
+                yield [f"{self._time(event.time)} ", _Painted(f"── {said}", _MAGENTA)]
             case Opened(_, connection, dialler, listener, lane) if self._style.detail >= 4:
                 said = f"connection {connection} opened" + (f", lane {lane}" if lane else "")
-                route = self._route(dialler, listener)
-                yield f"{self._time(event.time)} {route} {self._paint(printable(said), _DIM)}"
+                yield [f"{self._time(event.time)} {self._route(dialler, listener)} ", _Painted(said, _DIM)]
             case Closed(_, connection, source, how) if self._style.detail >= 4:
-                said = self._paint(printable(f"connection {connection} closed: {how}"), _DIM)
-                yield f"{self._time(event.time)} {self._route(source, None)} {said}"
+                said = f"connection {connection} closed: {how}"
+                yield [f"{self._time(event.time)} {self._route(source, None)} ", _Painted(said, _DIM)]
             case _:
                 return
 
-    def _frame(self, event: Seen) -> Iterator[str]:
-        frame, detail = event.frame, self._style.detail
+    def _frame(self, event: Seen) -> Iterator[_Line]:
+        frame = event.frame
+        detail = self._style.detail
         decoded = event.decoded if detail else None
         colour = _COLOURS.get(frame.type, _BLUE if frame.type in p.TYPE_NAMES else _RED)
+        said: str | _Painted
         if isinstance(decoded, PayloadError):
-            said, colour = self._paint(_problem(decoded), _RED), _RED
+            said = _Painted(_problem(decoded), _RED)
+            colour = _RED
         else:
-            said = self._cut(details(decoded)) if decoded else ""
-            said = self._paint(said, _DIM) if " heartbeat " in said else said
+            text = self._cut(details(decoded)) if decoded else ""
+            said = _Painted(text, _DIM) if " heartbeat " in text else text
         name = frame.kind if decoded is None or isinstance(decoded, PayloadError) else decoded.kind
-        kind = self._paint(f"{name:<{_KIND_WIDTH}}", colour)
-        fate = "" if event.fate == "passed" else self._paint(f"  {event.fate.upper()}", _RED)
-        end = self._paint(f"<{event.size:,} B #{event.number}>", _DIM)
-        yield f"{self._time(event.time)} {self._route(event.source, event.target)} {kind} {said}{fate}  {end}"
+        kind = _Painted(f"{name:<{_KIND_WIDTH}}", colour)
+        fate = "" if event.fate == "passed" else _Painted(f"  {event.fate.upper()}", _RED)
+        end = _Painted(f"<{event.size:,} B #{event.number}>", _DIM)
+        start = f"{self._time(event.time)} {self._route(event.source, event.target)} "
+        yield [start, kind, " ", said, fate, "  ", end]
         if isinstance(decoded, PayloadError):
             yield from self._excerpt(frame, decoded)
         if detail >= 2:
             yield from self._fields(frame)
         if (detail >= 2 or self._style.writes) and not isinstance(event.decoded, PayloadError):
-            yield from (f"            {self._cut(line)}" for line in batch_lines(event.decoded))
+            yield from ([_INDENT, self._cut(line)] for line in batch_lines(event.decoded))
         if detail >= 3:
             yield from self._bytes(frame)
 
-    def _excerpt(self, frame: Frame, problem: PayloadError) -> Iterator[str]:
+    def _excerpt(self, frame: Frame, problem: PayloadError) -> Iterator[_Line]:
         shown = hexdump(frame.encode(), problem.start, problem.end, problem.path or problem.expected)
-        yield from (f"            {line}" for line in shown.splitlines())
+        yield from ([_INDENT, line] for line in shown.splitlines())
 
-    def _fields(self, frame: Frame) -> Iterator[str]:
+    def _fields(self, frame: Frame) -> Iterator[_Line]:
         for line in tree(frame):
             text = self._cut(line.text)
             shown = line.path or ("payload" if line.depth == 0 else "")
-            place = self._paint(f"{line.start:04x}", _DIM)
-            yield f"            {place} {'  ' * line.depth}{printable(shown)} = {text}"
+            yield [_INDENT, _Painted(f"{line.start:04x}", _DIM), f" {'  ' * line.depth}{shown} = {text}"]
 
-    def _bytes(self, frame: Frame) -> Iterator[str]:
+    def _bytes(self, frame: Frame) -> Iterator[_Line]:
         data = frame.encode()
         for line in hexdump(data[:_FRAME_BYTES_SHOWN]).splitlines():
-            yield "            " + self._paint(line, _DIM)
+            yield [_INDENT, _Painted(line, _DIM)]
         if len(data) > _FRAME_BYTES_SHOWN:
-            yield f"            … {len(data) - _FRAME_BYTES_SHOWN:,} more bytes"
+            yield [_INDENT, f"… {len(data) - _FRAME_BYTES_SHOWN:,} more bytes"]
 
-    def _trouble(self, event: Trouble) -> Iterator[str]:
-        where = f"offset {event.offset:,}"
-        said = printable(f"{where}: expected {event.expected}; got {event.got}")
+    def _trouble(self, event: Trouble) -> Iterator[_Line]:
+        said = f"offset {event.offset:,}: expected {event.expected}; got {event.got}"
         mark = "!!" if event.serious else "--"
         colour = _RED if event.serious else _YELLOW
         route = self._route(event.source, event.target)
-        yield f"{self._time(event.time)} {route} {self._paint(f'{mark} {said}', colour)}"
+        yield [f"{self._time(event.time)} {route} ", _Painted(f"{mark} {said}", colour)]
         if event.text:
-            yield "            " + "".join(c if c.isprintable() else " " for c in event.text)
-            yield "            " + " " * event.start + "^" * max(1, event.end - event.start)
+            # Escapes are longer than the characters that they replace, and would misalign the carets.
+            yield [_INDENT, "".join(c if c.isprintable() else " " for c in event.text)]
+            yield [_INDENT, " " * event.start + "^" * max(1, event.end - event.start)]
         elif event.data:
             label = f"stream offset {event.offset + event.start:,}"
             for line in hexdump(event.data, event.start, event.end, label).splitlines():
-                yield "            " + line
+                yield [_INDENT, line]
         if event.next:
-            yield "            " + self._paint(event.next, _DIM)
+            yield [_INDENT, _Painted(event.next, _DIM)]
 
     def _route(self, source: str | None, target: str | None) -> str:
         if source is None and target is None:
@@ -168,16 +197,8 @@ class Lines:
         most = self._style.characters_max
         return text if most is None or len(text) <= most else text[:most] + "…"
 
-    def _paint(self, text: str, colour: str) -> str:
-        return f"\x1b[{colour}m{text}\x1b[0m" if self._style.colour and text else text
-
 
 def _problem(problem: PayloadError) -> str:
     place = problem.path or "payload" if problem.stage != "frame" else ""
     text = f"{place}: expected {problem.expected}, got {problem.got} ({problem.code}, {problem.rule})"
-    return printable(text.removeprefix(": "))
-
-
-def printable(text: str) -> str:
-    """The text with control characters escaped, so that a frame cannot send commands to the terminal."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+    return text.removeprefix(": ")

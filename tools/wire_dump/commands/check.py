@@ -16,7 +16,8 @@ from wire_dump.arguments import EXIT_FOUND, EXIT_UNREADABLE
 from wire_dump.read.events import Event, Seen, Trouble, records
 from wire_dump.read.sources import Kind, Source
 from wire_dump.select.selection import opened
-from wire_dump.text import Lines, Style, printable
+from wire_dump.terminal import print_lines
+from wire_dump.text import Lines, Style
 
 _RECORD = re.compile(r"\brecord (\d+)\b")
 LIVE_MARK = "live"
@@ -42,7 +43,7 @@ def check(parsed: argparse.Namespace) -> int:
                 if as_json:
                     print(json_text(checker.as_object(violation)))
                 else:
-                    print(*checker.as_lines(violation, event), sep="\n")
+                    print_lines(checker.as_lines(violation, event))
         print(*checker.summary(watch.frames, watch.unreadable, as_json=as_json), sep="\n")
         if checker.found:
             return EXIT_FOUND
@@ -96,7 +97,7 @@ class _FrameChecker:
         rules = ", ".join(violation.rules)
         said = self._with_frames(violation.text)
         text = f"{violation.invariant} {violation.node or '?'}: {said} ({rules})"
-        yield f"[{violation.time:11.6f}] {printable(text)}  {frames}".rstrip()
+        yield f"[{violation.time:11.6f}] {text}  {frames}".rstrip()
         if violation.invariant == "W12" and isinstance(event, Seen):
             for problem in problems_of(event.frame)[:1]:
                 shown = hexdump(event.frame.encode(), problem.start, problem.end, problem.path)

@@ -9,7 +9,6 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from conformance.console import complain
 from conformance.wire.message import check as problems_of
 from conformance.wire.problem import PayloadError
 from wire_dump.arguments import EXIT_FOUND, EXIT_UNREADABLE
@@ -23,6 +22,7 @@ from wire_dump.read.sources import Kind, open_source, source_of
 from wire_dump.select.actors import ActorTracker
 from wire_dump.select.redaction import parse_marks, redacted
 from wire_dump.select.selection import Watch
+from wire_dump.terminal import complain
 
 
 def decode(parsed: argparse.Namespace) -> int:

@@ -15,7 +15,6 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
-from conformance.console import complain
 from conformance.harness.connection import split_address
 from conformance.harness.proxy.relay import Relay
 from conformance.trace.pcap import Pcap, Pcapng, PcapWriter
@@ -33,6 +32,7 @@ from wire_dump.select.actors import ActorTracker, needs_actors
 from wire_dump.select.filters import Filter, parse
 from wire_dump.select.redaction import parse_marks, redacted
 from wire_dump.select.selection import filtered
+from wire_dump.terminal import complain
 
 WAIT_SECONDS: Final = 0.25
 """How long a frame may wait to be shown, until a hello gives the name of its receiver."""

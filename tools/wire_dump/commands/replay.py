@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from itertools import zip_longest
 from typing import Final
 
-from conformance.console import complain
 from conformance.harness.connection import split_address
 from conformance.harness.replayer import Pairing, Step, decoded, differences
 from conformance.harness.replayer import replay as send_again
@@ -20,6 +19,7 @@ from wire_dump.errors import UsageError
 from wire_dump.read.events import Event, Seen
 from wire_dump.read.traces import Clock
 from wire_dump.select.selection import opened
+from wire_dump.terminal import complain, print_lines
 from wire_dump.text import Lines, Style
 
 FRAMES_MAX: Final = 100_000
@@ -83,7 +83,7 @@ async def _replay(steps: list[Step], parsed: argparse.Namespace) -> int:
             for then, answer in zip_longest(step.answers, now.answers):
                 for difference in differences(then, answer):
                     found += 1
-                    print(f"#{step.number} {difference}")
+                    print_lines([f"#{step.number} {difference}"])
         elif step.frame is not None:
             ways = [(parsed.sender, parsed.target, step.frame)]
             ways += [(parsed.target, parsed.sender, answer) for answer in now.answers]

@@ -14,6 +14,7 @@ from wire_dump.errors import UsageError
 from wire_dump.output import Writer, writer
 from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.select.selection import Watch, first, opened
+from wire_dump.terminal import print_lines
 from wire_dump.text import Style
 
 LISTED_MAX = 65_536
@@ -55,8 +56,7 @@ def follow(parsed: argparse.Namespace) -> int:
         parsed.count = None  # counts the frames of this connection only
     with opened(parsed) as (source, watch):
         if parsed.connection is None:
-            for line in _listed(source.events):
-                print(line)
+            print_lines(_listed(source.events))
         else:
             out = writer(parsed.output, style_of(parsed), source.clock)
             is_whole = parsed.filter is None and parsed.since is None and parsed.until is None

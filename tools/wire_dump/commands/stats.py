@@ -16,6 +16,7 @@ from conformance.wire.problem import PayloadError
 from wire_dump.commands.show import status_of
 from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.select.selection import opened
+from wire_dump.terminal import print_lines
 
 OPEN_MAX: Final = 65_536
 """The most requests without an answer. If there are more, the oldest counts as unanswered."""
@@ -34,7 +35,7 @@ def stats(parsed: argparse.Namespace) -> int:
         if parsed.output == "json":
             print(json_text(totals.as_object()))
         else:
-            print(*totals.lines(), sep="\n")
+            print_lines(totals.lines())
         return status_of(parsed, watch)
 
 

@@ -7,13 +7,13 @@ import sys
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 
-from conformance.console import complain
 from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.read.naming import parse_names
 from wire_dump.read.sources import Kind, Source, open_source
 from wire_dump.select.actors import ActorTracker, needs_actors
 from wire_dump.select.filters import Filter, parse
 from wire_dump.select.redaction import parse_marks, redacted
+from wire_dump.terminal import complain
 
 
 class Watch:
