@@ -267,6 +267,6 @@ def _collect_disk(parts: Parts, now: Mapping[str, Any]) -> Sample:
         "disk_size_bytes": space["total"],
         "disk_reserve_bytes": space["reserve"],
         "disk_low": space["is_low"],
-        "fsync_pending_seconds": now["writing"],
+        "fsync_pending_seconds": now.get("writing", 0.0),  # missing once Raft has stopped
         "fsync_duration_seconds": parts.raft_host.log_storage.durations,
     }

@@ -487,7 +487,9 @@ def top_rows(top: Mapping[str, Any]) -> dict[str, list[tuple[str, ...]]]:
 def conclusions(report: Report, options: str) -> Iterator[str]:
     """Yield the diagnosis and remedies as paragraphs. `options` is appended to each suggested command."""
     if not report.members:
-        diagnoses = dict.fromkeys(status["outlook"] for status in report.nodes.values() if status)
+        # A node on which Raft has stopped has no outlook.
+        reasons = (status["outlook"] or status["failure"] for status in report.nodes.values() if status)
+        diagnoses = dict.fromkeys(filter(None, reasons))
         yield from (_sentence(diagnosis) for diagnosis in diagnoses or ["no node answers"])
         return
     if report.is_changing:

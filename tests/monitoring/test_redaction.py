@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from pathlib import Path
 from typing import Any
 
@@ -83,14 +84,17 @@ async def test_unreadable_actors_are_named_only_with_browsing_on(tmp_path: Path)
 
 
 async def test_the_error_that_stopped_a_node_is_shown_only_with_browsing_on(tmp_path: Path) -> None:
-    system = member(tmp_path, User)
-    await system.start()
-    try:
-        await system.wait_ready(BOUND)
-        node_of(system).failure.set_error(StorageError(f"cannot read user/{KEY}"))
-        await assert_key_needs_browsing(system, {"/livez", "/readyz", "/status"})
-    finally:
-        await system.shutdown()
+    paths: list[set[str]] = []
+    with contextlib.suppress(StorageError):  # the block raises the node's failure at its end
+        async with member(tmp_path, User) as system:
+            await system.wait_ready(BOUND)
+            ports = [await system.serve_http(0, browse=browse) for browse in (True, False)]
+            node_of(system).failure.set_error(StorageError(f"cannot read user/{KEY}"))
+            with contextlib.suppress(asyncio.CancelledError):  # a failure cancels the node's block
+                await asyncio.Event().wait()
+            paths = [await paths_with_key(port) for port in ports]
+    assert paths[0] >= {"/livez", "/readyz", "/status"}
+    assert paths[1] == set()
 
 
 async def test_a_snapshot_error_is_shown_only_with_browsing_on(tmp_path: Path) -> None:
