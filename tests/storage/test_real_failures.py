@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from casty.base.disk import Disk, sync_calls
-from casty.errors import StorageError
+from casty.errors import StorageError, UnusableStorageError
 from casty.storage.files import FileStorage
 from tests.storage.directories import contents_of, opened, output_of, recovered_from, store_with
 from tests.storage.histories import ME, append, command, commands, compact, hard_state, snapshot
@@ -258,3 +258,23 @@ def test_large_files_go_out_in_pieces(tmp_path: Path) -> None:
         store.write([append(1, command()), compact(1, bytes(3_000_000))])
     assert max(sizes) == 1 << 20
     assert sum(sizes) > 3_000_000
+
+
+@pytest.mark.parametrize("number", [errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EIO])
+@pytest.mark.parametrize(
+    ("call", "operation"), [("fcntl.flock", "cannot lock"), ("os.fsync", "cannot sync the directory")]
+)
+def test_a_failed_lock_or_directory_sync_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, operation: str, number: int
+) -> None:
+    """Only an unsupported operation is blamed on the choice of file system. An I/O error is not."""
+
+    def fail(*arguments: int) -> None:
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(call, fail)
+    with pytest.raises(StorageError, match=f"{operation} .*{os.strerror(number)}") as caught:
+        file_store(Disk(), tmp_path / "store")
+    is_unsupported = number != errno.EIO
+    assert isinstance(caught.value, UnusableStorageError) == is_unsupported
+    assert ("Use a directory on a local disk" in str(caught.value)) == is_unsupported
