@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import inspect
 import os
@@ -10,12 +11,23 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from casty.base import descriptors
 from casty.base.arguments import shown_value
+from casty.base.disk import Disk
+from casty.base.logs import logger_of
 from casty.base.platform import absolute
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import UnusableStorageError
 from casty.raft.types import NodeId
-from casty.storage.directory import is_data_directory
+from casty.storage.directory import Directory, is_data_directory
+from casty.storage.recovery import check_format
+
+logger = logger_of(__name__)
+
+# When a web server reloads, it starts the new worker while the old one is still shutting down.
+# gunicorn kills a worker that has not started after 30 seconds, so the wait must be well below that.
+LOCK_WAIT_SECONDS: Final = 15.0
+_LOCK_POLL_SECONDS: Final = 0.05
 
 _FIXED_OPTIONS: Final = ("expected_cluster_size", "join_only", "member", "persistence_dir")
 
@@ -45,6 +57,8 @@ async def embedded(
     Use it as `async with casty.embedded("data", setup) as system:`. Entering the block recovers the stored
     state and waits until the node is ready. Leaving it shuts the node down gracefully.
 
+    If another process has the directory open, Casty logs a warning and waits up to 15 seconds for it to close.
+
     Args:
         directory: The data directory, which is created if it does not exist. A new directory gets the node id
             `n1` unless you pass `node_id`; an existing one keeps its id.
@@ -59,8 +73,8 @@ async def embedded(
         An asynchronous context manager that yields the running `DistributedActorSystem`.
 
     Raises:
-        UnusableStorageError: The directory is in use, is damaged or belongs to `casty dev`, or its cluster
-            has other members and `port` is `None`.
+        UnusableStorageError: The directory is still in use, is damaged, belongs to `casty dev` or is on an
+            unsupported file system, or its cluster has other members and `port` is `None`.
         StorageError: The disk failed. If this happens inside the block, the block is cancelled first.
         OSError: The node could not listen on `port`.
         TypeError: An argument has the wrong type, or an option does not apply to embedded mode.
@@ -95,6 +109,8 @@ async def embedded(
         if inspect.isawaitable(result):
             await result
         with _explain_second_process():
+            # The other process may hold the port too, so wait before the node binds it.
+            await _wait_for_other_process(path)
             await stack.enter_async_context(system)
         await system.wait_ready()
         await parts_of(system).engine.check.wait_until_passed()
@@ -126,6 +142,35 @@ def _check_layout(path: Path) -> None:
             f"{path} has a subdirectory per node, as created by `casty dev`; "
             f"pass {first_node} to open the data of `casty dev --nodes 1`, or choose another directory"
         )
+
+
+async def _wait_for_other_process(path: Path) -> None:
+    """Wait until no other process has the directory open. Raise UnusableStorageError if that takes too long."""
+    if not is_data_directory(path) or descriptors.is_claimed(path):
+        return
+    check_format(path, Disk())  # not even the lock file of an incompatible directory may be changed
+    in_use = _try_lock(path)
+    if in_use is None:
+        return
+    logger.warning("%s. Waiting up to %g s for the other process to close it", in_use, LOCK_WAIT_SECONDS)
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + LOCK_WAIT_SECONDS
+    while in_use is not None:
+        if clock() >= deadline:
+            raise in_use
+        await asyncio.sleep(_LOCK_POLL_SECONDS)
+        in_use = _try_lock(path)
+
+
+def _try_lock(path: Path) -> UnusableStorageError | None:
+    """Lock and unlock a data directory. If it is in use, return the error that names the holder."""
+    try:
+        Directory(path, Disk()).close()
+    except UnusableStorageError as in_use:
+        return in_use
+    except OSError:
+        pass  # waiting would not help, and the node reports the same error when it starts
+    return None
 
 
 @contextmanager

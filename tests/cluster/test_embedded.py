@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import fcntl
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +12,8 @@ from typing import Any
 import pytest
 
 import casty
+import casty.testing
+from tests.support import logged, until_it_waits
 
 
 class Counter(casty.ReplicatedActor[int]):
@@ -90,6 +94,41 @@ async def test_second_node_is_told_the_alternatives(tmp_path: Path) -> None:
                 async with casty.embedded(tmp_path, setup_counter, port=port):
                     pass
         assert await system.ref("counter/a", Counter).ask(1) == 1
+
+
+async def test_node_waits_for_the_lock_and_port_of_another_process(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-98]"""
+
+    async def count(port: int | None) -> object:
+        async with casty.embedded(tmp_path, setup_counter, port=port) as system:
+            return await system.ref("counter/a", Counter).ask(1)
+
+    assert await count(None) == 1
+    with (tmp_path / "lock").open() as lock, socket.create_server(("127.0.0.1", 0)) as listener:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        successor = await until_it_waits(count(listener.getsockname()[1]))
+        (warning,) = logged(caplog)
+        assert "Waiting up to 15 s" in warning
+    assert await successor == 2
+
+
+def test_node_gives_up_on_the_lock_after_15_seconds(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """[ACTOR-98]"""
+
+    async def seconds_until_refused() -> float:
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        with pytest.raises(casty.UnusableStorageError, match=r"in use by another process.*one worker"):
+            async with casty.embedded(tmp_path, setup_counter):
+                pass
+        return clock() - began
+
+    with (tmp_path / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert casty.testing.run(seconds_until_refused) == pytest.approx(15, abs=0.1)
+    assert len(logged(caplog)) == 1
 
 
 @pytest.mark.extended

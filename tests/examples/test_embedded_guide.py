@@ -73,9 +73,11 @@ async def test_fastapi_application_survives_a_kill_and_grows_to_three_nodes(tmp_
         assert await reader.like() == 1
 
         second_server = await reader.start(SERVE)
-        await second_server.shows(rf"in use by process {server.process.pid}.*one worker")
+        await second_server.shows(rf"in use by process {server.process.pid}.*Waiting up to 15 s")
         server.process.kill()
-        await server.process.wait()
+        await second_server.shows("running on http")
+        second_server.process.kill()
+        await second_server.process.wait()
 
         server = await reader.start_server(WITH_PORT)
         assert await reader.like() == 2
