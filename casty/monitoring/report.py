@@ -349,6 +349,10 @@ class Report:
         check = self._check(restarted)
         return bool(check.get("findings")) and not check["is_ready"] and not check.get("awaits_peer")
 
+    def is_ready_unchecked(self, node_id: str) -> bool:
+        """Return whether a member has accepted unreadable records, and has yet to find all of them."""
+        return bool(self._check(node_id).get("is_ready_unchecked"))
+
     def _check(self, node_id: str) -> dict[str, Any]:
         return (self.nodes.get(node_id) or {}).get("check") or {}
 
@@ -690,8 +694,16 @@ def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
             return None
 
 
+_UNCHECKED = (
+    "It is ready because of --accept-unreadable, but has not finished looking for unreadable records. "
+    "Run `casty status` later for the complete list."
+)
+
+
 def _check_progress(check: Mapping[str, Any]) -> str:
     progress = f"It is {check.get('percent', 0)}% done, and has decoded {check['read']:,} records."
+    if check.get("is_ready_unchecked"):
+        return f"{progress}\n  {_UNCHECKED}"
     if check["is_ready"]:
         return f"{progress} It is ready: this pass runs in the background."
     return f"{progress} It is not ready until this pass has finished."
@@ -704,7 +716,9 @@ def _unreadable(check: Mapping[str, Any]) -> str:
         *(printable(describe_unreadable(each)) for each in check["findings"]),
     ]
     lines.append("Start a version that reads them, or repair or delete them with `casty actors`.")
-    if check.get("awaits_peer"):
+    if check.get("is_ready_unchecked"):
+        lines.append(_UNCHECKED)
+    elif check.get("awaits_peer"):
         lines.append("It is not ready yet: another member is still checking whether it can read them.")
     elif not check["is_ready"]:
         lines.append(

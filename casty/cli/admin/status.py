@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import math
 import sys
 import time
 
@@ -21,6 +22,11 @@ POLL_SECONDS = 0.25
 """Polling interval of `--restarted`."""
 REFUSED_SECONDS = 2.0
 """Grace period in which a member with unreadable records becomes ready if no peer can read them either."""
+LISTING_SECONDS = 5.0
+"""How long `--restarted` waits for the list of unreadable records of a member with `--accept-unreadable`.
+
+The limit keeps a large store from delaying an emergency rollback.
+"""
 PROGRESS_SECONDS = 10.0
 """Interval between progress reports while `--restarted` waits."""
 
@@ -79,13 +85,18 @@ async def wait_for_restart(system: DistributedActorSystem, node_id: str, options
     """
     clock = asyncio.get_running_loop().time
     not_refused_at = shown_at = clock()
+    listing_deadline = math.inf
     while True:
         report = await fetch_cluster_report(system)
         if report.members and node_id not in report.members:
             raise ChangeRefusedError(f"{node_id} is not a member; the members are {', '.join(report.members)}")
         if not report.stops_deploy(node_id):
             not_refused_at = clock()
-        if report.can_continue_deploy(node_id) or clock() >= not_refused_at + REFUSED_SECONDS:
+        if report.can_continue_deploy(node_id):
+            listing_deadline = min(listing_deadline, clock() + LISTING_SECONDS)
+            if not report.is_ready_unchecked(node_id) or clock() >= listing_deadline:
+                return report
+        elif clock() >= not_refused_at + REFUSED_SECONDS:
             return report
         if clock() >= shown_at + PROGRESS_SECONDS:
             shown_at = clock()

@@ -248,7 +248,9 @@ class CompatibilityCheck(MeshObserver):
     async def _run_due_passes(self) -> None:
         if self._needs_all and not await self._catch_up():
             return
-        if self.changes and not self._has_passed and not self._has_checked_changes:
+        # With `accept_unreadable`, the filtered pass decides nothing, but finds unreadable records sooner.
+        needs_findings = not self._has_passed or self._node.options.accept_unreadable
+        if self.changes and needs_findings and not self._has_checked_changes:
             await self._read_changed(self.changes)
             self._start_decision()
         if self._is_due():
@@ -335,6 +337,13 @@ class CompatibilityCheck(MeshObserver):
     def _has_checked_changes(self) -> bool:
         return self._checked_schema is self._host.compatibility.here
 
+    @property
+    def _is_ready_unchecked(self) -> bool:
+        """Whether `accept_unreadable` has made this member ready before it has checked its changed classes."""
+        may_have_changed = self.changes is None or bool(self.changes)
+        is_accepted = self._has_passed and self._node.options.accept_unreadable
+        return is_accepted and may_have_changed and not self._has_checked_changes
+
     def _start_decision(self) -> None:
         """Decide whether this member is ready, in a separate task that need not wait for the full scan."""
         is_idle = self._decision is None or self._decision.done()
@@ -416,6 +425,8 @@ class CompatibilityCheck(MeshObserver):
         """Return the "check" section of the node's status."""
         classes = self._registry.classes
         found = self._last_scan
+        if self._is_ready_unchecked and not found.failed:
+            found = self._current_scan
         findings = [
             {
                 "name": name,
@@ -434,6 +445,7 @@ class CompatibilityCheck(MeshObserver):
             "findings": findings,
             "is_ready": not self.not_ready_reason and (self._has_passed or not self._has_new_code),
             "awaits_peer": self._awaits_peer,
+            "is_ready_unchecked": self._is_ready_unchecked,
         }
 
 

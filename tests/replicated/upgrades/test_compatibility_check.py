@@ -189,6 +189,35 @@ def stall_complete_passes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(CompatibilityCheck, "_step", stalled)
 
 
+@pytest.mark.parametrize(("seconds", "is_complete"), [(6, True), (600, False)])
+async def test_forced_rollback_continues_and_lists_the_unreadable_records(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, seconds: float, is_complete: bool
+) -> None:
+    """[ACTOR-96]: a check that takes `seconds` is awaited briefly, and is reported even if it is unfinished."""
+    deploy = await Deploy(cluster, Renamed).start(carts=3, accept_unreadable=True)
+    await asyncio.sleep(3)
+    node, _ = await followers(cluster)
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    step = vars(CompatibilityCheck)["_step"]
+
+    def slow_step(check: Any, view: Any, steps: Any) -> Any:
+        if clock() >= began + seconds:
+            return step(check, view, steps)
+        if not check._current_scan.failed:
+            next(steps)
+        return 0.01
+
+    monkeypatch.setattr(CompatibilityCheck, "_step", slow_step)
+    await deploy.roll(Cart, node)
+    report = await wait_for_restart(deploy.system, node, "")
+    assert report.can_continue_deploy(node)
+    assert clock() - began < 15
+    text = format_report(report, "")
+    assert f"{3 if is_complete else 1} of the actors of 'cart' (Cart)" in text
+    assert ("has not finished looking" in text) != is_complete
+
+
 class Extended(Cart):
     def __init__(self) -> None:
         super().__init__()
