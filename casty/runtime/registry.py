@@ -38,6 +38,7 @@ from casty.runtime.mailbox import BoundedMailbox, mailbox_factory
 from casty.runtime.meter import Meter
 from casty.runtime.supervised_cell import SupervisedCell
 from casty.runtime.tracing import Tracing
+from casty.values.name_collisions import collision_advice
 
 logger = logger_of(__name__)
 
@@ -216,6 +217,7 @@ class Registry(Host["Cell"]):
             if accepted is not None and not isinstance(message, accepted):
                 kind = type(message).__qualname__
                 text = f"actor {address} accepts {_list(accepted)}, not {kind}"
+                text += collision_advice(message.__class__, accepted)
                 raise ActorFailedError("UnhandledMessage", text, self.system.node_id, address, kind)
             if isinstance(cell.inbox, BoundedMailbox):
                 apply_overflow_policy(cell, can_wait=False)

@@ -18,6 +18,7 @@ from casty.values.dataclass_codec import (
     listed,
 )
 from casty.values.error_text import describe_error
+from casty.values.name_collisions import collision_advice
 from casty.values.packing import is_array, is_map
 from casty.values.records import EXTRA, UNSET, is_model
 
@@ -247,6 +248,7 @@ class ConvertedCodec(DataclassCodec):
             raise SerializationError(
                 f"the decode function of {self.name} returned a {type(value).__qualname__}; "
                 f"it must return an instance of {self._kind.__qualname__}"
+                f"{collision_advice(type(value), [self._kind])}"
             )
         return value
 

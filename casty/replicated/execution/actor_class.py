@@ -28,6 +28,7 @@ from casty.replicated.store.state_machine import Writes
 from casty.runtime.hooks import HOOKS
 from casty.runtime.message_types import Types, class_name, message_types, type_arguments
 from casty.values.dataclass_codec import listed
+from casty.values.name_collisions import collision_advice
 from casty.values.round_trip import PLAIN
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import ClassSchema
@@ -138,12 +139,17 @@ class ActorClass:
         """Explain why the actor does not accept a message, or return None if it does."""
         kind: type = message.__class__
         if kind in self._jobs and not self.takes(kind, message.job):
-            job_name = type(message.job).__qualname__
-            return f"{self.kind.__qualname__} does not accept {kind.__name__}[{job_name}]"
+            return self.outcome_refusal(kind, message.job)
         if self.accepted is None or isinstance(message, self.accepted):
             return None
         kinds = " or ".join(kind.__qualname__ for kind in self.accepted)
-        return f"{self.kind.__qualname__} accepts {kinds}, not {type(message).__qualname__}"
+        advice = collision_advice(kind, self.accepted)
+        return f"{self.kind.__qualname__} accepts {kinds}, not {kind.__qualname__}{advice}"
+
+    def outcome_refusal(self, outcome: type, job: object) -> str:
+        """Explain that the actor does not accept `outcome`, which is `Done` or `Failed`, for this job."""
+        advice = collision_advice(type(job), self._jobs[outcome] or ())
+        return f"{self.kind.__qualname__} does not accept {outcome.__name__}[{type(job).__qualname__}]{advice}"
 
     def initial(self) -> Values:
         """Return a new actor's attributes, round-tripped through the codec as if they had been stored."""

@@ -21,6 +21,7 @@ from casty.replicated.api.table import Table, state_of
 from casty.replicated.api.table_keys import ANY_KEYS, matches, pattern_of
 from casty.values.extensions import ENCODERS
 from casty.values.field_types import check_of
+from casty.values.name_collisions import collision_advice
 from casty.values.records import is_named_tuple, is_record, record_fields
 from casty.values.round_trip import PLAIN
 
@@ -70,7 +71,8 @@ class AttributeType:
         is_other_mapping = Table in (cls, self.cls) and cls in _MAPPINGS and self.cls in _MAPPINGS
         if not is_other_mapping and (note == self.kind or self._fits(cls)):
             return None
-        return f"it has the type {cls.__qualname__}; expected {self.cls.__qualname__}"
+        advice = collision_advice(cls, [self.cls])
+        return f"it has the type {cls.__qualname__}; expected {self.cls.__qualname__}{advice}"
 
     def _row_mismatch(self, table: Table[Any, Any]) -> str | None:
         """Check a table's first and last rows against its declared types, and describe any mismatch."""

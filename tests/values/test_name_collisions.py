@@ -1,0 +1,72 @@
+"""An error about the wrong class explains itself when both classes have the same name."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, make_dataclass
+from typing import Any
+
+import pytest
+
+import casty
+from casty.testing import Cluster
+
+
+@dataclass(frozen=True)
+class Add:
+    pass
+
+
+@dataclass(frozen=True)
+class Charge(casty.Job[None]):
+    pass
+
+
+class Basket(casty.Actor[Add]):
+    async def receive(self, msg: Add, ctx: casty.Context[Add]) -> None:
+        ctx.reply(None)
+
+
+class Cart(casty.ReplicatedActor[Add | str | casty.Done[Charge]]):
+    """Each text names a way to use a class that has the same name as the expected one."""
+
+    async def receive(self, msg: Add | str | casty.Done[Charge], ctx: casty.ReplicatedContext[Any]) -> None:
+        match msg:
+            case "message":
+                await ctx.ref("cart/2").send(redefined(Add)())
+            case "subclass":
+                await ctx.ref("cart/2").send(make_dataclass("AddMany", [], bases=(redefined(Add),))())
+            case "job":
+                await ctx.ref("cart/2").send(casty.Done(job=redefined(Charge)(), result=None, id="1"))
+            case _:
+                ctx.ref("cart/2", redefined(Cart))
+
+
+def redefined(cls: type, module: str = __name__) -> Any:
+    """Return another class with the name of `cls`."""
+    return make_dataclass(cls.__name__, [], module=module)
+
+
+@pytest.mark.parametrize(
+    ("use", "name"), [("message", "Add"), ("subclass", "Add"), ("job", "Charge"), ("ref", "Cart")]
+)
+async def test_a_replicated_actor_says_that_a_class_was_redefined(
+    cluster: Cluster, use: str, name: str
+) -> None:
+    system = await cluster.start(1, lambda node: node.replicate("cart", Cart))
+    with pytest.raises(casty.ActorFailedError, match=f"{__name__}:{name} was defined more than once"):
+        await system.ref("cart/1").ask(use)
+
+
+@pytest.mark.parametrize(("module", "advice"), [("shop", "Use the one from"), ("__main__", "A script")])
+async def test_a_remote_actor_names_both_modules(cluster: Cluster, module: str, advice: str) -> None:
+    other = redefined(Add, module)
+
+    async def setup(node: casty.DistributedActorSystem) -> None:
+        node.register_type(other, "OtherAdd")
+        await node.spawn(Basket, name="basket")
+
+    system = await cluster.start(1, setup)
+    system.register_type(other, "OtherAdd")
+    basket: Any = await system.lookup("basket")
+    with pytest.raises(casty.ActorFailedError, match=f"not Add; {module}:Add and {__name__}:Add .* {advice}"):
+        await basket.ask(other())
