@@ -59,8 +59,8 @@ class Job[R]:
     timeout: ClassVar[float] = 60.0
     """The time limit for each attempt, in seconds.
 
-    An async handler that exceeds the limit is canceled. A synchronous handler keeps running, because its
-    thread cannot be interrupted.
+    An async handler that exceeds the limit is canceled. A thread cannot be canceled, so a synchronous handler
+    must check `JobContext.is_cancelled`, which becomes true at the limit.
     """
 
     max_attempts: ClassVar[int | None] = None
@@ -233,9 +233,10 @@ class JobContext:
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the attempt should stop: the job was interrupted or is over, or the worker is stopping.
+        """Whether the attempt should stop: it timed out, its job is interrupted or over, or its worker stops.
 
-        A synchronous handler should poll this and raise an exception. Returning counts as success.
+        A synchronous handler should poll this and raise an exception. Returning counts as success. An async
+        handler is canceled instead, and the threads that it leaves behind see its timeout once it has exited.
         """
         return self._link.is_cancelled
 

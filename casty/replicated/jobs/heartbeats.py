@@ -50,6 +50,8 @@ class RunningAttempt(AttemptLink):
         self.progress = attempt.progress
         self.stored_progress = attempt.progress
         """The progress that the queue is known to have."""
+        self.is_timed_out = False
+        """Whether the job's timeout was the first reason to stop the attempt."""
         self._per_thread = per_thread
         self._progress_bytes_max = progress_bytes_max
         self._task: asyncio.Task[Any] | None = None
@@ -83,6 +85,12 @@ class RunningAttempt(AttemptLink):
     def abandon(self) -> None:
         """Tell a handler thread that outlives its attempt to stop, without cancelling any task."""
         self.is_cancelled = True
+
+    def time_out(self) -> None:
+        """Tell the handler's threads that the timeout has passed, unless they were already told to stop."""
+        if not self.is_cancelled:
+            self.is_timed_out = True
+            self.is_cancelled = True
 
     def interrupt(self) -> None:
         """Ask the handler to stop. Only the first call has an effect, so the handler can clean up."""

@@ -329,7 +329,11 @@ class Worker:
                     result = self._handler(job, ctx)
                 else:
                     thread = run_in_thread(contextvars.copy_context().run, _call, self._handler, job, ctx)
-                    result = await thread
+                    timer = self._endpoint.loop.call_at(deadline, running.time_out)
+                    try:
+                        result = await thread
+                    finally:
+                        timer.cancel()
                 if inspect.isawaitable(result):
                     running.attach_current_task()
                     async with scope:
@@ -345,15 +349,19 @@ class Worker:
                 raise
             if is_cancelled(raised) and thread and thread.cancelled():
                 return None
-            if ctx.is_cancelled and not scope.expired():
+            is_timed_out = scope.expired() or running.is_timed_out
+            if ctx.is_cancelled and not is_timed_out:
                 return "stopped", b""
             failure = safe_exception(raised)
             text = f"{type(failure).__name__}: {text_of(failure)}"
-            if scope.expired():
+            if is_timed_out:
                 text = f"timed out after {timeout:g} s"
             who = f"attempt {ctx.attempt} of the job {type(job).__qualname__} of {ctx.actor}"
             self._warn(type(failure), f"{who} failed: {text}", failure)
             return "failed", _text(text)
+        finally:
+            if scope.expired():
+                running.time_out()  # an async handler may have left threads behind
         return self._encoded("done", job_results.marked(job, result))
 
     def _decode(self, data: bytes) -> object:

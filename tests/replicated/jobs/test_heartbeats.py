@@ -12,6 +12,7 @@ from casty import (
     JobContext,
 )
 from casty.base import platform
+from casty.base.threads import run_in_thread
 from casty.replicated.client import session
 from casty.testing import Cluster
 from tests.replicated.inside import cut, until
@@ -60,6 +61,34 @@ async def test_an_interrupted_handler_stops(cluster: Cluster, handler: Any) -> N
     await board.ask(Cancel("a", interrupt=True))
     await asyncio.sleep(1.5)
     assert await board.ask(Outcomes()) == {"a": Failure("the job was cancelled", may_have_acted=True)}
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_thread_sees_the_timeout(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_async: bool
+) -> None:
+    """[ACTOR-80]: the attempt counts as timed out, not as stopped by a shutdown."""
+    monkeypatch.setattr(Task, "timeout", 2)
+    monkeypatch.setattr(Task, "max_attempts", 1)
+    exited: list[str] = []
+
+    def poll(job: Task, ctx: JobContext) -> int:
+        try:
+            return poll_in_thread(job, ctx)
+        finally:
+            exited.append(job.name)
+
+    async def delegate(job: Task, ctx: JobContext) -> int:
+        return await run_in_thread(poll, job, ctx)
+
+    system, board = await start(cluster, "a")
+    system.worker(Task, delegate if is_async else poll)
+    await asyncio.sleep(1.9)
+    assert exited == []
+    await asyncio.sleep(0.5)
+    assert exited == ["a"]
+    failure = Failure("gave up after attempt 1: timed out after 2 s", may_have_acted=True)
+    assert await board.ask(Outcomes()) == {"a": failure}
 
 
 async def test_a_handler_is_interrupted_once_and_may_still_succeed(cluster: Cluster) -> None:
