@@ -244,7 +244,8 @@ class JobContext:
         """Publish a value for `JobHandle.progress` and for later attempts (ACTOR-103).
 
         This method never blocks, and may be called from any thread. The worker sends the latest value four
-        times a second, so readers may not see every value.
+        times a second, so readers may not see every value. If the handler does not catch an error from this
+        method, the job fails without a retry.
 
         Args:
             value: Any serializable value of up to 64 KiB.

@@ -10,7 +10,8 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterable
 from itertools import batched
-from typing import Any, Final
+from typing import Any, Final, cast
+from weakref import WeakSet
 
 from casty.errors import CastyError, MessageTooLargeError, SerializationError
 from casty.network.endpoint import Endpoint
@@ -29,6 +30,7 @@ CALL_SECONDS: Final = 5.0
 """The timeout for one heartbeat or progress message. The next one replaces it."""
 
 _PROGRESS_OVERHEAD_BYTES: Final = 64
+_PROGRESS_ERRORS: Final = (SerializationError, MessageTooLargeError)
 
 
 class ThreadCodec(threading.local):
@@ -54,9 +56,31 @@ class RunningAttempt(AttemptLink):
         """Whether the job's timeout was the first reason to stop the attempt."""
         self._per_thread = per_thread
         self._progress_bytes_max = progress_bytes_max
+        self._progress_errors: WeakSet[BaseException] = WeakSet()
         self._task: asyncio.Task[Any] | None = None
 
     def set_progress(self, value: object) -> None:
+        try:
+            self.progress = self._encode_progress(value)
+        except _PROGRESS_ERRORS as error:
+            self._progress_errors.add(error)
+            raise
+
+    def find_progress_error(self, raised: BaseException) -> BaseException | None:
+        """Return the error from `set_progress` that a handler's exception is or groups, if there is one.
+
+        Errors are compared by identity, because a handler's other calls can raise the same classes.
+        """
+        pending = [raised]
+        while pending:
+            error = pending.pop()
+            if type(error) in _PROGRESS_ERRORS and error in self._progress_errors:
+                return error
+            if isinstance(error, BaseExceptionGroup):
+                pending.extend(cast("BaseExceptionGroup[BaseException]", error).exceptions)
+        return None
+
+    def _encode_progress(self, value: object) -> bytes:
         try:
             data = self._per_thread.codec.encode(value)
         except SerializationError as error:
@@ -66,7 +90,7 @@ class RunningAttempt(AttemptLink):
                 f"the progress value has {len(data):,} bytes; the limit is {self._progress_bytes_max:,}. "
                 "Store large data elsewhere and report a reference to it"
             )
-        self.progress = data
+        return data
 
     def get_progress(self) -> object:
         if self.progress is None:

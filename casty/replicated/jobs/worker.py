@@ -350,15 +350,20 @@ class Worker:
             if is_cancelled(raised) and thread and thread.cancelled():
                 return None
             is_timed_out = scope.expired() or running.is_timed_out
-            if ctx.is_cancelled and not is_timed_out:
-                return "stopped", b""
+            progress_error = running.find_progress_error(raised)
             failure = safe_exception(raised)
             text = f"{type(failure).__name__}: {text_of(failure)}"
-            if is_timed_out:
+            outcome: Outcome = "failed"
+            if progress_error is not None:
+                outcome = "lost"  # a retry would repeat the side effects, only to fail in the same way
+                text = text_of(progress_error)
+            elif is_timed_out:
                 text = f"timed out after {timeout:g} s"
+            elif ctx.is_cancelled:
+                return "stopped", b""
             who = f"attempt {ctx.attempt} of the job {type(job).__qualname__} of {ctx.actor}"
             self._warn(type(failure), f"{who} failed: {text}", failure)
-            return "failed", _text(text)
+            return outcome, _text(text)
         finally:
             if scope.expired():
                 running.time_out()  # an async handler may have left threads behind

@@ -43,7 +43,7 @@ type Outcome = Literal["done", "rejected", "lost", "failed", "returned", "unread
 
 done         The handler succeeded. The data is its result.
 rejected     The handler raised an ApplicationError, which is the data.
-lost         The handler ran, but its result cannot be sent. Here and below, the data is an error message.
+lost         The handler ran, but its result or progress cannot be sent. Here and below, the data is text.
 failed       The handler failed, but a retry may succeed.
 returned     The worker released the job without starting it.
 unreadable   The worker did not start the job, because it cannot decode it.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
+from typing import Any
 
 import pytest
 
@@ -78,6 +79,54 @@ async def test_invalid_progress_raises_in_the_handler(cluster: Cluster) -> None:
     system.worker(Task, run)
     await asyncio.sleep(1)
     assert await board.ask(Outcomes()) == {"a": 1}
+
+
+@pytest.mark.parametrize("style", ["async", "thread", "task group"])
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [(bytes(1 << 16), "the limit is 65,536"), (object(), "progress value cannot be sent")],
+    ids=["too large", "not serializable"],
+)
+async def test_an_uncaught_progress_error_fails_the_job_at_once(
+    cluster: Cluster, style: str, value: object, text: str
+) -> None:
+    """[ACTOR-103]: the actor still gets the last valid value."""
+
+    def report(job: Task, ctx: JobContext) -> None:
+        ctx.report_progress(Step(ctx.attempt))
+        ctx.report_progress(value)
+
+    async def report_in_task(job: Task, ctx: JobContext) -> None:
+        report(job, ctx)
+
+    async def report_in_group(job: Task, ctx: JobContext) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(report_in_task(job, ctx))
+
+    handlers: dict[str, Any] = {"async": report_in_task, "thread": report, "task group": report_in_group}
+    system, board = await start(cluster, "a")
+    system.worker(Task, handlers[style])
+    await asyncio.sleep(0.4)
+    failure = (await board.ask(Outcomes()))["a"]
+    assert text in failure.text
+    assert failure.may_have_acted
+    assert failure.step == Step(1)
+
+
+async def test_the_same_error_from_another_call_is_retried(cluster: Cluster) -> None:
+    """[ACTOR-80], [ACTOR-103]: even after the handler has caught an error from `report_progress`."""
+
+    async def run(job: Task, ctx: JobContext) -> int:
+        with pytest.raises(MessageTooLargeError) as caught:
+            ctx.report_progress(bytes(1 << 16))
+        if ctx.attempt == 1:
+            raise MessageTooLargeError(*caught.value.args)
+        return ctx.attempt
+
+    system, board = await start(cluster, "a")
+    system.worker(Task, run)
+    await asyncio.sleep(2)
+    assert await board.ask(Outcomes()) == {"a": 2}
 
 
 async def test_a_full_store_refuses_progress_but_not_heartbeats(cluster: Cluster) -> None:
