@@ -180,9 +180,9 @@ class ReplicatedContext[M](ABC):
 
         Args:
             job: The job to run.
-            key: The group that the job belongs to, such as a tenant, in 1 to 255 bytes. Defaults to this
+            key: The group that the job belongs to, such as a tenant or a URL. Defaults to this
                 actor's full name. Workers serve the keys of a job class round-robin, and start each key's
-                jobs in order (ACTOR-100).
+                jobs in order (ACTOR-100). A key may have any length, but no control characters.
 
         Returns:
             A handle that you can store in the actor's state to cancel the job later.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Any, Final
 
 from casty.base.arguments import checked_count, checked_seconds, checked_text, shown_value
@@ -11,19 +12,31 @@ CRASHES_MAX: Final = 100
 """The largest `max_crashes`, and the number of lost attempts that a job remembers."""
 
 JOB_KEY_BYTES_MAX: Final = 255
+"""The maximum size of a job key as it is stored."""
+
 HEARTBEAT_TIMEOUT_MIN: Final = 3.0
 RATE_MIN: Final = 1e-6
 RATE_MAX: Final = 1e9
 
 
-def check_key(key: str) -> None:
-    """Raise TypeError or ValueError unless `key` is a valid job key."""
+def stored_key(key: str) -> str:
+    """Return the form in which a job key is stored (spec JOB-7).
+
+    A key that is too long keeps its beginning, which operators can recognize, and ends with a digest of the
+    whole key, which tells it apart from others.
+
+    Raises:
+        TypeError: `key` is not a string.
+        ValueError: `key` is empty, or contains a control character or a surrogate.
+    """
     encoded = checked_text("key", key).encode(errors="replace")
-    if not 1 <= len(encoded) <= JOB_KEY_BYTES_MAX or encoded.decode() != key or CONTROL.search(key):
-        raise ValueError(
-            f"key must be 1 to {JOB_KEY_BYTES_MAX} bytes of UTF-8 without control characters, "
-            f"not {shown_value(key)}"
-        )
+    if not key or encoded.decode() != key or CONTROL.search(key):
+        raise ValueError(f"key must be non-empty UTF-8 text without control characters, not {shown_value(key)}")
+    if len(encoded) <= JOB_KEY_BYTES_MAX:
+        return key
+    suffix = "#" + hashlib.sha256(encoded).hexdigest()
+    beginning = encoded[: JOB_KEY_BYTES_MAX - len(suffix)]
+    return beginning.decode(errors="ignore") + suffix  # the cut may have split a character
 
 
 def check_max_crashes(owner: str, max_crashes: int | None) -> None:

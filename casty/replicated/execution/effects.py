@@ -9,7 +9,7 @@ from casty.base.arguments import shown_value
 from casty.errors import MessageTooLargeError, SerializationError
 from casty.raft.types import Millis
 from casty.replicated.api.actor import ReplicatedRef
-from casty.replicated.api.job_settings import check_key
+from casty.replicated.api.job_settings import stored_key
 from casty.replicated.api.jobs import Done, Failed, Job, JobHandle
 from casty.replicated.execution.invocation import Invocation, checked_address
 from casty.replicated.protocol import job_messages
@@ -117,7 +117,7 @@ class Effects:
                 "annotate it with ClassVar or rename the field"
             )
         if key is not None:
-            check_key(key)
+            key = stored_key(key)
         limits = Limits.of(type(job))
         data = invocation.environment.states.encode(job)
         queue = self.queue_for(invocation.environment.types.codec_for(type(job)).name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from hashlib import sha256
 
 import pytest
 
@@ -163,9 +164,34 @@ async def test_a_throttled_queue_waits_for_its_timer_or_a_higher_limit(
     assert await board.ask(Outcomes()) == {"a": "slow", "b": "slow", "c": "fast"}
 
 
+async def test_long_keys_keep_their_order_and_stay_apart(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-100], JOB-7: the keys differ only at the end, and are cut in the middle of a character."""
+    monkeypatch.setattr(Task, "concurrency_per_key", 1)
+    started: list[str] = []
+
+    async def run(job: Task, ctx: JobContext) -> None:
+        started.append(job.name)
+        await asyncio.sleep(1)
+
+    system, board = await start(cluster, "")
+    keys = {"a1 a2": "x" + "é" * 50_000 + "a", "b1 b2": "x" + "é" * 50_000 + "b"}
+    for names, key in keys.items():
+        await board.ask(Start(names, key))
+    await board.ask(Start("c1 c2", "c" * 255))
+    shortened = {"x" + "é" * 94 + "#" + sha256(key.encode()).hexdigest() for key in keys.values()}
+    assert {backlog.key for backlog in queue_in(cluster).largest_backlogs(5)} == {*shortened, "c" * 255}
+    system.worker(Task, run)
+    await asyncio.sleep(0.5)
+    assert started == ["a1", "b1", "c1"]
+    await asyncio.sleep(1)
+    assert sorted(started[3:]) == ["a2", "b2", "c2"]
+
+
 async def test_an_invalid_key_fails_the_transaction(cluster: Cluster) -> None:
     _, board = await start(cluster, "")
-    for key in ("", "é" * 128, "a\n", 7):
+    for key in ("", "a\n", "a" * 300 + "\n", 7):
         with pytest.raises(ActorFailedError, match="key must be"):
             await board.ask(Start("a", key))
 
