@@ -85,8 +85,8 @@ class Job[R]:
     concurrency_per_key: ClassVar[int | None] = None
     """How many jobs with the same key may be in progress across the cluster, or `None` for no limit.
 
-    A job holds its slot from its first attempt until it finishes, so a limit of 1 runs each key's jobs in
-    order (ACTOR-100).
+    A job holds its slot from its first attempt until it succeeds or will not be retried, so a limit of 1 runs
+    each key's jobs in order (ACTOR-100).
     """
 
     rate_limit: ClassVar[float | None] = None

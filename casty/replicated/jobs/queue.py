@@ -10,6 +10,7 @@ actor, the job keeps its position in the ready queue, and `take` skips it.
 
 An actor must not receive `Failed` while an attempt can still have side effects, because it might compensate
 for the job too early. The job therefore stays "running" until its lost attempts have reported or timed out.
+It frees its key's slot before that wait, so that a dead worker does not block the key for the whole timeout.
 
 This module handles the messages and the timers. The rules are in `state`, `fair_queue` and `rate_limit`.
 """
@@ -454,19 +455,29 @@ class JobQueue(SystemActor):
         """Send `Failed`, or first wait for the job's lost attempts."""
         wait = job.seconds_until_failure(self._now)
         if wait > 0:
+            if job.has_slot:
+                # The key's next job may start now, so this one must be neither retried nor revived. The
+                # error and the serial say so in terms that a leader running Casty 0.4 also obeys.
+                job.error = self._final_error(job)
+                job.prevent_revival()
+                self._order.release(entry.effective_key, job)
             self._enter(revision, job, "running", wait)
             return
         self.failures += 1
         self._order.release(entry.effective_key, job)
-        if job.error is None:
-            text = f"gave up after attempt {job.attempts}: {job.problem}"
-            job.error = outcomes.encode_error(self.context, text)
+        job.error = self._final_error(job)
         job.may_have_acted |= job.cluster != self._cluster
         outcomes.send_failed(self.context, revision, entry, job.error, may_have_acted=job.may_have_acted)
         if job.is_overdue:
             self._enter(revision, job, "failed", LATE_SECONDS)
         else:
             self._delete(revision)
+
+    def _final_error(self, job: JobState) -> bytes:
+        """Return the encoded error that a job fails with."""
+        if job.error is not None:
+            return job.error
+        return outcomes.encode_error(self.context, f"gave up after attempt {job.attempts}: {job.problem}")
 
 
 def ready_queue_start_key(queue: str) -> bytes:

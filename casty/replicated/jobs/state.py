@@ -126,6 +126,10 @@ class JobState:
         self.lost = self.lost[:-1]
         self.problem = ""
 
+    def prevent_revival(self) -> None:
+        """Keep the lost attempts lost, as if another attempt had replaced them. They may still report."""
+        self.serial += 1
+
     def should_stop(self, serial: int) -> bool:
         """Return whether the worker should interrupt an attempt."""
         if self.phase == "failed" or self.result is not None or self.is_interrupted:

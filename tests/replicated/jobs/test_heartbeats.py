@@ -10,6 +10,7 @@ import pytest
 from casty import (
     DistributedActorSystem,
     JobContext,
+    Retry,
 )
 from casty.base import platform
 from casty.base.threads import run_in_thread
@@ -20,6 +21,7 @@ from tests.replicated.jobs.tasks import (
     Cancel,
     Failure,
     Outcomes,
+    Start,
     Task,
     queue_in,
     start,
@@ -160,6 +162,60 @@ async def test_failed_waits_for_a_lost_attempt_which_can_revive(
     await until(lambda: wait_reasons(cluster) == [None], 30)
     await asyncio.sleep(40)
     assert await board.ask(Outcomes()) == {"a": 1}
+
+
+@pytest.mark.parametrize("limit", ["max_attempts", "max_crashes"])
+@pytest.mark.parametrize("ending", ["success", "error", "retry", "silence"])
+async def test_a_job_that_waits_only_for_a_lost_attempt_frees_its_slot_for_good(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, limit: str, ending: str
+) -> None:
+    """[ACTOR-81], [ACTOR-100], JOB-7: the slot is freed once, however the lost attempt ends."""
+    monkeypatch.setattr(Task, limit, 1)
+    monkeypatch.setattr(Task, "concurrency_per_key", 1)
+    may_end = {name: asyncio.Event() for name in ("a1", "a2", "a3")}
+    started: list[str] = []
+
+    async def run(job: Task, ctx: JobContext) -> str:
+        started.append(job.name)
+        while not may_end[job.name].is_set():
+            await asyncio.sleep(0.5)
+        if job.name == "a1" and ending == "error":
+            raise ConnectionError
+        if job.name == "a1" and ending == "retry":
+            raise Retry(after=0)
+        return "ok"
+
+    async def add_worker(member: DistributedActorSystem) -> None:
+        member.worker(Task, run)
+
+    system, board = await start(cluster, "a1")
+    monkeypatch.setattr(Task, "timeout", 600)
+    await board.ask(Start("a2 a3"))
+    system.worker(Task, run)
+    await lose_the_attempt(cluster)
+    await cluster.run_on("n1", add_worker)
+    await asyncio.sleep(1)
+    assert started == ["a1", "a2"]
+
+    if ending == "silence":
+        await asyncio.sleep(53)
+        cluster.heal()
+    else:
+        cluster.heal()
+        assert await board.ask(Outcomes(), timeout=30) == {}
+        await asyncio.sleep(3)
+        assert wait_reasons(cluster) == ["lost_attempt", None, "key"], "heartbeats do not revive the attempt"
+        may_end["a1"].set()
+        await asyncio.sleep(3)
+    failure = Failure("gave up after attempt 1: the worker stopped sending heartbeats", may_have_acted=True)
+    assert await board.ask(Outcomes(), timeout=30) == {"a1": "ok" if ending == "success" else failure}
+    assert queue_in(cluster).largest_backlogs(1) == [("a", 1, 1)]
+
+    may_end["a2"].set()
+    may_end["a3"].set()
+    await asyncio.sleep(1)
+    assert started == ["a1", "a2", "a3"]
+    assert queue_in(cluster).largest_backlogs(1) == []
 
 
 async def test_heartbeats_bypass_a_blocked_session(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
