@@ -282,7 +282,7 @@ async def webhooks(cluster: Cluster) -> None:
     for event in "abc":
         await system.ref(f"topic/{event}").ask(names["Publish"](event, ["busy", "idle"]))
     system.worker(names["Deliver"], names["deliver"])
-    await asyncio.sleep(0.4)
+    await asyncio.sleep(0.7)
     assert received == {"busy": [], "idle": ["a"]}
     await asyncio.sleep(3)
     assert received == {"busy": [], "idle": ["a", "b", "c"]}

@@ -92,7 +92,7 @@ class Job[R]:
     rate_limit: ClassVar[float | None] = None
     """How many attempts may start per second across the cluster, or `None` for no limit (ACTOR-101).
 
-    Up to one second's worth of attempts, and at least one, may start in a burst.
+    Attempts are spread out: a burst has at most a tenth of a second's worth, or one attempt if that is more.
     """
 
     heartbeat_timeout: ClassVar[float | None] = 15.0

@@ -8,6 +8,12 @@ from typing import Final, NamedTuple
 WAIT_MILLIS_MIN: Final = 50
 """The shortest time for which an empty bucket stays closed, so that jobs at high rates start in batches."""
 
+BURSTS_PER_SECOND: Final = 10
+"""The bucket holds `rate / BURSTS_PER_SECOND` tokens, which is how far one second can exceed the rate.
+
+The bucket must take longer than `WAIT_MILLIS_MIN` to fill, or it would overflow before workers can react.
+"""
+
 _ROUNDING: Final = 1e-9
 
 
@@ -51,4 +57,4 @@ class TokenBucket(NamedTuple):
 
 
 def _capacity(rate: float) -> float:
-    return max(1.0, rate)
+    return max(1.0, rate / BURSTS_PER_SECOND)

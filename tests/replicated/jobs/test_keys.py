@@ -132,7 +132,7 @@ def test_jobs_from_0_3_join_their_keys_in_order() -> None:
 
 
 async def test_workers_share_the_rate_limit(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-101]: after a burst of one second's worth."""
+    """[ACTOR-101]."""
     monkeypatch.setattr(Task, "rate_limit", 2)
     times: list[float] = []
 
@@ -144,7 +144,29 @@ async def test_workers_share_the_rate_limit(cluster: Cluster, monkeypatch: pytes
         system.worker(Task, run)
         client.worker(Task, run)
         await asyncio.sleep(3)
-    assert [time - times[0] for time in times] == pytest.approx([0, 0, 0.5, 1, 1.5, 2], abs=0.1)
+    assert [time - times[0] for time in times] == pytest.approx([0, 0.5, 1, 1.5, 2, 2.5], abs=0.1)
+
+
+@pytest.mark.parametrize("rate", [3, 10, 15, 50])
+async def test_no_second_has_much_more_than_the_rate(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, rate: int
+) -> None:
+    """[ACTOR-101]: neither at first nor after an idle period, and the queue still nearly reaches the rate."""
+    monkeypatch.setattr(Task, "rate_limit", rate)
+    times: list[float] = []
+
+    async def run(job: Task, ctx: JobContext) -> None:
+        times.append(now())
+
+    system, board = await start(cluster, "")
+    system.worker(Task, run, concurrency=100)
+    for batch in (1, 2):
+        await board.ask(Start(" ".join(f"a{number}" for number in range(2 * rate))))
+        await asyncio.sleep(2.2)
+        assert len(times) == batch * 2 * rate
+        await asyncio.sleep(2)
+    busiest = max(sum(first <= other < first + 1 for other in times) for first in times)
+    assert busiest <= rate + max(1, rate / 10)
 
 
 async def test_a_throttled_queue_waits_for_its_timer_or_a_higher_limit(

@@ -210,7 +210,7 @@ class Deliveries:
 
     def _check_rate(self, batch: Batch) -> None:
         rate = max(limits.rate_limit for limits in batch.versions)
-        burst = rate * (1 + batch.restores)  # a restore may refill the bucket
+        burst = max(1.0, rate / 10) * (1 + batch.restores)  # a restore may refill the bucket
         # A fault can delay attempts that were taken before a window, unless it starts with the batch.
         in_flight = len(self.hosts) * CONCURRENCY
         windows = [(batch.began, 0), *((attempt.began, in_flight) for attempt in batch.attempts)]
