@@ -42,7 +42,9 @@ def _revision(job: int) -> bytes:
     return stamp(1, 2 + job)
 
 
-def _queue(max_attempts: int | None, job_keys: str = "a") -> dict[bytes, bytes]:
+def _queue(
+    max_attempts: int | None, job_keys: str = "a", *, bucket: Sequence[object] = ()
+) -> dict[bytes, bytes]:
     """Return the store keys of a queue with one waiting job for each letter of `job_keys` (JOB-3, JOB-7).
 
     The jobs' actor takes no outcome, and their retry delay is 1 ms.
@@ -50,7 +52,7 @@ def _queue(max_attempts: int | None, job_keys: str = "a") -> dict[bytes, bytes]:
     counts = pack({"waiting": len(job_keys), "running": 0, "paused": 0, "failed": 0})
     figures = dict.fromkeys(("attempts", "failures", "served", "per_key"), pack(0))
     tables = {"entries": 0, "progress": 1, "line": 2, "keys": 3, "backlog": 4, "ranking": 5}
-    attributes = {**tables, "counts": counts, "bucket": pack([]), **figures}
+    attributes = {**tables, "counts": counts, "bucket": pack([*bucket]), **figures}
     keys = {f"a{QUEUE}".encode(): _revision(len(job_keys)) + pack(attributes)}
     for job, job_key in enumerate(job_keys):
         revision = _revision(job)
@@ -243,6 +245,35 @@ async def job_keys_take_turns_within_their_limit(env: CaseEnv) -> None:
     await worker.take(1, 1, job=2)
 
 
+@case("Q-96a", "JOB-7", level=Level.STRICT, capabilities=CAPS)
+async def lost_last_attempt_frees_its_slot(env: CaseEnv) -> None:
+    """A job whose last attempt is lost frees its slot exactly once, and the attempt cannot be revived.
+
+    given: n2 has written a queue with three jobs of one key, each limited to one attempt of an hour. Then n1
+        is elected
+    when: a client claims the first job with a limit of 1 per key, and sends no heartbeat until it has claimed
+        the second. It then sends progress, a heartbeat and a result for the first, and a result for the second
+    expect: the second job starts while the first is still running. The reply to the progress does not list the
+        lost attempt as revivable. The third job starts only after the result of the second
+    why: a dead worker would block the key for an hour, or two current attempts would share one slot
+    """
+    _, client = await succeed(env, _queue(1, "aaa"))
+    silent = _Worker(await open_session(client), per_key=1, heartbeat_timeout=3)
+    healthy = _Worker(await open_session(client), per_key=1)
+    await silent.take(1, 1)
+    end = time.monotonic() + GRACE_SECONDS + client.peer.timeout
+    while (await _status(client))[0] == 0 and time.monotonic() < end:
+        await client.value("$sleep", 0.25)
+    await healthy.take(1, 1, job=1)
+    await _expect_status(client, 0, 2, 0, None, 2)
+    await silent.expect([], "progress", [STAMP, 1, pack("late")])
+    await silent.heartbeat([STAMP, 1])
+    await silent.report(1, "done", pack("receipt"))
+    await healthy.take_nothing()
+    await healthy.expect(None, "report", _revision(1), 1, "done", pack("receipt"))
+    await healthy.take(1, 1, job=2)
+
+
 @case("Q-97", "JOB-8", capabilities=CAPS)
 async def workers_share_the_rate_limit(env: CaseEnv) -> None:
     """All workers draw from one token bucket, and an empty bucket hides the waiting jobs.
@@ -256,6 +287,23 @@ async def workers_share_the_rate_limit(env: CaseEnv) -> None:
     await _Worker(await open_session(client), rate=0.001).take(1, 1)
     await _Worker(await open_session(client), rate=0.001).take_nothing()
     await _expect_status(client, 0, 1, 0, None, 1)
+
+
+@case("Q-97a", "JOB-8", level=Level.STRICT, capabilities=CAPS)
+async def burst_is_a_tenth_of_the_rate(env: CaseEnv) -> None:
+    """One take starts at most a tenth of a second's worth of attempts, even if more tokens were stored.
+
+    given: n2 has written a queue with five jobs, and a bucket with 20 tokens. Then n1 is elected
+    when: a client claims ten jobs with a limit of 20 attempts per second
+    expect: one or two jobs
+    why: a full bucket and its refill would start almost twice the limit within one second
+    """
+    _, client = await succeed(env, _queue(None, "abcde", bucket=[20, 20.0, SINCE, 0, b""]))
+    session = await open_session(client)
+    await session.expect("ok", _Worker(session).item("take", 10, None, 20))
+    running = (await _status(client))[1]
+    if running not in (1, 2):
+        raise ExpectationFailed("one or two running jobs (JOB-8)", said(running))
 
 
 @case("Q-98", "JOB-9", capabilities=CAPS)
