@@ -81,11 +81,15 @@ def build_error(codec: DataclassCodec, fields: dict[str, Any], *, is_request: bo
 @functools.lru_cache(1024)
 def _record_of(kind: Any) -> DataclassCodec:
     """Return the codec of a dataclass that mirrors an error class's fields, defaults and `migrate` hook."""
-    resolved = hints_of(kind)
     hints: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
         if base not in ApplicationError.__mro__:
-            hints |= {key: resolved.get(key, Any) for key in annotations_of(base)}
+            hints |= dict.fromkeys(annotations_of(base), Any)
+    # Casty 0.4 checks either all annotations of an error or none, and marks violations only if it checks.
+    # Checking just the resolvable ones would make some of the errors that it stored unreadable.
+    resolved = hints_of(kind)
+    if resolved.keys() >= hints.keys():
+        hints = {key: resolved[key] for key in hints}
     names = [key for key in hints if (get_origin(hints[key]) or hints[key]) is not ClassVar and key[:2] != "__"]
     defaults = {key: getattr(kind, key) for key in names if hasattr(kind, key)}
     # Descriptors, such as slots, are class attributes but not defaults.

@@ -16,7 +16,10 @@ import pytest
 import casty
 from casty.cli.node.application import load
 from casty.replicated.api.table_keys import matches, pattern_of
+from casty.values.packing import pack, record_of_packed
+from casty.values.registry import TypeRegistry
 from casty.values.type_hints import classes_in, field_hints
+from casty.values.value_codec import CodecMode, ValueCodec
 
 APPLICATION = """
 import asyncio
@@ -43,6 +46,7 @@ type Price = decimal.Decimal
 
 class Refused(casty.ApplicationError):
     numbers: Sequence[int]
+    code: int
 
 @dataclass(frozen=True)
 class Sum(casty.Job[int]):
@@ -145,6 +149,14 @@ async def test_messages_errors_jobs_and_callbacks_work(app: Any, tmp_path: Path)
         assert await app.results.get() == 3
         await system.append_command(app.Item(7))
         assert await app.results.get() == app.Item(7)
+
+
+def test_an_error_that_0_4_stored_unchecked_stays_readable(app: Any) -> None:
+    """One annotation of `Refused` cannot be resolved, so 0.4 did not mark `code` as violating its own."""
+    error = [f"{app.__name__}:Refused", "", [], {"numbers": [], "code": "E1"}]
+    stored = record_of_packed("casty:Error", {"value": pack(error)})
+    decoded: Any = ValueCodec(TypeRegistry(), CodecMode.STATE).decode(stored)
+    assert (type(decoded), decoded.code) == (app.Refused, "E1")
 
 
 def test_the_command_line_loads_the_setup_function(app: Any) -> None:
