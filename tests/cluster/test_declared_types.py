@@ -343,6 +343,20 @@ async def test_clients_may_name_subclasses_errors_and_the_result_of_a_job(cluste
     assert seen == [Annotate(Note("fragile")), Invoice(5), "RefusedError: Note(text='no')"]
 
 
+async def test_refused_progress_does_not_hold_up_other_jobs(cluster: Cluster) -> None:
+    peers = await Peers.start(cluster)
+
+    async def export(job: Export, ctx: JobContext) -> None:
+        ctx.report_progress("half" if ctx.actor == "shelf/1" else Forged())
+        await asyncio.sleep(8)
+
+    await peers.client.ref("shelf/2", Shelf).ask(Start())
+    await peers.client.ref("shelf/1", Shelf).ask(Start())
+    peers.client.worker(Export, export)
+    await asyncio.sleep(5)
+    assert (await peers.report())["progress"] == "half"
+
+
 async def test_trusted_modules_count_as_registration(cluster: Cluster) -> None:
     """[ACTOR-108]"""
     peers = await Peers.start(cluster, trusted_modules=[__name__])

@@ -13,7 +13,7 @@ from itertools import batched
 from typing import Any, Final, cast
 from weakref import WeakSet
 
-from casty.errors import CastyError, MessageTooLargeError, SerializationError
+from casty.errors import CastyError, MessageTooLargeError, NotPermittedError, SerializationError
 from casty.network.endpoint import Endpoint
 from casty.replicated.api.jobs import AttemptLink
 from casty.replicated.client.refs import ActorClient
@@ -200,6 +200,10 @@ class Heartbeats:
             to_resend = {tuple(each) for each in self._client.reply_in(response, self._queue, "progress")}
         except CastyError as error:
             self._warn("progress", f"cannot store the progress of jobs in {self._queue}: {error}")
+            if isinstance(error, NotPermittedError) and len(changed) > 1:
+                # One value with an undeclared class fails the whole message, and must not hold up the others.
+                for running in changed:
+                    await self.send_progress([running])
             return
         for running, data in changed.items():
             if running.id not in to_resend:
