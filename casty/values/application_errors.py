@@ -8,7 +8,7 @@ from typing import Any, Final, cast
 
 from casty.base.text import packable, shown, text_of
 from casty.errors import ApplicationError
-from casty.values.packing import has_form, unpack
+from casty.values.packing import has_form, unpack_untrusted
 from casty.values.record_codecs import ConvertedCodec
 
 ERROR_TYPE: Final = "casty:Error"
@@ -75,7 +75,7 @@ def text_only_warning(source: str, error: ApplicationError, problem: BaseExcepti
 def describe_encoded_error(data: bytes) -> str:
     """Format an encoded error as "Type: message", without needing its class."""
     try:
-        _, fields = cast("list[Any]", unpack(cast("Any", unpack(data)).data))
+        _, fields = cast("list[Any]", unpack_untrusted(cast("Any", unpack_untrusted(data)).data))
         name, text, _, _ = fields["value"]
         return f"{name.rpartition(':')[2]}: {text}".removeprefix(f"{ApplicationError.__name__}: ")
     except Exception:  # a worker may send any value

@@ -301,9 +301,10 @@ class EnumCodec:
         rest = 0
         if name and type(name[-1]) is int:  # bits that had no name when the value was written
             rest = name.pop()
-        value = rest
+        value = 0
         for each in name:
             value |= self._named(each)._value_
+        value |= rest  # last, because it may be very long
         flags = self.member(value)
         if self._split(value)[1] != rest or self.value_of(flags) != value:
             raise SerializationError(

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
+from itertools import repeat
 from types import MappingProxyType, NoneType
 from typing import Any, Final
 from zlib import crc32
@@ -40,7 +41,7 @@ def reject_collisions(keys: Collection[object]) -> None:
     Strings and bytes are safe, because their hashes are randomized per process.
     """
     if len(keys) > _SAME_HASH_MAX:
-        hashes = Counter(_hash(key) for key in keys if type(key) not in TEXTS)
+        hashes = Counter(_salted(_hash(key) for key in keys if type(key) not in TEXTS))
         if max(hashes.values(), default=0) > _SAME_HASH_MAX:
             raise ValueError(
                 f"more than {_SAME_HASH_MAX} of the collection's {len(keys):,} keys or elements share a hash"
@@ -57,10 +58,19 @@ def reject_equal_keys(keys: Collection[object]) -> None:
     if not others:
         return
     is_plain = _SIMPLE.issuperset(map(type, others))
-    if len(set(others)) != len(others) or not (is_plain or len(set(map(_identity, others))) == len(others)):
+    if _has_duplicates(others) or (not is_plain and _has_duplicates(list(map(_identity, others)))):
         raise ValueError(f"two of the collection's {len(keys):,} keys or elements are equal")
     if not is_plain:
         _reject_mixed_zones(others)
+
+
+def _has_duplicates(keys: list[object]) -> bool:
+    return len(set(_salted(keys))) != len(keys)
+
+
+def _salted(keys: Iterable[object]) -> Iterator[tuple[str, object]]:
+    """Pair each key with a str, whose randomized hash keeps a sender from choosing its slot in a table."""
+    return zip(repeat("salt"), keys, strict=False)
 
 
 def _reject_mixed_zones(keys: list[object]) -> None:
@@ -79,14 +89,14 @@ def _reject_mixed_zones(keys: list[object]) -> None:
         )
 
 
-def parts_of(key: object) -> Iterator[object]:
-    """Yield `key` and every value nested inside it."""
+def parts_of(key: object, *, enter_sets: bool = True) -> Iterator[object]:
+    """Yield `key` and every value nested inside it, omitting the elements of frozensets unless `enter_sets`."""
     parts: list[object] = [key]  # nested generators would pass each part through all levels above it
     while parts:
         part: object = parts.pop()
         yield part
         kind: type = type(part)
-        if kind in (tuple, frozenset):
+        if kind is tuple or (kind is frozenset and enter_sets):
             parts += _content(part)
         elif kind not in _SIMPLE and is_record(kind):
             parts += _fields(part)
@@ -107,6 +117,14 @@ def _content(key: object) -> Any:
     return key
 
 
+def content_hash(key: object) -> int:
+    """Return the hash under which `reject_equal_keys` compares `key` by content."""
+    try:
+        return hash(_identity(key))
+    except TypeError:  # `check_keys` reports a key with a mutable field
+        return id(key)
+
+
 def _identity(key: object) -> object:
     kind = type(key)
     content = _content(key)
@@ -125,7 +143,7 @@ def _identity(key: object) -> object:
     if kind is tuple or is_named_tuple(kind):
         return tuple(map(_identity, content))
     if kind is frozenset:
-        return frozenset(map(_identity, content))
+        return frozenset(_salted(map(_identity, content)))
     if is_record(kind):
         return kind, tuple(map(_identity, _fields(key)))
     return key

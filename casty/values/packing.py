@@ -25,6 +25,7 @@ from msgpack.exceptions import (
 
 from casty.base._protocol import (
     DEPTH_MAX,
+    EXT_BIGINT,
     EXT_DATACLASS,
     EXT_FROZENSET,
     EXT_NAMES,
@@ -36,6 +37,7 @@ from casty.base._protocol import (
 )
 from casty.base.text import clipped, text_of
 from casty.errors import SerializationError
+from casty.values.hash_tables import ProbeBudget
 from casty.values.keys import check_keys
 
 type Extension = Any
@@ -184,7 +186,18 @@ unpack_small: Final[Any] = unpackb
 """Decodes a small payload without validating it first. Raises `ValueError` unless keys are str or bytes."""
 
 
-def unpack(data: bytes, extension_hook: Callable[[int, bytes], object] = extension) -> object:
+type MakeMap = Callable[[list[tuple[Any, Any]]], dict[Any, Any]]
+
+
+def map_of(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+    """Build a dict from decoded key-value pairs. Raise `ValueError` if keys collide (VALUE-6)."""
+    check_keys([key for key, _ in pairs])
+    return dict(pairs)
+
+
+def unpack(
+    data: bytes, extension_hook: Callable[[int, bytes], object] = extension, make_map: MakeMap = map_of
+) -> object:
     """Decode exactly one msgpack value.
 
     Exceptions from `extension_hook` propagate, and passing a hook may also cause `UnusualKeyError`. Use
@@ -195,7 +208,7 @@ def unpack(data: bytes, extension_hook: Callable[[int, bytes], object] = extensi
     if extension_hook is extension:
         return unpackb(data, ext_hook=extension_hook, strict_map_key=False)
     if len(data) > _LARGE_BYTES_MIN:
-        return unpackb(data, ext_hook=extension_hook, object_pairs_hook=_map_of, strict_map_key=False)
+        return unpackb(data, ext_hook=extension_hook, object_pairs_hook=make_map, strict_map_key=False)
     try:
         return unpackb(data, ext_hook=extension_hook)
     except ValueError as error:
@@ -204,11 +217,13 @@ def unpack(data: bytes, extension_hook: Callable[[int, bytes], object] = extensi
         raise
 
 
-def unpack_checked(data: bytes, extension_hook: Callable[[int, bytes], object]) -> object:
+def unpack_checked(
+    data: bytes, extension_hook: Callable[[int, bytes], object], make_map: MakeMap = map_of
+) -> object:
     """Decode one msgpack value, rejecting map keys that collide (VALUE-6). Twice as slow as `unpack`."""
     if len(data) > _CHECK_BYTES_MIN:
         check_msgpack(data)
-    return unpackb(data, ext_hook=extension_hook, object_pairs_hook=_map_of, strict_map_key=False)
+    return unpackb(data, ext_hook=extension_hook, object_pairs_hook=make_map, strict_map_key=False)
 
 
 def unpack_pairs(data: bytes, extension_hook: Callable[[int, bytes], object]) -> object:
@@ -218,9 +233,17 @@ def unpack_pairs(data: bytes, extension_hook: Callable[[int, bytes], object]) ->
     return unpackb(data, ext_hook=extension_hook, object_pairs_hook=tuple, strict_map_key=False)
 
 
-def _map_of(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
-    check_keys([key for key, _ in pairs])
-    return dict(pairs)
+def unpack_untrusted(data: bytes) -> object:
+    """Like `unpack` without a hook, but raise `TooSlowError` for a map that is slow to build (CLIENT-6)."""
+    if len(data) <= _CHECK_BYTES_MIN:
+        return unpack(data)
+    probes = ProbeBudget()
+
+    def make_map(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+        probes.charge_dict([key for key, _ in pairs])
+        return dict(pairs)
+
+    return unpack_checked(data, extension, make_map)
 
 
 def check_msgpack(data: bytes) -> None:
@@ -427,6 +450,10 @@ The cost is high because a map with colliding timestamp keys takes quadratic tim
 """
 _COPIED_BYTES: Final = 256
 _SET_FACTOR: Final = 3
+_SQUARED_INTEGER_BYTES: Final = 128
+"""Divides the squared length of a big integer. Comparing one with a Decimal takes quadratic time."""
+_FREE_RECORD_DEPTH: Final = 4
+"""Each dataclass nested deeper than this adds to the cost of its contents, because it may copy them."""
 _MARK: Final = ord("?")
 """The last byte of an optional field's name. Such a field holds nested msgpack (spec COMMIT-8)."""
 
@@ -441,9 +468,9 @@ def decoding_cost(data: bytes, limit: int) -> int:
         return 0
     cost = 0
     sizes = _SIZES
-    parts = [(0, len(data), 1)]  # ranges left to scan: (start, end, cost multiplier)
+    parts = [(0, len(data), 1, 0)]  # ranges left to scan: (start, end, cost multiplier, enclosing dataclasses)
     while parts:
-        at, end, factor = parts.pop()
+        at, end, factor, records = parts.pop()
         is_body = at > 0
         while at < end and cost <= limit:
             byte = data[at]
@@ -471,9 +498,13 @@ def decoding_cost(data: bytes, limit: int) -> int:
                     if code == 0xFF:
                         cost += _TIMESTAMP_COST
                     elif code in (EXT_SET, EXT_FROZENSET):  # every enclosing set checks its elements again
-                        parts.append((start, at, factor + _SET_FACTOR))
+                        parts.append((start, at, factor + _SET_FACTOR, records))
+                    elif code == EXT_DATACLASS:
+                        parts.append((start, at, factor + (records >= _FREE_RECORD_DEPTH), records + 1))
+                    elif code == EXT_BIGINT:
+                        cost += (at - start) ** 2 // _SQUARED_INTEGER_BYTES
                     elif code in _PACKED:
-                        parts.append((start, at, factor))
+                        parts.append((start, at, factor, records))
     return cost
 
 

@@ -13,17 +13,23 @@ from casty.base import _protocol as p
 from casty.errors import SerializationError, UnknownTypeError
 from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec
 from casty.values.declarations import UndeclaredTypeError
+from casty.values.hash_tables import TooSlowError
 from casty.values.packing import broken_rule, check_value, is_array, unpack_pairs
 from casty.values.registry import TypeRegistry
 from casty.values.relocation import Relocations
+from casty.values.value_codec import ValueCodec
 
 
 class TypeFilter:
     """Rejects encoded values that name a class which the application has not declared."""
 
-    def __init__(self, types: TypeRegistry, relocations: Relocations) -> None:
+    def __init__(
+        self, types: TypeRegistry, relocations: Relocations, states: ValueCodec, replies: ValueCodec
+    ) -> None:
         self._types = types
         self._relocations = relocations
+        self._states = states
+        self._replies = replies
 
     def check(self, data: bytes) -> None:
         """Raise an error unless `data` is well-formed and names only declared classes.
@@ -40,6 +46,27 @@ class TypeFilter:
             raise
         except Exception as error:
             raise SerializationError(f"the value cannot be decoded: {broken_rule(error)[1]}") from error
+
+    def check_for_storage(self, data: bytes) -> None:
+        """Like `check`, but also raise `TooSlowError` if the value exceeds `client_limits` (CLIENT-6).
+
+        Stored values are decoded without those limits, so this is the last chance to apply them. They depend on
+        the hashes of the actual objects, so declared classes are constructed.
+        """
+        self._check_with_limits(data, self._states)
+
+    def check_context(self, data: bytes) -> None:
+        """Like `check_for_storage`, for a propagated context, which is decoded like a reply."""
+        self._check_with_limits(data, self._replies)
+
+    def _check_with_limits(self, data: bytes, codec: ValueCodec) -> None:
+        self.check(data)
+        try:
+            codec.decode_limited(data)
+        except TooSlowError:
+            raise
+        except SerializationError:
+            pass  # the value's reader reports this, and another application version may be able to read it
 
     def declare(self, name: str) -> None:
         """Declare the class with a wire name that the application itself has stored, if this node has it."""

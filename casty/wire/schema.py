@@ -10,7 +10,14 @@ from casty.base import _protocol as p
 from casty.base._protocol import Field
 from casty.base.text import shown
 from casty.errors import ProtocolError
-from casty.values.packing import NestingError, broken_rule, check_msgpack, check_value, is_map, unpack
+from casty.values.packing import (
+    NestingError,
+    broken_rule,
+    check_msgpack,
+    check_value,
+    is_map,
+    unpack_untrusted,
+)
 
 _ABSENT: Final = object()
 _SMALL_MAX: Final = (1 << 32) - 1
@@ -73,7 +80,7 @@ class Shape:
 def unpacked(name: str, data: bytes) -> object:
     """Unpack a payload, leaving extension values undecoded. Raise `ProtocolError` if it is malformed."""
     try:
-        return unpack(data)
+        return unpack_untrusted(data)
     except Exception as error:
         raise _unreadable(name, data, error) from None
 

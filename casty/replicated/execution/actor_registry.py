@@ -16,7 +16,7 @@ from casty.replicated.protocol import job_results
 from casty.replicated.protocol.requests import (
     NOT_FOUND,
 )
-from casty.values.packing import broken_rule, unpack
+from casty.values.packing import broken_rule, unpack_untrusted
 from casty.values.registry import TypeRegistry
 from casty.values.relocation import Relocations
 from casty.values.type_filter import TypeFilter
@@ -30,7 +30,7 @@ def _plain_value(data: bytes) -> object:
     Application types are not allowed, because every member must be able to decode the message.
     """
     try:
-        return unpack(data)
+        return unpack_untrusted(data)
     except Exception as error:
         raise SerializationError(broken_rule(error)[1]) from None
 
@@ -38,7 +38,9 @@ def _plain_value(data: bytes) -> object:
 class ActorRegistry:
     """The replicated actor classes of one node, and the value types that they store."""
 
-    def __init__(self, types: TypeRegistry, relocations: Relocations, states: ValueCodec) -> None:
+    def __init__(
+        self, types: TypeRegistry, relocations: Relocations, states: ValueCodec, replies: ValueCodec
+    ) -> None:
         self.classes: dict[str, ActorClass] = {}
         """The application's actor classes, by actor type."""
         self.built_in: dict[str, ActorClass] = {}
@@ -47,7 +49,7 @@ class ActorRegistry:
         self.relocations = relocations
         self.states = states
         """The codec for states and messages."""
-        self.type_filter = TypeFilter(types, relocations)
+        self.type_filter = TypeFilter(types, relocations, states, replies)
 
     def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object]) -> None:
         """Register one of the application's actor classes.
@@ -73,9 +75,12 @@ class ActorRegistry:
         return {name: actor_class.describe(types) for name, actor_class in self.classes.items()}
 
     def decode(
-        self, invocation: Invocation, data: bytes, *, is_stored: bool = False
+        self, invocation: Invocation, data: bytes, *, is_stored: bool = False, was_accepted: bool = False
     ) -> tuple[ActorClass, object]:
         """Return the receiving actor's class and the decoded message.
+
+        `was_accepted` marks a client's message from an idempotency record, which is exempt from the limits for
+        new messages (spec CLIENT-6).
 
         Raises UnreadableError if this application version cannot handle the message.
         """
@@ -89,6 +94,8 @@ class ActorRegistry:
             decode = _plain_value
         elif is_stored:
             decode = self.states.decode
+        elif invocation.is_sender_restricted and not was_accepted:
+            decode = self.states.decode_limited
         else:
             decode = self.states.decode_request
         try:

@@ -209,7 +209,7 @@ class Executor:
         """Return whether two encoded messages are equal. Raise UnreadableError if decoding either fails."""
 
         def compare(invocation: Invocation, message: bytes) -> bool:
-            _, one = self._registry.decode(invocation, first)
+            _, one = self._registry.decode(invocation, first, was_accepted=True)
             _, other = self._registry.decode(invocation, message)
             try:
                 encode = self._environment.states.encode  # a class need not have `__eq__`, and may have moved

@@ -47,7 +47,7 @@ def accepted_result(context: SystemContext, entry: Entry, result: bytes) -> byte
     """Return the result to store for a job, after checking the classes that it names (spec VALUE-13).
 
     Raises:
-        NotPermittedError: The result is malformed or names an undeclared class, so the job must fail.
+        NotPermittedError: The result is malformed, too slow to decode or names an undeclared class.
         UnreadableError: This application version lacks one of the classes. The worker keeps the result and
             reports it again, which succeeds once the leader's version declares the class.
     """
@@ -76,7 +76,7 @@ def _check_types(context: SystemContext, entry: Entry, data: bytes) -> None:
         type_filter = context.environment.type_filter
         # An actor's message type need not mention the class of a job that it enqueues.
         type_filter.declare(type_name_of(entry.job) or "")
-        type_filter.check(data)
+        type_filter.check_for_storage(data)
 
 
 def send_done(context: SystemContext, revision: bytes, entry: Entry, result: bytes) -> None:
@@ -115,7 +115,7 @@ def readable_error(context: SystemContext, error: bytes) -> bytes:
     states = context.environment.states
     with suppress(SerializationError):
         if context.is_sender_restricted:
-            context.environment.type_filter.check(error)
+            context.environment.type_filter.check_for_storage(error)
         decoded = states.decode_request(error)
         if isinstance(decoded, ApplicationError):
             if ORIGINAL in vars(decoded):

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from casty.base.text import shown
 from casty.errors import CastyError, ProtocolError
 from casty.log.calls.log_service import ERRORS, code_of
-from casty.values.packing import decoding_cost, has_form, is_array, pack, unpack
+from casty.values.packing import decoding_cost, has_form, is_array, pack, unpack_untrusted
 
 ACTOR: Final = "$replicas"
 """The service on each member that lists actor keys and handles administrative requests."""
@@ -276,7 +276,7 @@ def _unpacked(data: bytes) -> object:
     try:
         if len(data) > FRAME_BYTES and decoding_cost(data, _WEIGHT_MAX) > _WEIGHT_MAX:
             return data
-        return unpack(data)
+        return unpack_untrusted(data)
     except Exception:
         return data
 

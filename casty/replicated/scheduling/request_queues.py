@@ -225,7 +225,7 @@ class Caller:
         if not self.owner.is_restricted or not isinstance(request, _WITH_CONTEXT) or request.context is None:
             return request
         try:
-            self._type_filter.check(request.context)
+            self._type_filter.check_context(request.context)
         except SerializationError as error:
             self.quota.refuse("decoding", f"the propagated context of a request was dropped: {error}")
             return request._replace(context=None)

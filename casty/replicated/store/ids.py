@@ -7,12 +7,14 @@ service such as a payment provider can recognize the duplicates.
 
 from __future__ import annotations
 
+from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
 
 from casty.base import _protocol as p
 from casty.values.dataclass_codec import OPTIONAL
-from casty.values.packing import is_array, is_map, pack, unpack_checked
+from casty.values.hash_tables import ProbeBudget
+from casty.values.packing import MakeMap, is_array, is_map, map_of, pack, unpack_checked
 from casty.values.records import LOOSE, UNSET
 
 ID_BYTES: Final = 16
@@ -35,8 +37,14 @@ def fingerprint(message: bytes) -> bytes:
 
     The hash ignores the order of maps and sets, the modules of classes, and fields at their default value.
     """
+    probes = ProbeBudget()
+
+    def make_map(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+        probes.charge_dict([key for key, _ in pairs])  # the message has not been decoded and checked yet
+        return map_of(pairs)
+
     try:
-        return _digest(unpack_checked(message, _digest_of_extension))
+        return _digest(unpack_checked(message, partial(_digest_of_extension, make_map), make_map))
     except Exception:  # a client may send any bytes; they are refused when they are decoded
         return derive(message)
 
@@ -49,10 +57,10 @@ def _digest(value: Any) -> bytes:
     return derive(value)
 
 
-def _digest_of_extension(code: int, body: bytes) -> bytes:
+def _digest_of_extension(make_map: MakeMap, code: int, body: bytes) -> bytes:
     if code in p.EXT_RAW:
         return derive(code, body)
-    value: Any = unpack_checked(body, _digest_of_extension)
+    value: Any = unpack_checked(body, partial(_digest_of_extension, make_map), make_map)
     if code in (p.EXT_DATACLASS, p.EXT_ENUM, p.EXT_MEMBER):
         value[0] = value[0].rpartition(":")[2]
     if code == p.EXT_DATACLASS:

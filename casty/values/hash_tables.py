@@ -1,0 +1,112 @@
+"""Predict whether CPython can insert keys with given hashes into a dict or set in linear time. Pure.
+
+Numbers hash predictably, so a sender can choose keys that all have different hashes and still probe the same
+long chain of slots. The only way to tell is to follow the probes, giving up once there are too many. The probe
+sequences are described in CPython's `Objects/dictobject.c` and `Objects/setobject.c`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from casty.errors import SerializationError
+
+PROBES_MAX: Final = 1_000_000
+"""The number of failed probes allowed for all the tables of one value, in addition to one for each insertion.
+
+Random keys need fewer than one each. Keys that differ only in their highest bits, such as 0.125, 0.25, 0.375
+and so on, need about twenty.
+"""
+
+SMALL_TABLE_KEYS: Final = 512
+"""Up to this many keys, even the worst order of probes costs less than decoding the keys."""
+
+_PERTURB_SHIFT: Final = 5
+_UNSIGNED: Final = (1 << 64) - 1
+_SET_SLOTS_PER_PROBE: Final = 10
+_SET_DOUBLES_ABOVE: Final = 50_000
+
+
+class TooSlowError(SerializationError):
+    """A client's value would take too long to hash, compare or convert (CLIENT-6)."""
+
+    def __str__(self) -> str:
+        return f"the value is too slow to decode: {super().__str__()}"
+
+
+class ProbeBudget:
+    """Counts the probes that the dicts and sets of one value need. Raises `TooSlowError` at the limit."""
+
+    def __init__(self) -> None:
+        self._left = PROBES_MAX
+
+    def renew(self) -> None:
+        """Start counting for another value."""
+        self._left = PROBES_MAX
+
+    def charge_dict(self, keys: Sequence[object]) -> None:
+        """Count the probes for inserting `keys` into a dict, in order."""
+        if len(keys) <= SMALL_TABLE_KEYS:
+            return
+        hashes = list(map(hash, keys))
+        size = SMALL_TABLE_KEYS
+        capacity = 0
+        while capacity < len(hashes):
+            # A dict doubles when it is two thirds full, and inserts its keys again in their original order.
+            size *= 2
+            capacity = 2 * size // 3
+            self._fill(hashes[:capacity], size, 1)
+
+    def charge_set(self, elements: Sequence[object]) -> None:
+        """Count the probes for adding `elements` to a set, both in order and sorted by hash.
+
+        A set is stored with its elements sorted, so integers are added in another order when it is loaded.
+        """
+        if len(elements) <= SMALL_TABLE_KEYS:
+            return
+        hashes = list(map(hash, elements))
+        self._fill_set(hashes)
+        ascending = sorted(hashes)
+        if ascending != hashes:
+            self._fill_set(ascending)
+
+    def _fill_set(self, hashes: list[int]) -> None:
+        size = 8
+        present: list[int] = []
+        while True:
+            # A set grows when it is three fifths full, and reinserts its elements in slot order.
+            capacity = (3 * (size - 1) + 4) // 5
+            present += hashes[len(present) : capacity]
+            slots = self._fill(present, size, _SET_SLOTS_PER_PROBE)
+            if len(present) < capacity:
+                return
+            present = [present[at] for at in sorted(range(capacity), key=slots.__getitem__)]
+            growth = 2 if capacity > _SET_DOUBLES_ABOVE else 4
+            size = 1 << (growth * capacity).bit_length()
+
+    def _fill(self, hashes: list[int], size: int, slots_per_probe: int) -> list[int]:
+        """Return the slot of each hash in a table of `size` slots."""
+        left = self._left + len(hashes)
+        mask = size - 1
+        is_used = bytearray(size)
+        slots: list[int] = []
+        for each in hashes:
+            start = each & mask
+            slot = start
+            perturb = each & _UNSIGNED
+            while is_used[slot]:
+                if slots_per_probe > 1 and start + slots_per_probe <= size:
+                    slot = is_used.find(0, start, start + slots_per_probe)
+                    if slot >= 0:
+                        break
+                left -= 1
+                if left < 0:
+                    raise TooSlowError("its keys or elements crowd the same slots of a hash table; send a list")
+                perturb >>= _PERTURB_SHIFT
+                start = (5 * start + perturb + 1) & mask
+                slot = start
+            is_used[slot] = 1
+            slots.append(slot)
+        self._left = min(self._left, left)
+        return slots
