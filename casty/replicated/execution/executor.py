@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from casty.base import platform
 from casty.base.exceptions import safe_exception, text_of
 from casty.base.text import packable
-from casty.errors import ApplicationError, MessageTooLargeError, SerializationError
+from casty.errors import ApplicationError, MessageTooLargeError, NotPermittedError, SerializationError
 from casty.log.entries import COMMAND_OVERHEAD, check_size
 from casty.log.members.poison_messages import PoisonDetector
 from casty.network.node import Node
@@ -307,6 +307,8 @@ class Executor:
     def _response_for(self, invocation: Invocation, message: object, error: BaseException) -> Response:
         if isinstance(error, ApplicationError):
             return self._rejection(invocation.address, error)
+        if isinstance(error, NotPermittedError) and invocation.name in self._registry.built_in:
+            return failure(NOT_PERMITTED, str(error))
         self._telemetry.log_error(invocation.address, message, error)
         kind = type(error).__name__.lstrip("$")  # the $ prefix is reserved for Casty's own failures
         return failure(kind, text_of(error))
