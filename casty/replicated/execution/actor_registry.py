@@ -80,7 +80,7 @@ class ActorRegistry:
         """Return the receiving actor's class and the decoded message.
 
         `was_accepted` marks a client's message from an idempotency record, which is exempt from the limits for
-        new messages (spec CLIENT-6).
+        new messages (spec CLIENT-6 and VALUE-13).
 
         Raises UnreadableError if this application version cannot handle the message.
         """
@@ -89,18 +89,19 @@ class ActorRegistry:
         actor_class = self.classes.get(name) or self.built_in.get(name)
         if actor_class is None:
             raise UnreadableError(NOT_FOUND, f"unknown actor type {name!r}; call replicate() for it", address)
+        is_restricted = invocation.is_sender_restricted and not was_accepted
         decode: Callable[[bytes], object]
         if name not in self.classes:
             decode = _plain_value
         elif is_stored:
             decode = self.states.decode
-        elif invocation.is_sender_restricted and not was_accepted:
+        elif is_restricted:
             decode = self.states.decode_limited
         else:
             decode = self.states.decode_request
         try:
             # The bytes may outlive this call, in an idempotency record, so check even fields that are skipped.
-            if name in self.classes and invocation.is_sender_restricted:
+            if name in self.classes and is_restricted:
                 self.type_filter.check(data)
             message = decode(data)
             if type(message) is Done:
