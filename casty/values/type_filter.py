@@ -6,7 +6,9 @@ no longer knows where they came from, so they are checked on arrival.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from casty.base import _protocol as p
@@ -40,8 +42,7 @@ class TypeFilter:
             SerializationError: The value is malformed, so some names may have been missed.
         """
         try:
-            check_value(data)
-            unpack_pairs(data, self._check_extension)
+            self._scan(data, allows_unknown=False)
         except SerializationError:
             raise
         except Exception as error:
@@ -73,34 +74,40 @@ class TypeFilter:
         with suppress(UnknownTypeError):
             self._types.declare_named(self._current_name(name))
 
-    def _check_extension(self, code: int, body: bytes) -> None:
+    def _scan(self, data: bytes, *, allows_unknown: bool) -> None:
+        """Check every name in `data`. With `allows_unknown`, continue past classes that this node lacks."""
+        check_value(data)
+        unpack_pairs(data, partial(self._check_extension, allows_unknown=allows_unknown))
+
+    def _check_extension(self, code: int, body: bytes, *, allows_unknown: bool) -> None:
         if code in p.EXT_RAW or code not in p.EXT_NAMES:
             return
-        content = unpack_pairs(body, self._check_extension)
+        content = unpack_pairs(body, partial(self._check_extension, allows_unknown=allows_unknown))
         if code not in (p.EXT_DATACLASS, p.EXT_ENUM, p.EXT_MEMBER):
             return
         if not (is_array(content) and len(content) == 2 and type(content[0]) is str):
             raise SerializationError(
                 f"a {p.EXT_NAMES[code]} cannot be decoded: its body is not an array of a type and a value"
             )
-        codec = self._codec_of(content[0])
+        try:
+            codec = self._codec_of(content[0])
+        except UnknownTypeError as error:
+            if isinstance(error, UndeclaredTypeError) or not allows_unknown:
+                raise
+            return
         if isinstance(codec, DataclassCodec) and type(content[1]) is tuple:
-            self._check_optional_fields(codec, content[1])
+            self._check_optional_fields(codec.names, content[1], allows_unknown=allows_unknown)
 
-    def _check_optional_fields(self, codec: DataclassCodec, fields: Any) -> None:
+    def _check_optional_fields(self, names: Collection[str], fields: Any, *, allows_unknown: bool) -> None:
         """Check the fields that have their default value, which are nested as bytes (COMMIT-8)."""
         for key, data in fields:
-            is_optional = type(key) is str and key.endswith(OPTIONAL) and key not in codec.names
+            is_optional = type(key) is str and key.endswith(OPTIONAL) and key not in names
             if not is_optional or type(data) is not bytes or len(data) > p.OPTIONAL_BYTES_MAX:
                 continue
-            try:
-                self.check(data)
-            except UndeclaredTypeError:
-                raise
-            except UnknownTypeError:
-                # A newer client may have added both the field and its class. This version skips the field.
-                if key.removesuffix(OPTIONAL) in codec.names:
-                    raise
+            # A newer client may have added both the field and its class. The rest of such a field must still
+            # be checked, because the decoder tries to read it for `migrate` and to detect renamed fields.
+            is_new_field = key.removesuffix(OPTIONAL) not in names
+            self._scan(data, allows_unknown=allows_unknown or is_new_field)
 
     def _codec_of(self, name: str) -> DataclassCodec | EnumCodec:
         try:

@@ -34,7 +34,7 @@ from casty import (
     UnknownTypeError,
 )
 from casty.testing import Cluster
-from casty.values.packing import extension, pack, record_of_packed
+from casty.values.packing import array_of_packed, extension, pack, record_of_packed
 from tests.cluster.harness import BOUND, CLUSTER, node
 from tests.network.test_tls import authority
 from tests.replicated.inside import RawClient
@@ -205,6 +205,19 @@ async def hide_in_an_optional_field(peers: Peers) -> None:
     assert b"not accepted from clients" in response.data
 
 
+async def hide_behind_an_unknown_class(peers: Peers) -> None:
+    """The decoder never sees the unknown class, because a duplicate key replaces it."""
+    store = f"{__name__}:Store"
+    unknown = pack("value?") + pack(record_of_packed("newer:Class", {}))
+    replacement = pack("value?") + pack(pack(1))
+    decoy = pack(extension(1, b"\x92" + pack(store) + b"\x82" + unknown + replacement))
+    hidden = array_of_packed([decoy, record_of_packed(SETTINGS, {})])
+    message = record_of_packed(store, {"later?": pack(hidden)})
+    response = await RawClient(peers.client).request("query", "shelf/1", message, None)
+    assert constructed == []
+    assert b"not accepted from clients" in response.data
+
+
 async def use_another_module_name(peers: Peers) -> None:
     """A class that seems to have moved is found by its qualified name (VALUE-11)."""
     message = record_of_packed("elsewhere:Settings", {})
@@ -302,6 +315,7 @@ async def set_attribute(peers: Peers) -> None:
         send_message,
         retry_with_another_message,
         hide_in_an_optional_field,
+        hide_behind_an_unknown_class,
         use_another_module_name,
         hide_in_malformed_data,
         send_query,
