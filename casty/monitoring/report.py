@@ -492,8 +492,9 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
     """Yield the diagnosis and remedies as paragraphs. `options` is appended to each suggested command."""
     if not report.members:
         # A node on which Raft has stopped has no outlook.
-        reasons = (status["outlook"] or status["failure"] for status in report.nodes.values() if status)
-        diagnoses = dict.fromkeys(filter(None, reasons))
+        statuses = [status for status in report.nodes.values() if status]
+        reasons: list[str | None] = [status["outlook"] or status["failure"] for status in statuses]
+        diagnoses = dict.fromkeys(reason for reason in reasons if reason)
         yield from (_sentence(diagnosis) for diagnosis in diagnoses or ["no node answers"])
         return
     if report.is_changing:
