@@ -4,7 +4,7 @@ A name received from the network never triggers an import. It is looked up among
 if its package is trusted, among the dataclasses and enums that are already imported (VALUE-2). In this
 module, "dataclass" includes named tuples and pydantic models.
 
-Clients are held to a stricter rule: they may name only the classes that the application declared (VALUE-13).
+Clients are held to a stricter rule: they may name only the classes that the application declared (CLIENT-7).
 """
 
 from __future__ import annotations
@@ -287,15 +287,15 @@ class TypeRegistry:
         return codec
 
     def declared_codec_named(self, name: str) -> DataclassCodec | EnumCodec:
-        """Return the codec for a wire name that a client sent (VALUE-13).
+        """Return the codec for a wire name that a client sent (CLIENT-7).
 
         Raises:
             UndeclaredTypeError: The type would be accepted only from a member.
             UnknownTypeError: The type is not accepted from anyone.
         """
         if name not in self._declared_names:
-            cls = self._class_named(name)
-            is_listed = self._trusted is not None  # `_class_named` has found the class in `trusted_modules`
+            cls = self.class_named(name)
+            is_listed = self._trusted is not None  # `class_named` has found the class in `trusted_modules`
             if not (is_listed or cls in self._own or self._declarations.includes(cls)):
                 raise UndeclaredTypeError(f"type {shown(name)} is not accepted from clients: {_CLIENT_ADVICE}")
             self._declared_names.add(name)
@@ -303,9 +303,10 @@ class TypeRegistry:
 
     def declare_named(self, name: str) -> None:
         """Let clients name an accepted class, and the classes that it declares."""
-        self._declarations.add(self._class_named(name))
+        self._declarations.add(self.class_named(name))
 
-    def _class_named(self, name: str) -> type:
+    def class_named(self, name: str) -> type:
+        """Return the class with a wire name. Raise `UnknownTypeError` if it is not accepted from anyone."""
         codec = self._codecs_by_name.get(name)
         if codec is None:
             return self._find(name)

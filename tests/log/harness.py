@@ -33,6 +33,7 @@ class Notes(ReplicatedActor[Any]):
 
 
 def with_notes(system: DistributedActorSystem) -> None:
+    system.register_type(Lines)
     system.replicate("notes", Notes)
 
 

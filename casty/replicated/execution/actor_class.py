@@ -142,6 +142,12 @@ class ActorClass:
             return self.outcome_refusal(kind, message.job)
         if self.accepted is None or isinstance(message, self.accepted):
             return None
+        return self.class_refusal(kind)
+
+    def class_refusal(self, kind: type) -> str | None:
+        """Explain why the actor accepts no message of the class `kind`, or return None if it may accept one."""
+        if self.accepted is None or issubclass(kind, self.accepted):
+            return None
         kinds = " or ".join(kind.__qualname__ for kind in self.accepted)
         advice = collision_advice(kind, self.accepted)
         return f"{self.kind.__qualname__} accepts {kinds}, not {kind.__qualname__}{advice}"

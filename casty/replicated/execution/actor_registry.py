@@ -16,12 +16,13 @@ from casty.replicated.protocol import job_results
 from casty.replicated.protocol.requests import (
     NOT_FOUND,
 )
+from casty.values.declarations import UndeclaredTypeError
 from casty.values.packing import broken_rule, unpack_untrusted
 from casty.values.registry import TypeRegistry
 from casty.values.relocation import Relocations
 from casty.values.type_filter import TypeFilter
 from casty.values.value_codec import ValueCodec
-from casty.wire.member_schema import ClassSchema
+from casty.wire.member_schema import ClassSchema, type_name_of
 
 
 def _plain_value(data: bytes) -> object:
@@ -80,7 +81,7 @@ class ActorRegistry:
         """Return the receiving actor's class and the decoded message.
 
         `was_accepted` marks a client's message from an idempotency record, which is exempt from the limits for
-        new messages (spec CLIENT-6 and VALUE-13).
+        new messages (spec CLIENT-6 and CLIENT-7).
 
         Raises UnreadableError if this application version cannot handle the message.
         """
@@ -107,8 +108,21 @@ class ActorRegistry:
             if type(message) is Done:
                 message = job_results.checked(cast("Done[object]", message))
         except (SerializationError, KeyboardInterrupt) as error:  # `migrate` may raise anything
+            if isinstance(error, UndeclaredTypeError) and (refusal := self._refusal_of(actor_class, data)):
+                raise UnreadableError("UnhandledMessage", refusal, address) from None
             text = f"the message for {address} cannot be read: {error}"
             raise UnreadableError("UnreadableMessage", text, address) from error
         if refusal := actor_class.refusal(message):
             raise UnreadableError("UnhandledMessage", refusal, address)
         return actor_class, message
+
+    def _refusal_of(self, actor_class: ActorClass, data: bytes) -> str | None:
+        """Explain why an actor does not accept the class of an encoded message, without constructing it.
+
+        Such a message is merely undeclared here, and another application version may accept it.
+        """
+        try:
+            kind = self.types.class_named(type_name_of(data) or "")
+        except Exception:  # a built-in type, or malformed data
+            return None
+        return actor_class.class_refusal(kind)

@@ -44,7 +44,7 @@ def check_value(context: SystemContext, what: str, data: bytes) -> None:
 
 
 def accepted_result(context: SystemContext, entry: Entry, result: bytes) -> bytes:
-    """Return the result to store for a job, after checking the classes that it names (spec VALUE-13).
+    """Return the result to store for a job, after checking the classes that it names (spec CLIENT-7).
 
     Raises:
         NotPermittedError: The result is malformed, too slow to decode or names an undeclared class.
@@ -64,7 +64,7 @@ def accepted_result(context: SystemContext, entry: Entry, result: bytes) -> byte
 
 
 def check_progress_types(context: SystemContext, entry: Entry, progress: bytes) -> None:
-    """Raise NotPermittedError if a progress value names a class that is not declared (spec VALUE-13)."""
+    """Raise NotPermittedError if a progress value names a class that is not declared (spec CLIENT-7)."""
     try:
         _check_types(context, entry, progress)
     except SerializationError as error:

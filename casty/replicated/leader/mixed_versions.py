@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from casty.base.addresses import actor_type_of, is_reserved
+from casty.base.addresses import actor_type_of
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.sorted_map import OrderedMap, end_of
@@ -22,6 +22,7 @@ from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.name_collisions import stored_groups
 from casty.replicated.leader.pipeline import Pipeline
+from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.builtin_types import OWN_TYPES
 from casty.replicated.store import change_index
 from casty.replicated.store import keys as store_keys
@@ -176,7 +177,7 @@ def can_run(schema: Schema, data: OrderedMap, address: str, message: bytes | Non
 
     The answer is optimistic where the schema is inconclusive: a missing field may have a default.
     """
-    if is_reserved(address):  # every version has the built-in actors, but it may lack the class of a result
+    if actor_type_of(address) == job_messages.NAME:  # every version has the queues, but not every result class
         return row is not None and _can_decode(schema, data, [row])
     record = data.get(store_keys.actor_key(address))
     attributes = None if record is None else store_keys.attributes_of(record)

@@ -88,7 +88,7 @@ class Owner(NamedTuple):
     is_member: bool
     may_work: bool
     is_restricted: bool = False
-    """Whether the sender may name only the classes that the application declared (spec VALUE-13)."""
+    """Whether the sender may name only the classes that the application declared (spec CLIENT-7)."""
 
 
 class Response(NamedTuple):

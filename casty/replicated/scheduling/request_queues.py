@@ -218,7 +218,7 @@ class Caller:
                 self._queues[kind].refuse(error)
 
     def with_checked_context(self, request: IncomingRequest) -> IncomingRequest:
-        """Return the request, without its propagated context if that names a forbidden class (spec VALUE-13).
+        """Return the request, without its propagated context if that names a forbidden class (spec CLIENT-7).
 
         As with any context that cannot be decoded, the request itself still runs.
         """
