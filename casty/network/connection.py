@@ -100,7 +100,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
         self.role = MEMBER
         """The peer's role, which determines what it may send. Without TLS, every peer is unrestricted."""
         self.is_restricted = False
-        """Whether the peer may name only declared classes, because it is not a member (spec VALUE-13)."""
+        """Whether the peer may name only declared classes, because it is not a member (spec CLIENT-7)."""
         self.is_limited = False
         """Whether client limits apply, because the peer is neither a member nor an administrator."""
         self._on_buffered: Callable[[int], None] | None = None

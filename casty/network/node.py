@@ -115,7 +115,7 @@ class Node(Endpoint):
     ) -> None:
         super().__init__(wire, registry.dead_letters, registry.tracing)
         self.restricted_wire = restricted_wire
-        """Like `wire`, but decodes only the classes that the application declared (spec VALUE-13)."""
+        """Like `wire`, but decodes only the classes that the application declared (spec CLIENT-7)."""
         self.options = options
         self.listen = options.listen
         """The listening address, which includes the actual port once the node has started."""

@@ -1,4 +1,4 @@
-"""Track the classes that an application has declared, which are the only ones its clients may name (VALUE-13).
+"""Track the classes that an application has declared, which are the only ones its clients may name (CLIENT-7).
 
 Decoding a class runs its constructor, default factories and validators. Members trust each other with any class
 in the application's packages, but a client must not be able to pick, say, the class that loads the settings.

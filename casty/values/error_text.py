@@ -1,4 +1,4 @@
-"""Describe an exception from a constructor or hook, without revealing the objects involved (VALUE-13).
+"""Describe an exception from a constructor or hook, without revealing the objects involved (CLIENT-7).
 
 Decoding errors are sent to the client whose value caused them. Exceptions often quote their arguments, and a
 decoded object may hold more than the client sent, such as a secret that a default factory has read.
@@ -10,7 +10,6 @@ import sys
 import traceback
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping
-from pathlib import PurePath
 from types import NoneType
 from typing import Any, Final
 
@@ -62,7 +61,8 @@ def _location_of(error: BaseException) -> str:
     if not frames:
         return ""
     frame, line = frames[-1]
-    return f" at {PurePath(frame.f_code.co_filename).name}:{line}"
+    file_name = frame.f_code.co_filename.rpartition("/")[2]
+    return f" at {file_name}:{line}"
 
 
 def _is_plain_data(value: object) -> bool:

@@ -1,4 +1,4 @@
-"""Check the class names in a client's encoded value, without constructing anything (VALUE-13).
+"""Check the class names in a client's encoded value, without constructing anything (CLIENT-7).
 
 A node stores or forwards some values without decoding them, such as a job's result. Whoever decodes them later
 no longer knows where they came from, so they are checked on arrival.

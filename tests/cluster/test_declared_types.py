@@ -1,4 +1,4 @@
-"""A client can make a node construct only the classes that the application declared (spec VALUE-13)."""
+"""A client can make a node construct only the classes that the application declared (spec CLIENT-7)."""
 
 from __future__ import annotations
 
@@ -334,7 +334,7 @@ async def set_attribute(peers: Peers) -> None:
 async def test_an_undeclared_class_is_never_constructed(
     cluster: Cluster, attack: Callable[[Peers], Awaitable[None]]
 ) -> None:
-    """[ACTOR-108] VALUE-13"""
+    """[ACTOR-108] CLIENT-7"""
     peers = await Peers.start(cluster)
     await attack(peers)
     await peers.report()
@@ -431,7 +431,7 @@ async def test_a_result_waits_in_its_worker_until_a_member_declares_its_class(cl
 
 @pytest.mark.parametrize("role", ["client", "worker", "administrator", "member"])
 async def test_only_a_node_with_a_member_certificate_is_exempt(tmp_path: Path, role: str) -> None:
-    """[ACTOR-108] VALUE-13: A client is restricted whichever certificate it has."""
+    """[ACTOR-108] CLIENT-7: A client is restricted whichever certificate it has."""
     certificates = authority(tmp_path)
     tls = certificates.issue("peer", role=role)
     async with node(size=1, node_id="n1", tls=certificates.issue("n1")) as member:

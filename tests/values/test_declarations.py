@@ -1,4 +1,4 @@
-"""Which classes a declaration covers, and what a decoding error may reveal (spec VALUE-13)."""
+"""Which classes a declaration covers, and what a decoding error may reveal (spec CLIENT-7)."""
 
 from __future__ import annotations
 
@@ -76,13 +76,13 @@ def decode_from_client(declaration: object, value: object) -> object:
     ],
 )
 def test_a_declaration_covers_replies_results_fields_and_subclasses(declaration: object, value: object) -> None:
-    """VALUE-13"""
+    """CLIENT-7"""
     assert decode_from_client(declaration, value) == value
 
 
 @pytest.mark.parametrize("value", [Credentials(), Pair(), Level.LOW, Model(), Login(), Count()], ids=repr)
 def test_general_base_classes_declare_nothing(value: object) -> None:
-    """VALUE-13"""
+    """CLIENT-7"""
     general = [Any, object, dict, tuple, int, Sequence, Enum, BaseModel, Request[Any], Job[Any]]
     with pytest.raises(UnknownTypeError, match="not accepted from clients"):
         decode_from_client(general, value)
@@ -143,7 +143,7 @@ LEAKS = {
 
 @pytest.mark.parametrize("name", LEAKS)
 def test_a_decoding_error_shows_no_constructed_object(name: str) -> None:
-    """VALUE-13"""
+    """CLIENT-7"""
     types = TypeRegistry(trusted_modules=[__name__])
     types.register(Custom, encode=str, decode=Custom)
     mode = CodecMode.STATE if name == "migrate" else CodecMode.MESSAGE

@@ -389,7 +389,7 @@ async def test_a_result_that_cannot_be_read_holds_up_no_other(world: World) -> N
     async def start_worker(system: DistributedActorSystem) -> None:
         system.worker(Once, lambda job, ctx: job.how or HTTPStatus.GONE)
 
-    # The leader stores a member's result without checking its classes (VALUE-13).
+    # The leader stores a member's result without checking its classes (CLIENT-7).
     [follower, _] = await followers(world.cluster)
     await world.cluster.run_on(follower, start_worker)
     await world.begin(Once(), Once("later"))
