@@ -36,11 +36,11 @@ from casty.cluster.arguments import (
 )
 from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import SystemStoppedError
-from casty.network.address import Address, parse_address
-from casty.network.endpoint import Endpoint, Identity
-from casty.network.node import finish_shutdown
-from casty.network.options import EVERY_MEMBER, checked_cluster_name, checked_node_id, default_node_id
 from casty.network.tls import TLS
+from casty.node.address import Address, parse_address
+from casty.node.endpoint import Endpoint, Identity
+from casty.node.node import finish_shutdown
+from casty.node.options import EVERY_MEMBER, checked_cluster_name, checked_node_id, default_node_id
 from casty.raft.types import StoreId
 from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef
 from casty.replicated.api.changes import Change

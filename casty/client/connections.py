@@ -24,12 +24,10 @@ from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.timer import Timer
 from casty.errors import HandshakeError, ProtocolError
-from casty.network.address import Address, parse_address
 from casty.network.address_book import Dial
 from casty.network.cluster_binding import ClusterBinding
 from casty.network.connection import LINGER_SECONDS, Connection
 from casty.network.dialer import Dialer, attach_protocol, describe_failure
-from casty.network.endpoint import Endpoint
 from casty.network.handshake import (
     PERMANENT_REFUSALS,
     check_certificate,
@@ -37,9 +35,11 @@ from casty.network.handshake import (
     cluster_mismatch,
     describe_client_refusal,
 )
-from casty.network.options import FRAME_BYTES_MAX
 from casty.network.routes import address_of
 from casty.network.tls import TLS, Certificates
+from casty.node.address import Address, parse_address
+from casty.node.endpoint import Endpoint
+from casty.node.options import FRAME_BYTES_MAX
 from casty.raft.types import NodeId
 from casty.wire.frames import Frame
 from casty.wire.messages import REQUESTS_VERSION, AskResponse, ErrorFrame, Hello, Peers, Ping, Responses

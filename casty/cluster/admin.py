@@ -31,7 +31,7 @@ from casty.log.calls.leader_route import PAUSE_SECONDS, LeaderRoute
 from casty.log.host import RaftHost
 from casty.network.admission import log_call
 from casty.network.mesh import Mesh
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.events import ChangeRequested, Outcome, Result, TransferRequested
 from casty.raft.node import Raft
 from casty.raft.types import Millis, NodeId, ServerId

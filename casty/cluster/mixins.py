@@ -28,8 +28,8 @@ from casty.cluster.arguments import checked_duration, checked_keys, checked_name
 from casty.cluster.parts import Parts
 from casty.events import ClusterEvent
 from casty.log.apply.callbacks import ApplyCallback, CreateSnapshot, RestoreSnapshot
-from casty.network.address import Address
-from casty.network.options import checked_node_id
+from casty.node.address import Address
+from casty.node.options import checked_node_id
 from casty.raft.events import Role
 from casty.raft.types import NodeId
 from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef

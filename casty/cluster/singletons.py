@@ -26,7 +26,7 @@ from casty.errors import (
     StorageError,
     SystemStoppedError,
 )
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.types import NodeId
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.leases.client import Lease, LeaseClient

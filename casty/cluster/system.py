@@ -31,14 +31,14 @@ from casty.cluster.probe import NodeHealth
 from casty.errors import StorageError, SystemStoppedError
 from casty.log.apply.snapshotter import SNAPSHOT_ENTRIES
 from casty.monitoring.http import HttpPort, http_address
-from casty.network.address import Address, parse_address
-from casty.network.node import CancelScope, finish_shutdown
-from casty.network.options import (
+from casty.network.tls import TLS
+from casty.node.address import Address, parse_address
+from casty.node.node import CancelScope, finish_shutdown
+from casty.node.options import (
     NodeOptions,
     default_store_size,
     listen_address,
 )
-from casty.network.tls import TLS
 from casty.raft.types import NodeId
 from casty.replicated.protocol.builtin_types import new_registry
 from casty.runtime.message_types import message_hint

@@ -26,7 +26,7 @@ from casty.log.loop import RaftLoop
 from casty.log.members.disk_quota import DiskQuota
 from casty.log.members.health import Health
 from casty.log.members.schemas import MemberSchemas
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.events import Proposed, Ready, Role
 from casty.raft.types import EntryKind
 from casty.values.value_codec import ValueCodec

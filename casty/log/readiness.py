@@ -14,9 +14,9 @@ from casty.log.apply.applier import Applier
 from casty.log.loop import RaftLoop
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
-from casty.network.options import JOIN_ONLY
+from casty.node.node import Node
+from casty.node.options import JOIN_ONLY
 from casty.raft.events import BarrierLifted, BarrierSet, Passed
 from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from casty.raft.node import Raft

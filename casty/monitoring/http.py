@@ -29,8 +29,8 @@ from casty.monitoring.metrics import class_label, collect_node_metrics, measure
 from casty.monitoring.redaction import redact_health, redact_report, redact_status
 from casty.monitoring.report import conclusions, job_rows, rows, several_clusters, top_rows
 from casty.monitoring.survey import survey
-from casty.network.address import Address, parse_address
 from casty.network.quotas import Slots, identity_of_host
+from casty.node.address import Address, parse_address
 
 if TYPE_CHECKING:
     from casty.monitoring.exposition import Exposition

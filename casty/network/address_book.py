@@ -11,7 +11,7 @@ from collections.abc import Collection, Container, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from casty.network.address import Address
+from casty.node.address import Address
 from casty.raft.types import NodeId, ServerId
 
 if TYPE_CHECKING:

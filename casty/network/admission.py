@@ -29,7 +29,6 @@ from casty.base.timer import Timer
 from casty.errors import OverloadedError, ProtocolError, SerializationError
 from casty.network.connection import Connection
 from casty.network.listener import descriptors_for_connections
-from casty.network.node import Node
 from casty.network.quotas import Pool, Quota, Slots, identity_of_host
 from casty.network.roles import (
     ADMINISTRATOR,
@@ -40,6 +39,7 @@ from casty.network.roles import (
     role_for,
     role_for_name,
 )
+from casty.node.node import Node
 from casty.values.packing import CHEAP_BYTES_MAX, decoding_cost, decoding_cost_limit, too_expensive_error
 from casty.wire.frames import Frame
 from casty.wire.messages import (

@@ -6,7 +6,7 @@ id it sees, so that its commands are never acknowledged by the wrong cluster.
 
 from __future__ import annotations
 
-from casty.network.address import Address
+from casty.node.address import Address
 from casty.raft.types import ClusterId
 from casty.wire.messages import Hello
 

@@ -19,12 +19,12 @@ from typing import Any, Protocol, cast
 from casty.base import descriptors
 from casty.base.logs import Fields, Subject, logger_of
 from casty.errors import ProtocolError
-from casty.network.address import Address
 from casty.network.address_book import Dial
 from casty.network.quotas import Quota
 from casty.network.roles import MEMBER
 from casty.network.send_queue import HIGH_WATER, SendQueue
 from casty.network.x509 import Caller, read_der
+from casty.node.address import Address
 from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.wire.frames import Frame, FrameDecoder
 from casty.wire.messages import Hello

@@ -20,7 +20,7 @@ from itertools import chain, count, zip_longest
 from typing import Any, cast
 
 from casty.base.threads import run_in_thread
-from casty.network.address import Address
+from casty.node.address import Address
 
 NEXT_AFTER = 0.25
 """Seconds to wait before also trying the next address (RFC 8305 section 5)."""

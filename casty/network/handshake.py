@@ -11,14 +11,14 @@ from casty.base._protocol import PROTOCOL_VERSION
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.errors import HandshakeError, ProtocolError
-from casty.network.address import Address, parse_address
 from casty.network.connection import Connection
-from casty.network.endpoint import Identity
-from casty.network.node import Node
-from casty.network.options import JOIN_ONLY
 from casty.network.roles import MEMBER
 from casty.network.routes import Routes
 from casty.network.tls import TLS, certificate_names
+from casty.node.address import Address, parse_address
+from casty.node.endpoint import Identity
+from casty.node.node import Node
+from casty.node.options import JOIN_ONLY
 from casty.raft.types import ClusterId, NodeId
 from casty.wire.frames import Frame
 from casty.wire.member_schema import UPGRADE_FROM_V0_3

@@ -11,7 +11,7 @@ from typing import Final
 from casty.base import _protocol as p
 from casty.base.containers import OrderedSet
 from casty.network.connection import Connection
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.wire.messages import Hello, Peers, Ping
 
 FRAME_TYPES: Final = frozenset({p.REQUESTS, p.ASK_REQ, p.PING, p.ERROR})

@@ -17,9 +17,9 @@ from typing import Any, Protocol
 from casty.base import descriptors, platform
 from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
-from casty.network.address import Address
 from casty.network.connection import Connection
 from casty.network.quotas import identity_of_host
+from casty.node.address import Address
 
 logger = logger_of(__name__)
 

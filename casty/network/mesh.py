@@ -36,12 +36,10 @@ from casty.base.logs import logger_of
 from casty.base.node_ids import is_node_id
 from casty.base.timer import Timer
 from casty.errors import MessageTooLargeError, ProtocolError
-from casty.network.address import Address, parse_address
 from casty.network.address_book import LANES, AddressBook, Dial
 from casty.network.admission import AdmissionControl
 from casty.network.connection import Connection
 from casty.network.dialer import Dialer, attach_protocol, describe_failure, unconnected
-from casty.network.endpoint import TICK_SECONDS
 from casty.network.handshake import (
     FAULT_CHARS_MAX,
     ClusterView,
@@ -52,13 +50,15 @@ from casty.network.handshake import (
 )
 from casty.network.light_clients import FRAME_TYPES, LightClients
 from casty.network.listener import Listener
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
-from casty.network.options import JOIN_ONLY, is_loopback, random_from
 from casty.network.pings import Pings
 from casty.network.roles import MEMBER, OPERATIONS
 from casty.network.routes import Routes, address_of, remove_connection
 from casty.network.tls import TLS, Certificates
+from casty.node.address import Address, parse_address
+from casty.node.endpoint import TICK_SECONDS
+from casty.node.node import Node
+from casty.node.options import JOIN_ONLY, is_loopback, random_from
 from casty.raft.types import NodeId, ServerId, StoreId
 from casty.wire.frames import Frame
 from casty.wire.messages import NODE_NAMED, AskResponse, ErrorFrame, Hello, Peer, Peers, Ping

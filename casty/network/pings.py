@@ -9,7 +9,7 @@ from functools import partial
 from casty.base.futures import resolve
 from casty.base.pending_requests import PendingRequests
 from casty.network.connection import Connection
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.wire.messages import Ping
 
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from casty.base.containers import OrderedSet
-from casty.network.address import Address, parse_address
 from casty.network.connection import LINGER_SECONDS, Connection
 from casty.network.duplicate_ids import DuplicateIds
+from casty.node.address import Address, parse_address
 from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.wire.messages import Hello
 

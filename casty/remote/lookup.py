@@ -16,9 +16,9 @@ from casty.base.pending_requests import PendingRequests
 from casty.errors import ActorNotFoundError, CastyError, SystemStoppedError
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
+from casty.node.node import Node
 from casty.raft.types import NodeId
 from casty.runtime.message_types import class_name
 from casty.wire.messages import LookupRequest, LookupResponse

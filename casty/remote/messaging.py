@@ -34,9 +34,9 @@ from casty.errors import (
 )
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER, OF_MEMBERS
+from casty.node.node import Node
 from casty.raft.types import NodeId
 from casty.remote.ask_errors import add_context, application_error, decode_error, encode_error
 from casty.remote.lookup import Lookups

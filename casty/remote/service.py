@@ -11,7 +11,7 @@ from casty.actor import Actor, Context
 from casty.base.containers import OrderedSet
 from casty.base.text import shown
 from casty.errors import CastyError, OverloadedError
-from casty.network.options import checked_node_id
+from casty.node.options import checked_node_id
 from casty.remote.watches import ACTOR
 from casty.runtime.context import MessageContext
 from casty.runtime.registry import Registry, check_name

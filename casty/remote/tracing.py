@@ -16,8 +16,8 @@ from casty.base.logs import logger_of
 from casty.errors import SerializationError
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
+from casty.node.node import Node
 from casty.runtime.tracing import Tracing
 from casty.wire.messages import SenderContext
 

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 from casty.actor import ActorRef, Terminated
 from casty.base.futures import resolve
 from casty.errors import ActorFailedError, CastyError, NodeUnreachableError
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.types import NodeId
 
 ACTOR: Final = "$actors"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from math import inf
 from typing import Any, Final, cast
 
-from casty.network.endpoint import TICK_SECONDS
+from casty.node.endpoint import TICK_SECONDS
 from casty.replicated.protocol.job_messages import PREFIX, STATUS, Status
 from casty.replicated.server.engine import Engine
 from casty.replicated.store import keys as store_keys

@@ -20,7 +20,7 @@ import pytest
 from casty.cli.dev.cluster import LocalCluster
 from casty.cli.main import main
 from casty.cli.supervisor import STOP_SECONDS
-from casty.network.address import parse_address
+from casty.node.address import parse_address
 from tests.conformance.nodes import Mark, marked, strays_of, until
 from tests.monitoring.test_http import get
 from tests.support import DOCS

@@ -10,7 +10,7 @@ import pytest
 
 import casty
 from casty import Client, DistributedActorSystem
-from casty.network.endpoint import Endpoint
+from casty.node.endpoint import Endpoint
 from casty.replicated.execution.executor import Executor
 from casty.testing import Cluster
 from casty.wire.messages import MessageCodec, Requests, Responses

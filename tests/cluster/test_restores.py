@@ -11,8 +11,8 @@ import pytest
 
 from casty import DistributedActorSystem, NotExecutedError
 from casty.cli.main import main
-from casty.network.address import Address
 from casty.network.cluster_binding import ClusterBinding
+from casty.node.address import Address
 from casty.raft.types import ClusterId, NodeId, StoreId
 from casty.wire.messages import Hello
 from tests.cluster.harness import BOUND, client, free_port, node, until

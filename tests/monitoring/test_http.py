@@ -27,7 +27,7 @@ from casty.cluster.parts import Parts
 from casty.metrics import Collector
 from casty.monitoring import exposition, http
 from casty.monitoring.metrics import Sample, collect_node_metrics
-from casty.network.address import Address, parse_address
+from casty.node.address import Address, parse_address
 from casty.types import NodeHealth
 from tests.cli.test_jobs import Ship, enqueue, setup
 from tests.cluster.harness import cluster, durable, leader_of, node, others, within

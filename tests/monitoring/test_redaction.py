@@ -12,7 +12,7 @@ from playwright.async_api import expect
 
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, StorageError
 from casty.monitoring.redaction import HIDDEN, redact_status
-from casty.network.address import Address
+from casty.node.address import Address
 from tests.cluster.harness import BOUND, node, until
 from tests.log.inside import raft_host_of
 from tests.monitoring.test_http import Stuck, get, request

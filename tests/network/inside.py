@@ -5,10 +5,10 @@ from __future__ import annotations
 from casty import DistributedActorSystem
 from casty.cluster.system import parts_of
 from casty.network.address_book import AddressBook
-from casty.network.endpoint import Identity
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.routes import Routes
+from casty.node.endpoint import Identity
+from casty.node.node import Node
 
 
 def routes_of(system: DistributedActorSystem) -> Routes:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from casty import DistributedActorSystem
-from casty.network.address import Address, parse_address
-from casty.network.options import checked_node_id, default_node_id, is_loopback
+from casty.node.address import Address, parse_address
+from casty.node.options import checked_node_id, default_node_id, is_loopback
 from casty.raft.options import Options
 from tests.network.inside import node_of
 

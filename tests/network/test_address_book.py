@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from random import Random
 
-from casty.network.address import Address
 from casty.network.address_book import (
     DIALS_MAX,
     FORGET_CLIENT_AFTER,
@@ -13,6 +12,7 @@ from casty.network.address_book import (
     AddressBook,
     Dial,
 )
+from casty.node.address import Address
 from casty.raft.types import NodeId, ServerId, StoreId
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")

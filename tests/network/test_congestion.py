@@ -90,7 +90,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
 ) -> None:
     """MSG-10: after STALL_SECONDS messages become dead letters, until the node reads again."""
     monkeypatch.setattr(send_queue, "STALL_SECONDS", 0.3)
-    monkeypatch.setattr("casty.network.endpoint.TICK_SECONDS", 0.05)
+    monkeypatch.setattr("casty.node.endpoint.TICK_SECONDS", 0.05)
     monkeypatch.setattr(mesh_module, "PING_SECONDS", 0.05)
     monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
     letters: list[DeadLetter] = []
@@ -217,7 +217,7 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected(
     """MSG-10: answers cannot be dropped, so too many of them end the connection."""
     monkeypatch.setattr(send_queue, "DISCONNECT_AT", 4 << 20)
     monkeypatch.setattr(send_queue, "DISCONNECT_SECONDS", 0.1)
-    monkeypatch.setattr("casty.network.endpoint.TICK_SECONDS", 0.05)
+    monkeypatch.setattr("casty.node.endpoint.TICK_SECONDS", 0.05)
     monkeypatch.setattr(mesh_module, "PING_SECONDS", 0.05)
     monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
     async with client(node_id="a") as a:

@@ -9,7 +9,6 @@ from typing import Any, cast
 import pytest
 
 from casty.errors import NodeUnreachableError, ProtocolError
-from casty.network.address import Address
 from casty.network.address_book import Dial
 from casty.network.connection import Connection
 from casty.network.send_queue import (
@@ -21,6 +20,7 @@ from casty.network.send_queue import (
     ITERATION_BYTES_MAX,
     STALL_SECONDS,
 )
+from casty.node.address import Address
 from casty.wire.frames import Frame, encode_frame
 from tests.cluster.harness import within
 from tests.support import until_it_waits

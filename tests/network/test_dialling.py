@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from casty.network import mesh as mesh_module
-from casty.network.address import Address
 from casty.network.dialer import ADDRESSES_MAX, Dialer, attach_protocol, first_of, interleaved
+from casty.node.address import Address
 from tests.cluster.harness import client, meshed, until, within
 from tests.network.test_tls import Authority, authority, fails_to_dial
 

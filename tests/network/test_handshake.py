@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from casty.network.endpoint import Identity
 from casty.network.handshake import check_hello
-from casty.network.options import JOIN_ONLY
+from casty.node.endpoint import Identity
+from casty.node.options import JOIN_ONLY
 from casty.raft.types import ClusterId, NodeId, StoreId
 from casty.wire.messages import Hello
 

@@ -14,9 +14,9 @@ import pytest
 
 from casty.base._protocol import PENDING_HELLOS_MAX
 from casty.network import listener as listener_module
-from casty.network.address import Address
 from casty.network.connection import Connection
 from casty.network.listener import Listener
+from casty.node.address import Address
 from tests.cluster.harness import client, until, within
 from tests.network.inside import mesh_of, routes_of
 from tests.network.test_tls import authority

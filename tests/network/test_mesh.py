@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from casty.network.address import Address
+from casty.node.address import Address
 from tests.cluster.actors import Echo
 from tests.cluster.harness import client, free_port, meshed, until, within
 from tests.network.inside import address_book_of, identity_of, routes_of

@@ -13,7 +13,7 @@ from casty.base.platform import seeded
 from casty.cli.arguments import parse
 from casty.cli.node import run as launch
 from casty.network import address_book as book
-from casty.network.options import random_from
+from casty.node.options import random_from
 from tests.cluster.harness import Recorder, node, until
 from tests.log.inside import core_of
 from tests.network.inside import address_book_of, node_of

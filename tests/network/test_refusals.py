@@ -9,8 +9,8 @@ import pytest
 
 from casty import DistributedActorSystem, HandshakeError, SystemStoppedError
 from casty.base import _protocol as p
-from casty.network.address import Address
 from casty.network.handshake import TEXT_MAX, Refusals
+from casty.node.address import Address
 from tests.cluster.harness import BOUND, client, node, until, within
 from tests.log.inside import raft_host_of
 from tests.network.inside import mesh_of

@@ -8,8 +8,8 @@ import pytest
 
 from casty.base import _protocol as p
 from casty.errors import ProtocolError, SerializationError, UnknownTypeError
-from casty.network.endpoint import Identity
 from casty.network.handshake import check_hello
+from casty.node.endpoint import Identity
 from casty.raft.types import NodeId, StoreId
 from casty.wire.frames import Frame, FrameDecoder
 from casty.wire.messages import (

@@ -26,7 +26,7 @@ from casty.log.apply.snapshot_format import Read, read_chunks, read_supported_co
 from casty.log.disk.restore import begin_new_cluster
 from casty.monitoring.report import GONE, Report, State
 from casty.monitoring.survey import ask_with_retry
-from casty.network.options import checked_node_id
+from casty.node.options import checked_node_id
 from casty.raft.configuration import decode_configuration
 from casty.raft.types import Entry, EntryKind, Index, Snapshot, Term, base_after
 from casty.replicated.store.pauses import batch_of_restore

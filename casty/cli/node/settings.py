@@ -27,8 +27,10 @@ from casty.cli.node.event_loop import checked_choice
 from casty.log.apply.skips import checked_name
 from casty.log.apply.snapshotter import SNAPSHOT_ENTRIES
 from casty.monitoring.http import http_address
-from casty.network.address import parse_address
-from casty.network.options import (
+from casty.network.tls import TLS, Certificates
+from casty.network.x509 import Caller
+from casty.node.address import parse_address
+from casty.node.options import (
     ERASE_SECONDS_MIN,
     INTERVAL_SECONDS_MAX,
     INTERVAL_SECONDS_MIN,
@@ -38,8 +40,6 @@ from casty.network.options import (
     is_loopback,
     listen_address,
 )
-from casty.network.tls import TLS, Certificates
-from casty.network.x509 import Caller
 
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 TLS_FILES: Final = ("tls_cert", "tls_key", "tls_ca")

@@ -11,7 +11,7 @@ from casty.base.futures import resolve
 from casty.base.timer import Timer
 from casty.errors import ActorUnavailableError, CastyError, CommitUncertainError, NotExecutedError
 from casty.network.connection import Connection
-from casty.network.endpoint import Endpoint
+from casty.node.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
 
 PAUSE_SECONDS = 0.05

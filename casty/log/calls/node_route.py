@@ -9,7 +9,7 @@ from casty.log.calls.leader_route import LeaderRoute
 from casty.log.members.identity import ClusterIdentity
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.types import ClusterId, NodeId
 from casty.remote.messaging import RemoteMessaging
 

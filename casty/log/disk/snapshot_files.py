@@ -17,7 +17,7 @@ from casty.log.apply.snapshot_format import SnapshotData
 from casty.log.apply.snapshotter import Snapshotter
 from casty.log.disk.writer import LogStorage
 from casty.log.loop import RaftLoop
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.events import ChunkLoaded, LoadChunk, SnapshotTaken
 from casty.raft.types import Index, ServerId, Snapshot
 

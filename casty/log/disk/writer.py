@@ -31,7 +31,7 @@ from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.errors import StorageError
 from casty.log.loop import RaftLoop
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.events import EntriesLoaded, LoadEntries
 from casty.raft.log import UNLIMITED
 from casty.raft.types import Entry, Index, NodeId, Recovered, Snapshot, Write

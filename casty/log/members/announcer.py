@@ -8,7 +8,7 @@ from casty.log.members.identity import ClusterIdentity
 from casty.log.members.schemas import MemberSchemas
 from casty.log.members.stale_data_guard import StaleDataGuard
 from casty.network.mesh import Mesh
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.types import ClusterId, NodeId
 from casty.wire.messages import Peers
 

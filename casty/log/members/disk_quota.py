@@ -31,8 +31,8 @@ from casty.log.members.health import Health
 from casty.log.members.leader_policy import LeaderPolicy
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
+from casty.node.node import Node
 from casty.raft.log import size_of
 from casty.raft.messages import AppendEntriesRequest
 from casty.raft.quorum import majority

@@ -16,10 +16,10 @@ from casty.base.logs import logger_of
 from casty.log.apply.applier import Applier
 from casty.log.loop import RaftLoop
 from casty.network.connection import Connection
-from casty.network.endpoint import TICK_SECONDS
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
+from casty.node.endpoint import TICK_SECONDS
+from casty.node.node import Node
 from casty.raft.types import Index, Millis, ServerId
 from casty.wire.messages import Peers
 

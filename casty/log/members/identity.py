@@ -16,9 +16,9 @@ from casty.network.cluster_binding import ClusterBinding
 from casty.network.connection import Connection
 from casty.network.handshake import cluster_mismatch
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
+from casty.node.node import Node
 from casty.raft.events import Discovered
 from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId
 from casty.wire.messages import Hello, Peers

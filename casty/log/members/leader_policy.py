@@ -16,7 +16,7 @@ from casty.base.logs import logger_of
 from casty.log.loop import RaftLoop
 from casty.log.members.health import Condition, Health
 from casty.log.members.schemas import MemberSchemas
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.events import Outcome, TransferRequested
 from casty.raft.types import NodeId, ServerId
 

@@ -21,8 +21,8 @@ from casty.base.disk import Disk
 from casty.base.logs import logger_of
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
+from casty.node.node import Node
 
 logger = logger_of(__name__)
 

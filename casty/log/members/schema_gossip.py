@@ -9,8 +9,8 @@ from casty.log.disk.writer import LogStorage
 from casty.log.members.schemas import MemberSchemas
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
+from casty.node.node import Node
 from casty.raft.types import NodeId
 from casty.wire.member_schema import MACHINES_V0_2, STORE_V0_3, UPGRADE_FROM_V0_3, Schema
 from casty.wire.messages import Peers

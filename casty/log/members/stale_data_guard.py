@@ -11,8 +11,8 @@ from casty.log.loop import RaftLoop
 from casty.log.members.stale_data import StaleDataDetector
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
+from casty.node.node import Node
 from casty.raft.events import LostData
 from casty.raft.types import PeerRevision, ServerId, StoreId, Write
 from casty.wire.messages import Hello, Peers

@@ -11,8 +11,8 @@ from casty.errors import MessageTooLargeError
 from casty.log.loop import RaftLoop
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
+from casty.node.node import Node
 from casty.raft.events import Connected, Disconnected, Outgoing
 from casty.raft.messages import Refusal
 from casty.raft.types import NodeId

@@ -26,7 +26,7 @@ from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.sorted_map import KEY_BYTES, OrderedMap
 from casty.errors import CastyError, NotExecutedError
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.types import Index, Millis
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.idempotency import IdempotencyRecord

@@ -16,7 +16,7 @@ from casty.base.logs import logger_of
 from casty.base.text import text_of
 from casty.base.threads import run_in_thread
 from casty.log.host import RaftHost
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.events import ErasureRequested
 from casty.raft.types import Index
 from casty.replicated.admin.erasure import ErasureWatermark

@@ -18,7 +18,7 @@ from casty.base.logs import logger_of
 from casty.base.text import shown
 from casty.errors import NotExecutedError, SerializationError
 from casty.log.host import RaftHost
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.leader.admission import Priority

@@ -9,7 +9,7 @@ from casty.base import platform
 from casty.base.logs import logger_of
 from casty.dead_letters import DeadLetter
 from casty.errors import CastyError, CommitUncertainError
-from casty.network.endpoint import Endpoint
+from casty.node.endpoint import Endpoint
 from casty.replicated.protocol.replies import error_text
 from casty.replicated.protocol.requests import OK, OutcomeCallback, Response
 from casty.replicated.protocol.shedding import SHED

@@ -32,9 +32,9 @@ from casty.errors import (
 from casty.log.calls.log_service import checked
 from casty.log.entries import check_size
 from casty.network.admission import AdmissionControl
-from casty.network.endpoint import Endpoint
-from casty.network.node import Node
-from casty.network.options import EVERY_MEMBER
+from casty.node.endpoint import Endpoint
+from casty.node.node import Node
+from casty.node.options import EVERY_MEMBER
 from casty.replicated.api.actor import ReplicatedRef, is_query
 from casty.replicated.client.name_collisions import NameCollisionCache
 from casty.replicated.client.pending_sends import SEND_SECONDS, PendingSends

@@ -9,7 +9,7 @@ from casty.base.deadlines import DeadlineExceededError
 from casty.base.futures import settle
 from casty.errors import CommitUncertainError, NotExecutedError
 from casty.log.calls.leader_route import LeaderRoute
-from casty.network.endpoint import Endpoint
+from casty.node.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
 from casty.replicated.client.transport import OutgoingRequest, RequestSender
 from casty.replicated.protocol.requests import QUERY, OutcomeCallback, Response

@@ -42,7 +42,7 @@ from casty.errors import (
 )
 from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.log.calls.log_service import UnsupportedError
-from casty.network.endpoint import Endpoint
+from casty.node.endpoint import Endpoint
 from casty.raft.types import ClusterId
 from casty.replicated.client.route import Route
 from casty.replicated.client.transport import OutgoingRequest

@@ -10,7 +10,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Final
 
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.replicated.scheduling.scheduler import Kind, Scheduler
 from casty.replicated.store import cursor
 from casty.replicated.store.keys import ACTORS, ROWS, TIMERS

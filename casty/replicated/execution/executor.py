@@ -14,7 +14,7 @@ from casty.base.text import packable
 from casty.errors import ApplicationError, MessageTooLargeError, NotPermittedError, SerializationError
 from casty.log.entries import COMMAND_OVERHEAD, check_size
 from casty.log.members.poison_messages import PoisonDetector
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.replicated.api.actor import is_query
 from casty.replicated.api.jobs import Internal
 from casty.replicated.execution.actor_class import ActorClass

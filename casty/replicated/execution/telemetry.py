@@ -18,7 +18,7 @@ from casty.base.exceptions import for_log, line_of
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.errors import ApplicationError, MessageTooLargeError, SerializationError
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.actor_stats import Busiest
 from casty.replicated.execution.invocation import Invocation

@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 from weakref import WeakSet
 
 from casty.errors import CastyError, MessageTooLargeError, NotPermittedError, SerializationError
-from casty.network.endpoint import Endpoint
+from casty.node.endpoint import Endpoint
 from casty.replicated.api.jobs import AttemptLink
 from casty.replicated.client.refs import ActorClient
 from casty.replicated.client.transport import OutgoingRequest

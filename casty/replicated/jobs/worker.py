@@ -31,7 +31,7 @@ from casty.errors import (
     SerializationError,
 )
 from casty.log.entries import check_size
-from casty.network.endpoint import Endpoint
+from casty.node.endpoint import Endpoint
 from casty.remote.ask_errors import application_error
 from casty.replicated.api.jobs import Handler, Job, JobContext, Retry
 from casty.replicated.client.refs import ActorClient

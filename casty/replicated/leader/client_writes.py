@@ -9,7 +9,7 @@ from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.text import shown
 from casty.errors import CastyError, DiskFullError, NotExecutedError, SerializationError, StoreFullError
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.idempotency import is_recorded, run_once

@@ -21,7 +21,7 @@ from casty.base.addresses import actor_type_of, is_reserved
 from casty.base.text import shown
 from casty.errors import CastyError, NotExecutedError
 from casty.log.members.poison_messages import PoisonDetector, id_of
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError

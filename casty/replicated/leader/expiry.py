@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from casty.errors import NotExecutedError
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.replicated.execution.idempotency import IdempotencyRecord
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline

@@ -16,9 +16,9 @@ from casty.base.text import in_units
 from casty.errors import StoreFullError
 from casty.log.host import RaftHost
 from casty.network.connection import Connection
-from casty.network.endpoint import TICK_SECONDS
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
+from casty.node.endpoint import TICK_SECONDS
+from casty.node.node import Node
 from casty.raft.types import ServerId
 from casty.replicated.store.memory import StoreMemory
 from casty.replicated.store.state_machine import Store

@@ -16,7 +16,7 @@ from casty.base.logs import logger_of
 from casty.base.sorted_map import OrderedMap, end_of
 from casty.errors import NotExecutedError
 from casty.log.host import RaftHost
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.types import ServerId
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.transaction import UnreadableError

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from casty.base.sorted_map import OrderedMap
 from casty.log.members.schemas import MemberSchemas
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.store.keys import NAME_COLLISIONS

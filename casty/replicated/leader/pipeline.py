@@ -28,7 +28,7 @@ from casty.log.apply.applier import FLUSH_POLL_SECONDS
 from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.log.calls.log_service import UnsupportedError
 from casty.log.host import RaftHost
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.types import Index, NodeId
 from casty.replicated.leader.admission import AdmissionPolicy, Priority
 from casty.replicated.leader.memory_quota import MemoryQuota

@@ -22,7 +22,7 @@ from casty.base.containers import OrderedSet
 from casty.base.futures import fail
 from casty.base.logs import logger_of
 from casty.errors import CastyError, LeaseLostError
-from casty.network.endpoint import Endpoint
+from casty.node.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
 from casty.replicated.client.refs import ActorClient
 from casty.replicated.client.transport import OutgoingRequest

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from casty.base import platform
 from casty.base.timer import Timer
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.replicated.execution.executor import Executor
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver

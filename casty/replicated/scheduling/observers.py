@@ -10,7 +10,7 @@ from collections.abc import Callable
 from math import inf
 
 from casty.base.containers import OrderedSet
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.replicated.protocol.requests import FeedRequest, ObserveRequest, RequestFrame
 from casty.replicated.scheduling.request_queues import REQUEST_BYTES, Caller, QueuedFrame
 from casty.replicated.scheduling.scheduler import Kind, Scheduler

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from casty.errors import CastyError, MessageTooLargeError, NodeUnreachableError, SerializationError
-from casty.network.endpoint import TICK_SECONDS, Endpoint
 from casty.network.quotas import Quota, Usage
 from casty.network.send_queue import SendQueue
+from casty.node.endpoint import TICK_SECONDS, Endpoint
 from casty.raft.types import Millis
 from casty.replicated.protocol.permissions import refusal_of_message
 from casty.replicated.protocol.requests import (

@@ -28,7 +28,7 @@ from casty.base.futures import fail, resolve
 from casty.base.logs import logger_of
 from casty.base.timer import Timer
 from casty.errors import StorageError
-from casty.network.endpoint import Endpoint
+from casty.node.endpoint import Endpoint
 
 logger = logger_of(__name__)
 

@@ -9,10 +9,10 @@ from casty.base.containers import OrderedSet
 from casty.errors import CastyError, OverloadedError
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.network.x509 import Caller as Certified
+from casty.node.node import Node
 from casty.replicated.leader.client_writes import ClientWrites
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.protocol.permissions import refusal_of_kind

@@ -12,7 +12,7 @@ from casty.errors import CastyError
 from casty.log.calls.leader_route import LeaderRoute
 from casty.log.calls.read_barriers import ReadBarriers
 from casty.log.host import RaftHost
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.admin.erasure import Erasure
 from casty.replicated.admin.file_erasure import FileErasure

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from casty.log.calls.leader_route import LeaderRoute
 from casty.log.calls.log_service import UnsupportedError
 from casty.log.host import RaftHost
-from casty.network.endpoint import Endpoint
+from casty.node.endpoint import Endpoint
 from casty.replicated.client.route import Route
 from casty.replicated.client.transport import InFlightRequests, OutgoingRequest, RequestSender
 from casty.replicated.protocol.requests import READS, OutcomeCallback, RequestFrame

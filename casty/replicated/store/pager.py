@@ -25,7 +25,7 @@ from casty.base.threads import run_in_thread
 from casty.errors import StorageError
 from casty.log.apply.snapshot_format import Extent, read_contents, read_supported_contents
 from casty.log.host import RaftHost
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.raft.types import Snapshot
 from casty.replicated.store.blocks import BlockIndex
 from casty.replicated.store.memory import changes_limit

@@ -33,8 +33,8 @@ from casty.errors import ActorNotFoundError, CastyError, SerializationError, Sto
 from casty.log.calls.log_service import checked
 from casty.log.host import RaftHost
 from casty.network.connection import Connection
-from casty.network.node import Node
 from casty.network.observer import MeshObserver
+from casty.node.node import Node
 from casty.raft.types import Index, NodeId, ServerId
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.execution.actor_registry import ActorRegistry

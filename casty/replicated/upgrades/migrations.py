@@ -15,7 +15,7 @@ from casty.base.addresses import actor_type_of
 from casty.base.sorted_map import OrderedMap, end_of
 from casty.base.text import shown
 from casty.errors import NotExecutedError
-from casty.network.node import Node
+from casty.node.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.jobs.queue_view import StoredQueue

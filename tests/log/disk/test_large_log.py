@@ -24,7 +24,7 @@ DATA = "x" * 200
 @pytest.fixture(autouse=True)
 def _little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """About ten commands stay in memory. Segments are small."""
-    monkeypatch.setattr("casty.network.options.Options", partial(Options, log_memory_bytes=3000))
+    monkeypatch.setattr("casty.node.options.Options", partial(Options, log_memory_bytes=3000))
     monkeypatch.setattr("casty.storage.files.DEFAULT_SIZES", Sizes(20_000, 1000, 2000))
 
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING
 
-from casty.network.address import Address
 from casty.network.address_book import AddressBook
+from casty.node.address import Address
 from casty.raft.types import ClusterId, NodeId, ServerId
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ from casty.base.exceptions import for_log
 from casty.base.logs import logger_of
 from casty.base.text import text_of
 from casty.errors import StorageError, SystemStoppedError
-from casty.network.address import Address
-from casty.network.endpoint import Endpoint, Identity
-from casty.network.options import NodeOptions
+from casty.node.address import Address
+from casty.node.endpoint import Endpoint, Identity
+from casty.node.options import NodeOptions
 from casty.raft.types import NodeId, ServerId
 from casty.runtime.registry import Registry
 from casty.wire.messages import MessageCodec

@@ -14,7 +14,7 @@ from casty.base import _protocol as p
 from casty.base import platform
 from casty.base.arguments import checked_count, checked_flag, checked_seconds, checked_text
 from casty.base.node_ids import is_node_id
-from casty.network.address import Address
+from casty.node.address import Address
 from casty.raft.options import Options
 from casty.raft.types import NodeId
 

@@ -1,0 +1,1 @@
+"""The state that all components of a node or a client share: its identity, options, tasks and timers."""
