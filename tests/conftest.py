@@ -1,4 +1,4 @@
-"""Shared pytest setup. Each async test runs in its own event loop, with a timeout."""
+"""Shared pytest setup. Each async test gets its own event loop, which runs in virtual time by default."""
 
 from __future__ import annotations
 
@@ -22,21 +22,33 @@ from tests.support import run
 
 pytest_plugins = ["tests.support.skips"]
 
-STEADY = (
-    "base",
-    "network",
-    "remote",
-    "log",
-    "replicated",
-    "cluster",
-    "monitoring",
-    "cli",
-    "client/test_tls.py",
-    "project/test_docs.py",
-    "project/test_services_page.py",
-    "runtime/test_watch.py",
-)
-"""The tests that run real nodes in their own process."""
+NOT_YET_VIRTUAL = {
+    "base": "steady",
+    "cluster": "steady",
+    "log": "steady",
+    "remote": "steady",
+    "replicated": "steady",
+    "test_log_fields.py": "asyncio",
+    "test_otel.py": "asyncio",
+    # Keep this line between the two groups.
+    "client/test_tls.py": "steady",
+    "project/test_docs.py": "steady",
+    "project/test_services_page.py": "steady",
+    "runtime/test_watch.py": "steady",
+    "cli": "steady",
+    "client": "asyncio",
+    "compatibility": "asyncio",
+    "conformance": "asyncio",
+    "examples": "asyncio",
+    "monitoring": "steady",
+    "network": "steady",
+    "project": "asyncio",
+    "runtime": "asyncio",
+    "testing": "asyncio",
+    "tools": "asyncio",
+    "values": "asyncio",
+}
+"""Temporary: the tests that have not moved to virtual time yet, and the event loop that they use."""
 
 # Containers often forbid byte code. Each worker and each node would then compile every module again.
 sys.dont_write_bytecode = False
@@ -101,19 +113,31 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("event_loop", ["asyncio", uvloop])
 
 
-def _has_nodes_in_this_process(test: pytest.Function) -> bool:
-    """Whether the test runs on `SteadyLoop`, so that a busy machine makes no timeout of its nodes expire."""
-    is_listed = any(test.path.is_relative_to(support.ROOT / "tests" / path) for path in STEADY)
-    return is_listed and test.get_closest_marker("processes") is None
+def _choose_event_loop(test: pytest.Item) -> str:
+    """Return the kind of event loop that the test's markers ask for. See `tests.support.event_loop`."""
+    markers = {marker.name for marker in test.iter_markers()}
+    callspec = getattr(test, "callspec", None)
+    if callspec is not None and callspec.params.get("event_loop") == "uvloop":
+        return "uvloop"
+    if "processes" in markers:
+        return "asyncio"  # Other processes follow the real clock, so the test must too.
+    for path, event_loop in NOT_YET_VIRTUAL.items():
+        if test.path.is_relative_to(support.ROOT / "tests" / path):
+            return event_loop
+    if "real_time" in markers or "event_loops" in markers:
+        return "steady"
+    return "virtual"
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Select the event loop before the test's fixtures are created, because they may call `run` too."""
+    support.event_loop = _choose_event_loop(item)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Runs the coroutine, inside its fixture `system` if it has one; leaves every other test to pytest."""
-    callspec = getattr(pyfuncitem, "callspec", None)
-    support.event_loop = "asyncio" if callspec is None else callspec.params.get("event_loop", "asyncio")
-    if support.event_loop == "asyncio" and _has_nodes_in_this_process(pyfuncitem):
-        support.event_loop = "steady"
+    """Run an async test, inside `async with system` if it uses that fixture. Leave other tests to pytest."""
     if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}

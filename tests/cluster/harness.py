@@ -14,9 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from casty import DistributedActorSystem
+from casty.base import platform
 from casty.cluster.mixins import LogReplicationMixin
 from casty.network.connection import Connection
 from casty.raft.types import NodeId
+from casty.testing.sim.process import Process
 from tests import support
 from tests.network.inside import identity_of, node_of, routes_of
 
@@ -57,8 +59,11 @@ def free_port() -> int:
 
     On Linux, the port stays bound until this process exits, so the kernel assigns it to no other socket,
     even while a node restarts. A server can still bind it explicitly with SO_REUSEADDR. Other systems
-    refuse that second bind, so there the port is released immediately.
+    refuse that second bind, so there the port is released immediately. A simulated host never reuses a port.
     """
+    host = platform.current()
+    if isinstance(host, Process):
+        return host.host.interface.new_port()
     reservation = socket.socket()
     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     reservation.bind(("127.0.0.1", 0))

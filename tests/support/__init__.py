@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import pytest
 
+import casty.testing
 from casty.base import platform
 from tests.support.steady_loop import SteadyLoop, SteadyPlatform
 
@@ -30,9 +31,13 @@ def _uvloop() -> asyncio.AbstractEventLoop:
     return made
 
 
-LOOPS: Final = {"asyncio": asyncio.new_event_loop, "uvloop": _uvloop, "steady": SteadyLoop}
+REAL_LOOPS: Final = {"asyncio": asyncio.new_event_loop, "uvloop": _uvloop, "steady": SteadyLoop}
+
 event_loop = "asyncio"
-"""The loop that `run` makes. A test with the mark `event_loops` runs once with each."""
+"""The kind of event loop that `run` creates: "virtual" or a key of `REAL_LOOPS`.
+
+`tests/conftest.py` sets it before each test, according to the test's markers.
+"""
 
 
 @contextlib.contextmanager
@@ -51,16 +56,43 @@ def _postponed_full_collections() -> Generator[None]:
 
 
 def run[T](main: Coroutine[Any, Any, T], *, timeout: float = 120.0) -> T:
-    """Runs one test's coroutine in a fresh loop. The timeout is a bound, so that a hang has a traceback: many
-    times what any test takes, also where ten others run."""
+    """Run a coroutine in a new event loop of the kind that the current test uses, and return its result.
 
+    Args:
+        main: The coroutine to run.
+        timeout: Seconds after which a hung test fails with a traceback. Virtual time does not need it: there,
+            `casty.testing.run` detects deadlocks and limits the number of events.
+    """
+    if event_loop == "virtual":
+        return _run_in_virtual_time(main)
+    return _run_in_real_time(main, timeout)
+
+
+def _run_in_virtual_time[T](main: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on one simulated host, whose clock, network and threads are simulated but not its files.
+
+    Tests call their nodes' methods directly, so the nodes must share the test's event loop, and therefore its
+    host. A simulated disk holds only one data directory, so this host uses the real file system instead. That
+    cannot cause a timeout, because the virtual clock stands still during a system call.
+    """
+
+    async def with_real_files() -> T:
+        host = platform.current()
+        host.disk = None
+        host.segment_sizes = None
+        return await main
+
+    return casty.testing.run(with_real_files)
+
+
+def _run_in_real_time[T](main: Coroutine[Any, Any, T], timeout: float) -> T:
     async def bounded() -> T:
         if isinstance(loop := asyncio.get_running_loop(), SteadyLoop):
             platform.active.set(SteadyPlatform(loop))
         async with asyncio.timeout(timeout):
             return await main
 
-    with _postponed_full_collections(), asyncio.Runner(loop_factory=LOOPS[event_loop]) as runner:
+    with _postponed_full_collections(), asyncio.Runner(loop_factory=REAL_LOOPS[event_loop]) as runner:
         return runner.run(bounded())
 
 

@@ -19,6 +19,7 @@ import time
 from typing import override
 
 from casty.base.platform import Platform
+from casty.testing.sim.loop import SimulatedLoop
 
 WAIT_SECONDS_MAX = 0.02
 """The loop waits in slices. If the process is stopped during one, the clock gains at most this much."""
@@ -49,9 +50,16 @@ class SteadyPlatform(Platform):
 
 
 def block(seconds: float) -> None:
-    """Blocks the running loop, as a slow callback does. `SteadyLoop` would not count a plain `time.sleep`."""
+    """Block the running event loop, as a slow callback would.
+
+    Use this instead of `time.sleep`, which neither `SteadyLoop` nor virtual time would count.
+    """
+    loop = asyncio.get_running_loop()
+    if isinstance(loop, SimulatedLoop):
+        loop.work(seconds)
+        return
     time.sleep(seconds)
-    if isinstance(loop := asyncio.get_running_loop(), SteadyLoop):
+    if isinstance(loop, SteadyLoop):
         loop.waits.seconds += seconds
 
 
