@@ -16,6 +16,8 @@ from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
 from tests.processes.nodes import BOUND, NodeProcess, node
 
+pytestmark = pytest.mark.processes
+
 TIMES = ("--heartbeat-interval", "0.06", "--election-timeout", "0.25")
 NAMES = ("n1", "n2", "n3")
 COMMANDS = 40

@@ -18,6 +18,7 @@ from casty.network.connection import Connection
 from casty.wire.frames import Frame, FrameDecoder, encode_frame
 from tests.cluster.harness import BOUND, CLUSTER, client, dialled, until
 from tests.network.inside import routes_of
+from tests.support.servers import StreamServer
 
 
 def frame(kind: int, name: str = "", payload: object = None) -> bytes:
@@ -185,7 +186,7 @@ class Listener:
     """Where a node can dial a scripted peer. `next` returns its connections in the order of their arrival."""
 
     def __init__(self) -> None:
-        self._server: asyncio.Server | None = None
+        self._server: StreamServer | None = None
         self._came: asyncio.Queue[Peer] = asyncio.Queue()
         self._all: list[Peer] = []
         self.port = 0
@@ -201,8 +202,8 @@ class Listener:
         return self
 
     async def listen(self) -> None:
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", self.port)
-        self.port = self._server.sockets[0].getsockname()[1]
+        self._server = StreamServer(self._accept, self.port)
+        self.port = self._server.port
 
     async def deafen(self) -> None:
         """Accepts no more."""
