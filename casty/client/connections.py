@@ -282,10 +282,10 @@ class Connections:
                 self._handle_peers(connection, target, view)
             case Ping(number, False):
                 connection.send(wire.encode(Ping(number, pong=True)))
-            case ErrorFrame() as said:
+            case ErrorFrame() as refusal:
                 connection.has_failed = True
-                text = describe_client_refusal(target.address, said)
-                self._record_problem(target, text, said.code in PERMANENT_REFUSALS)
+                text = describe_client_refusal(target.address, refusal)
+                self._record_problem(target, text, refusal.code in PERMANENT_REFUSALS)
                 connection.close()
             case _:
                 pass

@@ -383,7 +383,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
             "snapshot": now.snapshot_index,
             "snapshot_failure": applier.snapshotter.failure,
             "callback": applier.callbacks.apply is not None,
-            "classes": {name: kind.name for name, kind in sorted(host.compatibility.here.classes.items())},
+            "classes": {name: kind.name for name, kind in sorted(host.schemas.here.classes.items())},
             "outbox": waiting_work(replicas),
             "format": store_formats.decode(replicas.store.data.get(store_formats.KEY)),
             "paused": dict(Pauses.of(replicas.store.data)),

@@ -43,7 +43,7 @@ class Proposals:
         node: Node,
         loop: RaftLoop,
         applier: Applier,
-        compatibility: MemberSchemas,
+        schemas: MemberSchemas,
         health: Health,
         disks: DiskQuota,
         commands: ValueCodec,
@@ -52,7 +52,7 @@ class Proposals:
         self._node = node
         self._loop = loop
         self._applier = applier
-        self._compatibility = compatibility
+        self._schemas = schemas
         self._health = health
         self._disks = disks
         self._commands = commands
@@ -130,7 +130,7 @@ class Proposals:
         await self._applier.calls.wait_for_parent_callback("append_command()")
         data = self._commands.encode(command)
         check_size(len(data), self._node.wire.frame_bytes_max)
-        self._compatibility.check_value(data)
+        self._schemas.check_value(data)
         self._check_overload(seconds)
         try:
             self._disks.admit(len(data))

@@ -246,10 +246,10 @@ def _describe_quorum(me: ServerId, here: Collection[ServerId], configuration: Co
         what = "a learner"
     else:
         what = "not a member"
-    place = f"it is {what} of the cluster of {_names(quorum.voters)}"
+    membership = f"it is {what} of the cluster of {_names(quorum.voters)}"
     if me not in configuration.servers and any(voter.node_id == me.node_id for voter in quorum.voters):
-        place += f", because it has lost the data of {me.node_id}"
-    return f"{place}; {_connected(there, 'them')}{needed}"
+        membership += f", because it has lost the data of {me.node_id}"
+    return f"{membership}; {_connected(there, 'them')}{needed}"
 
 
 def _names(servers: Iterable[ServerId]) -> str:

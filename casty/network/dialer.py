@@ -153,12 +153,12 @@ def describe_failure(address: Address, error: Exception) -> str:
 def _reason(error: Exception) -> str:
     """Return the operating system's error message, which asyncio hides behind "Connect call failed"."""
     if isinstance(error, OSError) and error.strerror:
-        said = error.strerror
+        reason = error.strerror
     else:
-        said = str(error)
-    if isinstance(error, OSError) and error.errno and said.startswith("Connect call failed"):
+        reason = str(error)
+    if isinstance(error, OSError) and error.errno and reason.startswith("Connect call failed"):
         return os.strerror(error.errno)
-    return said or type(error).__name__
+    return reason or type(error).__name__
 
 
 def _abort(transport: asyncio.Transport) -> None:

@@ -309,8 +309,10 @@ class Handshakes:
         for incumbent in incumbents:
             incumbent.send(self._node.wire.encode(ErrorFrame("NODE_ID_IN_USE", "HELLO-12", text)))
             incumbent.retire()
-            said = f"closing the connections with another process that has the node id {hello.node_id}: {text}"
-            self._log.warning(said, key=("replaced", hello.node_id), peer=hello.node_id)
+            warning = (
+                f"closing the connections with another process that has the node id {hello.node_id}: {text}"
+            )
+            self._log.warning(warning, key=("replaced", hello.node_id), peer=hello.node_id)
 
     def _begin_id_conflict(self, connection: Connection, hello: Hello, incumbents: list[Connection]) -> None:
         """Ping the connected process whose node id a new peer has claimed (spec HELLO-7).
@@ -400,8 +402,8 @@ class Refusals:
         before = self._stale.get(who)
         if before is None and len(self._stale) >= STALE_MAX:
             return None
-        self._stale[who] = said = _quoted(text)
-        return None if said == before else _stale(who, said)
+        self._stale[who] = report = _quoted(text)
+        return None if report == before else _stale(who, report)
 
     @property
     def stale(self) -> str | None:
@@ -415,7 +417,7 @@ class Refusals:
 
     def reasons(self) -> list[str]:
         """Return a description of each current rejection."""
-        stale = [_stale(who, said) for who, said in self._stale.items()]
+        stale = [_stale(who, report) for who, report in self._stale.items()]
         refused = [(seed, why) for seed, why in self._why.items() if why]
         return stale + [f"{seed} and this node refuse each other: {why}" for seed, why in refused]
 
@@ -431,8 +433,8 @@ def _quoted(text: str) -> str:
     return text[:TEXT_MAX].encode("unicode_escape").decode()
 
 
-def _stale(who: str, said: str) -> str:
-    return f"{who} refuses this node's data: {said}"
+def _stale(who: str, report: str) -> str:
+    return f"{who} refuses this node's data: {report}"
 
 
 def level_of(code: str) -> int:
@@ -441,16 +443,16 @@ def level_of(code: str) -> int:
     return logging.DEBUG if code == "SELF_CONNECTION" else logging.WARNING
 
 
-def describe_client_refusal(address: Address, said: ErrorFrame) -> str:
+def describe_client_refusal(address: Address, error: ErrorFrame) -> str:
     """Explain the ERROR with which the node at `address` refused this client."""
     # Casty 0.3 refuses before it sends a hello, so only its wording reveals its version.
-    if said.text.endswith(f" of version {_REQUESTS_V0_3}: use one version of Casty for both"):
+    if error.text.endswith(f" of version {_REQUESTS_V0_3}: use one version of Casty for both"):
         return f"{address} runs Casty 0.3, and cannot work with later versions: {UPGRADE_FROM_V0_3}"
-    return f"{address} refuses this client: {shown_error(said)}"
+    return f"{address} refuses this client: {shown_error(error)}"
 
 
-def shown_error(said: ErrorFrame) -> str:
+def shown_error(error: ErrorFrame) -> str:
     """Format a peer's ERROR for the log, truncated and escaped."""
-    text = said.text[:FAULT_CHARS_MAX].encode("unicode_escape").decode()
-    code, rule = (part[:40].encode("unicode_escape").decode() for part in (said.code, said.rule))
+    text = error.text[:FAULT_CHARS_MAX].encode("unicode_escape").decode()
+    code, rule = (part[:40].encode("unicode_escape").decode() for part in (error.code, error.rule))
     return f"{text} [{code}, {rule}]"

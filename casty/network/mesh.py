@@ -240,12 +240,12 @@ class Mesh:
     def _on_failed_dial(self, dial: Dial, error: Exception) -> None:
         where = dial.address
         level = logging.WARNING if isinstance(error, ssl.SSLError) else logging.INFO
-        said = describe_failure(where, error)
+        problem = describe_failure(where, error)
         if self.address_book.is_permanent(where):
-            self.refusals.record_problem(where, said)
-            self._log.log(level, said, key=("dial", where), on_change=True, peer=str(where))
+            self.refusals.record_problem(where, problem)
+            self._log.log(level, problem, key=("dial", where), on_change=True, peer=str(where))
         else:
-            logger.debug("%s", said, extra={"peer": str(where)})
+            logger.debug("%s", problem, extra={"peer": str(where)})
         self._fail_dial(dial)
         self._dial_soon()
         for observer in self._observers:
@@ -578,7 +578,7 @@ class Mesh:
     def _on_error(self, connection: Connection, message: ErrorFrame) -> None:
         text = f"node {connection.node_id} reported: {shown_error(message)}"
         if connection.is_new(text):
-            self._log.warning(text, key=("said", text), peer=connection.peer)
+            self._log.warning(text, key=("reported", text), peer=connection.peer)
         else:
             logger.debug("%s", text, extra={"peer": connection.peer})
         if message.code == "STALE_DATA" and connection.hello is not None and connection.hello.member:
@@ -586,31 +586,31 @@ class Mesh:
 
     def _on_refusal(self, connection: Connection, frame: Frame) -> None:
         """Handle an ERROR sent in response to this node's hello, without replying (spec ERROR-1)."""
-        said = self._refusal_in(frame)
+        refusal = self._refusal_in(frame)
         where = connection.location
-        explanation = shown_error(said) if said else "no reason given"
+        explanation = shown_error(refusal) if refusal else "no reason given"
         text = f"{where} refuses this node: {explanation}"
         connection.has_failed = True
         self.refusals.record_problem(where, text)
-        code = said.code if said is not None else ""
+        code = refusal.code if refusal is not None else ""
         self._log.log(level_of(code), text, key=("dial", where, code), peer=connection.peer)
         if connection.dial is not None and code == "SELF_CONNECTION":
             self._found_own(connection.dial.address)  # through a proxy, only the peer's ERROR shows it
         connection.close()
-        if said is None or (self._tls is not None and connection.identify().role < MEMBER):
+        if refusal is None or (self._tls is not None and connection.identify().role < MEMBER):
             return  # only a member can say that this node's data is stale
         if code == "STALE_DATA" and connection.dial is not None:
-            self._on_stale_data(str(connection.dial.address), said.text)
+            self._on_stale_data(str(connection.dial.address), refusal.text)
         else:
-            self._record_refusal(connection.dial, code, said.text, connection.peer_host)
+            self._record_refusal(connection.dial, code, refusal.text, connection.peer_host)
 
     def _refusal_in(self, frame: Frame) -> ErrorFrame | None:
         """Decode an ERROR frame, or return None if it is malformed."""
         try:
-            said = self.node.wire.decode(frame)
+            refusal = self.node.wire.decode(frame)
         except ProtocolError:
             return None
-        return said if isinstance(said, ErrorFrame) else None
+        return refusal if isinstance(refusal, ErrorFrame) else None
 
     def _on_stale_data(self, who: str, text: str) -> None:
         """Log a peer's report that this node's data directory is stale (spec HELLO-11).
@@ -646,17 +646,17 @@ class Mesh:
                 self.node.refused["role"] += 1
             else:
                 self.node.refused["certificate"] += 1
-        said = ErrorFrame(fault.code, fault.rule, fault.text[:FAULT_CHARS_MAX])
+        error = ErrorFrame(fault.code, fault.rule, fault.text[:FAULT_CHARS_MAX])
         peer = connection.node_id or where or "an unknown peer"
-        text = f"closing the connection with {peer}: {shown_error(said)}"
+        text = f"closing the connection with {peer}: {shown_error(error)}"
         if connection.hello is None:
-            self.refusals.record_problem(where, f"this node refuses {where}: {shown_error(said)}")
+            self.refusals.record_problem(where, f"this node refuses {where}: {shown_error(error)}")
         if connection.dial is not None:
             about = ("dial", where)
         else:
             about = ("closing", where)
         self._log.log(level_of(fault.code), text, key=(*about, fault.code), peer=connection.peer)
-        connection.send(self.node.wire.encode(said))
+        connection.send(self.node.wire.encode(error))
         connection.close()
         if connection.hello is None or fault.code == "VERSION_MISMATCH":  # PEER-16 finds that after the hello
             self._record_refusal(connection.dial, fault.code, fault.text, connection.peer_host)

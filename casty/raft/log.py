@@ -132,8 +132,8 @@ class Log:
         """Return the first index of the longest run of entries that ends at `end` and fits in `bytes_max`."""
         least = self._total(end) - bytes_max
         if least <= self._ends[0]:
-            place = bisect_left(self._totals, least, key=itemgetter(1))
-            before = self._totals[place][0] if place < len(self._totals) else self.memory_base
+            position = bisect_left(self._totals, least, key=itemgetter(1))
+            before = self._totals[position][0] if position < len(self._totals) else self.memory_base
         else:
             before = Index(self.memory_base + bisect_left(self._ends, least, 0, end - self.memory_base))
         return Index(min(before, end) + 1)
@@ -251,8 +251,8 @@ class Log:
             return
         ends = self._ends
         totals = self._totals
-        while (place := bisect_left(ends, totals[-1][1] + SIZE_STEP, 1, count)) < count:
-            totals.append((Index(self.memory_base + place), ends[place]))
+        while (position := bisect_left(ends, totals[-1][1] + SIZE_STEP, 1, count)) < count:
+            totals.append((Index(self.memory_base + position), ends[position]))
         del self._entries[:count], ends[:count]
         self.memory_base = Index(self.memory_base + count)
 
@@ -263,5 +263,5 @@ class Log:
         """
         if index >= self.memory_base:
             return self._ends[index - self.memory_base]
-        place = bisect_left(self._totals, index, key=itemgetter(0))
-        return self._totals[place][1] if place < len(self._totals) else self._ends[0]
+        position = bisect_left(self._totals, index, key=itemgetter(0))
+        return self._totals[position][1] if position < len(self._totals) else self._ends[0]

@@ -52,7 +52,7 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
             if inspect.isawaitable(done):
                 await done
             parts = parts_of(system)
-            findings = ScanResult(parts.engine.reader)
+            findings = ScanResult(parts.engine.scanner)
             deque(findings.read_all(View(backup.data, Millis(0))), maxlen=0)
             return findings, parts.raft_host.applier.callbacks.has_snapshots
         finally:

@@ -18,7 +18,7 @@ class Call:
     text: str
     index: int | None = None
     """The log index or store revision at which the call took effect."""
-    place: int = 0
+    position: int = 0
     """The call's position among those with the same index."""
     was_applied: bool = False
     """Whether the call ever took effect, even if restoring a backup later undid it."""
@@ -73,21 +73,21 @@ class History:
         call.refusal = refusal
         self._check_refusal(call)
 
-    def apply(self, call: Call, index: int, member: str, place: int = 0) -> None:
+    def apply(self, call: Call, index: int, member: str, position: int = 0) -> None:
         """Record that a member applied a call, and check that no guarantee was violated.
 
         A member may report the same call again when it replays the log.
         """
-        other = self.applied.setdefault((index, place), call)
+        other = self.applied.setdefault((index, position), call)
         if other is not call:
             self.violate("all members have one log", f"{index} has {other}, but {call} on {member}")
         elif call.index is None:
             call.index = index
-            call.place = place
+            call.position = position
             call.was_applied = True
             self._check_refusal(call)
             self._check_order(call)
-        elif (call.index, call.place) != (index, place):
+        elif (call.index, call.position) != (index, position):
             self.violate("a call takes effect once", f"{call} is applied at {call.index} and at {index}")
 
     def read(self, needed: int, seen: int, reader: str) -> None:

@@ -152,9 +152,9 @@ class _NodeRecorder:
                 recorder.by_sequence[sent.session.id, sent.sequence] = call
             if sent.done is None:
                 del recorder.sent[sent]
-        for place, request in enumerate(_successes_in(writes)):
+        for position, request in enumerate(_successes_in(writes)):
             if (found := recorder.by_sequence.get(request)) is not None:
-                recorder.messages.apply(found, self._revision, self._name, place)
+                recorder.messages.apply(found, self._revision, self._name, position)
 
     # ------------------------------------------------------------------------------------------------ commands
 

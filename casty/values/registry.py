@@ -215,16 +215,16 @@ class TypeRegistry:
         """Trust the top-level package of `cls`. This has no effect if `trusted_modules` was given."""
         self._packages.add(_package(wire_name(cls)))
 
-    def admit_commands(self, code: object, *hints: object) -> None:
-        """Accept the types in the annotations of the apply callback `code`, and trust its package.
+    def admit_commands(self, callback: object, *hints: object) -> None:
+        """Accept the types in the annotations of the apply `callback`, and trust its package.
 
         Every member calls this on startup before it decodes log commands, so all members share the types that
         are accepted and imported at this point. Types that a node accepts later, for its own actors, may be
         unknown to other members.
         """
-        while isinstance(code, functools.partial):
-            code = code.func
-        module: object = getattr(code, "__module__", None)
+        while isinstance(callback, functools.partial):
+            callback = callback.func
+        module: object = getattr(callback, "__module__", None)
         if isinstance(module, str):
             self._packages.add(_package(_name_to_import(module)))
             self._common_packages.add(_package(_name_to_import(module)))
@@ -495,8 +495,8 @@ def _name_to_import(module: str) -> str:
 def _loaded(name: str) -> type | None:
     """Find an already imported dataclass or enum by wire name, without running any user code."""
     module_name, _, qualname = name.partition(":")
-    places = [main for main in _MAINS if _name_to_import(main) == module_name]
-    for module in map(sys.modules.get, (*places, module_name)):
+    aliases = [main for main in _MAINS if _name_to_import(main) == module_name]
+    for module in map(sys.modules.get, (*aliases, module_name)):
         found: object = module
         for part in qualname.split("."):
             found = _namespace(found).get(part)
@@ -515,15 +515,18 @@ def _types_of(module: object, name: str, _size: int) -> dict[str, type]:
     return {wire_name(cls): cls for cls in _classes_in(module, name)}
 
 
-def _classes_in(thing: object, module: str, place: str = "") -> Iterator[type]:
+def _classes_in(thing: object, module: str, prefix: str = "") -> Iterator[type]:
     """Yield the dataclasses and enums defined in a module or class, recursively, without running user code."""
     names = tuple(_namespace(thing).items())
     classes = [(name, found) for name, found in names if issubclass(type(found), type)]  # fast, for big modules
     for name, found in classes:
-        if _namespace(found).get("__module__") == module and getattr(found, "__qualname__", "") == place + name:
+        if (
+            _namespace(found).get("__module__") == module
+            and getattr(found, "__qualname__", "") == prefix + name
+        ):
             if is_sendable_class(found):
                 yield found
-            yield from _classes_in(found, module, f"{place}{name}.")
+            yield from _classes_in(found, module, f"{prefix}{name}.")
 
 
 def _namespace(thing: object) -> Mapping[str, object]:

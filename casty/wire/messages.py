@@ -375,8 +375,8 @@ class MessageCodec:
         """
         kind, name, data = frame
         if kind != p.PEER_LIST:
-            said = p.TYPE_NAMES.get(kind, f"frame type {kind}")
-            raise ProtocolError("HELLO_EXPECTED", "HELLO-1", f"{said} came before a hello")
+            type_name = p.TYPE_NAMES.get(kind, f"frame type {kind}")
+            raise ProtocolError("HELLO_EXPECTED", "HELLO-1", f"{type_name} came before a hello")
         payload = unpacked("PEER_LIST.hello", data)
         _check_version(payload)
         fields = _HELLO.values_of(payload, data)
@@ -524,12 +524,12 @@ def _check_version(payload: object) -> None:
 
 def _boots(rows: list[Any]) -> tuple[Boot, ...]:
     for at, row in enumerate(rows):
-        place = f"PEER_LIST.hello.boots[{at}]"
+        path = f"PEER_LIST.hello.boots[{at}]"
         if not is_array(row) or len(row) != 2:
-            raise bad_payload("PAYLOAD-2", f"{place} is {shown(row)}; expected [boot_id, revision]")
+            raise bad_payload("PAYLOAD-2", f"{path} is {shown(row)}; expected [boot_id, revision]")
         for value, field in zip(row, p.STRUCTS["boot"], strict=True):
             if not acceptor(field)(value):
-                raise mistyped(f"{place}.{field.name}", value, field)
+                raise mistyped(f"{path}.{field.name}", value, field)
     return tuple(Boot(*row) for row in rows)
 
 

@@ -174,15 +174,15 @@ def _columns(rows: list[Any], data: bytes) -> tuple[tuple[Term, ...], tuple[str,
 def _faults(rows: list[Any]) -> Iterator[ProtocolError]:
     """Yield an error for each defect in the log entries. This slow path runs only after validation fails."""
     for at, row in enumerate(rows):
-        place = f"APPEND_ENTRIES_REQ.entries[{at}]"
+        path = f"APPEND_ENTRIES_REQ.entries[{at}]"
         if not is_map(row):
-            yield bad_payload("PAYLOAD-2", f"{place} is {shown(row)}; expected a map of an entry's fields")
+            yield bad_payload("PAYLOAD-2", f"{path} is {shown(row)}; expected a map of an entry's fields")
             continue
         for field in p.STRUCTS["entry"]:
             if field.name not in row:
-                yield bad_payload("PAYLOAD-2", f"{place}.{field.name} is missing")
+                yield bad_payload("PAYLOAD-2", f"{path}.{field.name} is missing")
             elif not acceptor(field)(row[field.name]):
-                yield mistyped(f"{place}.{field.name}", row[field.name], field)
+                yield mistyped(f"{path}.{field.name}", row[field.name], field)
 
 
 def _check_order(
@@ -204,25 +204,25 @@ def _check_contents(kinds: tuple[str, ...], datas: tuple[bytes, ...], *, has_fir
     """Raise `ProtocolError` for an invalid configuration entry, or a no-op entry that carries data."""
     for at, (kind, data) in enumerate(zip(kinds, datas, strict=True)):
         if kind == "members":
-            place = f"APPEND_ENTRIES_REQ.entries[{at}].data"
-            _, _, *others = _configuration(place, data)
+            path = f"APPEND_ENTRIES_REQ.entries[{at}].data"
+            _, _, *others = _configuration(path, data)
             if has_first and at == 0 and any(others):
-                raise bad_payload("FORM-8", f"{place} of entry 1 has non-voting servers; expected only voters")
+                raise bad_payload("FORM-8", f"{path} of entry 1 has non-voting servers; expected only voters")
         elif kind == "noop" and data:
             text = f"APPEND_ENTRIES_REQ.entries[{at}] is a noop with {len(data):,} bytes of data; expected none"
             raise bad_payload("FORM-8", text)
 
 
-def _configuration(place: str, data: bytes) -> Configuration:
-    """Decode a cluster configuration, or raise a `ProtocolError` that names the field `place`."""
-    check_whole(place, data)
+def _configuration(path: str, data: bytes) -> Configuration:
+    """Decode a cluster configuration, or raise a `ProtocolError` that names the field `path`."""
+    check_whole(path, data)
     try:
         configuration = decode_configuration(data)
     except ValueError as error:
-        raise bad_payload("FORM-8", f"{place}: {error}") from None
+        raise bad_payload("FORM-8", f"{path}: {error}") from None
     for server in configuration.servers:
         if not is_node_id(server.node_id):
-            text = f"{place} has the node_id {shown(server.node_id)}; expected {NODE_ID_FORM}"
+            text = f"{path} has the node_id {shown(server.node_id)}; expected {NODE_ID_FORM}"
             raise bad_payload("HELLO-5", text)
     return configuration
 
@@ -314,21 +314,21 @@ def _chunk_response_payload(message: InstallSnapshotResponse) -> bytes:
     )
 
 
-def _members(place: str, rows: list[Any]) -> Members:
+def _members(path: str, rows: list[Any]) -> Members:
     """Parse a member list, which must hold 1 to `members_max` servers with unique, sorted node ids."""
     store_field = p.STRUCTS["server"][1]
     for at, row in enumerate(rows):
         if not is_array(row) or len(row) != 2:
-            raise bad_payload("PAYLOAD-2", f"{place}[{at}] is {shown(row)}; expected [node_id, store_id]")
+            raise bad_payload("PAYLOAD-2", f"{path}[{at}] is {shown(row)}; expected [node_id, store_id]")
         if not is_node_id(row[0]):
-            raise bad_payload("HELLO-5", f"{place}[{at}].node_id is {shown(row[0])}; expected {NODE_ID_FORM}")
+            raise bad_payload("HELLO-5", f"{path}[{at}].node_id is {shown(row[0])}; expected {NODE_ID_FORM}")
         if not acceptor(store_field)(row[1]):
-            raise mistyped(f"{place}[{at}].store_id", row[1], store_field)
+            raise mistyped(f"{path}[{at}].store_id", row[1], store_field)
     if not 1 <= len(rows) <= p.MEMBERS_MAX:
-        raise bad_payload("PAYLOAD-2", f"{place} has {len(rows)} servers; expected 1 to {p.MEMBERS_MAX}")
+        raise bad_payload("PAYLOAD-2", f"{path} has {len(rows)} servers; expected 1 to {p.MEMBERS_MAX}")
     members = tuple(ServerId(NodeId(node_id), StoreId(store_id)) for node_id, store_id in rows)
     for one, other in pairwise(members):
         if one.node_id >= other.node_id:  # ids are ASCII, so strs sort like their bytes
-            text = f"{place} has {one.node_id!r} before {other.node_id!r}"
+            text = f"{path} has {one.node_id!r} before {other.node_id!r}"
             raise bad_payload("PAYLOAD-2", f"{text}; expected distinct ids, sorted")
     return members

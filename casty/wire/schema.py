@@ -113,7 +113,7 @@ def bad_payload(rule: str, text: str) -> ProtocolError:
     return ProtocolError("BAD_PAYLOAD", rule, text)
 
 
-def mistyped(place: str, value: object, field: Field) -> ProtocolError:
+def mistyped(path: str, value: object, field: Field) -> ProtocolError:
     """Create the error for a payload field whose value has the wrong type or is out of range."""
     if field.choices:
         expected = f"one of {', '.join(field.choices)}"
@@ -123,7 +123,7 @@ def mistyped(place: str, value: object, field: Field) -> ProtocolError:
     length = ""
     if type(value) is bytes and field.kind == "bin16":
         length = f" of {len(value)} bytes"
-    return bad_payload(rule, f"{place} is {shown(value)}{length}; expected {expected}")
+    return bad_payload(rule, f"{path} is {shown(value)}{length}; expected {expected}")
 
 
 def acceptor(field: Field) -> Callable[[Any], bool]:

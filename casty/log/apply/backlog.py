@@ -190,10 +190,10 @@ def _joined(before: Item, after: Item) -> Item | None:
 def _parts(item: Committed) -> Iterator[Committed]:
     """Split committed entries into one or more groups bounded by PART_ENTRIES and PART_BYTES."""
     start = size = 0
-    for place, entry in enumerate(item.entries):
-        if place - start == PART_ENTRIES or size >= PART_BYTES:
-            yield Committed(Index(item.first_index + start), item.entries[start:place], item.proposals)
-            start = place
+    for offset, entry in enumerate(item.entries):
+        if offset - start == PART_ENTRIES or size >= PART_BYTES:
+            yield Committed(Index(item.first_index + start), item.entries[start:offset], item.proposals)
+            start = offset
             size = 0
         size += len(entry.data)
     yield Committed(Index(item.first_index + start), item.entries[start:], item.proposals)

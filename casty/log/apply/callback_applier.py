@@ -249,7 +249,7 @@ class CallbackApplier:
         apply = self._callbacks.apply
         if apply is None or self._has_ended:
             return
-        place, data = value_of(index, entry)
+        value_index, data = value_of(index, entry)
         try:
             command = self._sources.decode(data)
         except BaseException as problem:  # decoding may run user code
@@ -258,7 +258,7 @@ class CallbackApplier:
         self._has_state = True
         failure: CastyError | None = None
         try:
-            result = apply(command, LogPosition(place, entry.term))
+            result = apply(command, LogPosition(value_index, entry.term))
             if result is not None and inspect.isawaitable(result):
                 await self._calls.run_callback(result)
         except BaseException as raised:

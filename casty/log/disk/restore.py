@@ -36,7 +36,7 @@ INDEXES_PER_SECOND = 1_000_000
 
 
 def begin_new_cluster(
-    place: Path,
+    directory: Path,
     node_id: NodeId,
     term: Term,
     snapshot: Snapshot | None,
@@ -45,7 +45,7 @@ def begin_new_cluster(
 ) -> ClusterId:
     """Write the data directory of a new single-voter cluster, and return its cluster id.
 
-    The target directory, `place`, must be empty or absent. `chunks` is the snapshot's data. `log` yields
+    The target directory, `directory`, must be empty or absent. `chunks` is the snapshot's data. `log` yields
     the entries after the snapshot (all entries if there is no snapshot), in groups that fit in memory.
     These entries are committed as soon as the node starts.
 
@@ -61,7 +61,7 @@ def begin_new_cluster(
     old_index = snapshot.last_included_index
     index = Index(max(int(platform.current().time() * INDEXES_PER_SECOND), old_index + 1))
     cluster_id = ClusterId(platform.current().random.randbytes(16))
-    store = FileStorage.open(place, node_id)
+    store = FileStorage.open(directory, node_id)
     try:
         me = (ServerId(node_id, store.load().store_id),)
         new = Configuration(cluster_id, me, ancestors=(old.cluster_id + old.ancestors)[:ANCESTORS_BYTES_MAX])

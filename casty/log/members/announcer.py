@@ -30,13 +30,13 @@ class Announcer:
         mesh: Mesh,
         cluster: ClusterIdentity,
         stale_data: StaleDataGuard,
-        compatibility: MemberSchemas,
+        schemas: MemberSchemas,
     ) -> None:
         self._node = node
         self._mesh = mesh
         self._cluster = cluster
         self._stale_data = stale_data
-        self._compatibility = compatibility
+        self._schemas = schemas
         self._announced = Announced()
         node.on_tick(self.announce)
 
@@ -87,6 +87,6 @@ class Announcer:
 
     def on_schema_changed(self) -> None:
         """Recompute this node's schema and advertise it to peers."""
-        self._compatibility.renew()
+        self._schemas.renew()
         if self._node.is_started:
             self._node.loop.call_soon(self.announce)  # deferred, to coalesce consecutive changes

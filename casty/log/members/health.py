@@ -69,7 +69,7 @@ class Health(MeshObserver):
         self.is_ready = True
         """False until the compatibility check confirms that this version can read the stored data."""
         self._store_limit: Callable[[], int | None] = lambda: None
-        self._code: int | None = None
+        self._fingerprint: int | None = None
         self._space: tuple[int | None, int | None] | None = None
         """The arguments of the last `report`."""
         self._applied_at_tick: Index | None = None
@@ -98,7 +98,7 @@ class Health(MeshObserver):
         """Include `limit()` in each report: the store size that this member can hold, or None for any size."""
         self._store_limit = limit
 
-    def record_check(self, code: int | None, *, is_ready: bool) -> None:
+    def record_check(self, fingerprint: int | None, *, is_ready: bool) -> None:
         """Record the result of this member's compatibility check.
 
         If `is_ready` has changed, peers are told immediately, because readiness affects the choice of
@@ -106,7 +106,7 @@ class Health(MeshObserver):
         """
         is_changed = is_ready != self.is_ready
         self.is_ready = is_ready
-        self._code = code
+        self._fingerprint = fingerprint
         if is_changed and self._space is not None:
             self.report(*self._space)
 
@@ -147,7 +147,7 @@ class Health(MeshObserver):
             margin=margin,
             max_store_size=self._store_limit(),
             unready=not self.is_ready or None,
-            code=self._code,
+            code=self._fingerprint,
         )
         for connection in self._mesh.routes.to_all("raft"):
             if connection.hello is not None and connection.hello.clock is not None:

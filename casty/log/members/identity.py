@@ -36,7 +36,7 @@ class ClusterIdentity(MeshObserver):
         loop: RaftLoop,
         stale_data: StaleDataGuard,
         schemas: SchemaGossip,
-        crashes: PoisonDetector,
+        poison_detector: PoisonDetector,
     ) -> None:
         self.binding = ClusterBinding()
         self._node = node
@@ -44,7 +44,7 @@ class ClusterIdentity(MeshObserver):
         self._loop = loop
         self._stale_data = stale_data
         self._schemas = schemas
-        self._crashes = crashes
+        self._poison_detector = poison_detector
         self._leader_observers: list[Callable[[], None]] = []
         self._reported_leader: NodeId | None = None
         """The leader according to other nodes, for a node that does not get the log."""
@@ -134,7 +134,7 @@ class ClusterIdentity(MeshObserver):
             ancestors=ancestors,
             volatile=options.directory is None,
             clock=wall_clock(),
-            crashes=self._crashes.recent(),
+            crashes=self._poison_detector.recent(),
             frame_max=frame_max,
         )
 

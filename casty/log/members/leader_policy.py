@@ -46,11 +46,11 @@ class LeaderPolicy:
     then by replication progress.
     """
 
-    def __init__(self, node: Node, loop: RaftLoop, health: Health, compatibility: MemberSchemas) -> None:
+    def __init__(self, node: Node, loop: RaftLoop, health: Health, schemas: MemberSchemas) -> None:
         self._node = node
         self._loop = loop
         self._health = health
-        self._compatibility = compatibility
+        self._schemas = schemas
         self._gains = deque([Counter[int]()], maxlen=MEMORY_TICKS)
         """Per tick and version fingerprint, how many more messages that version could handle than ours."""
         self._transfer_times: deque[float] = deque()
@@ -71,36 +71,36 @@ class LeaderPolicy:
             self._unready_ticks = 0
 
         def is_better(server: ServerId) -> bool:
-            has_callback = self._compatibility.has_callback(server)
+            has_callback = self._schemas.has_callback(server)
             return health.condition_of(server) < mine and (has_callback or not mine.is_blocked)
 
         is_unfit = mine.is_blocked or self._unready_ticks >= UNREADY_TICKS
         if is_unfit and (successor := self.successor(is_better)) is not None:
             self.transfer(successor, health.blocked_reason or "it is not ready")
 
-    def count(self, code: int, messages: int) -> None:
+    def count(self, checksum: int, messages: int) -> None:
         """Record messages that another application version can handle but this node's version cannot.
 
-        `code` is the other version's schema checksum, and `messages` is the number of messages. A negative
+        `checksum` is the other version's schema checksum, and `messages` is the number of messages. A negative
         number records the opposite case: messages that the local version can handle but the other cannot.
         """
-        self._gains[-1][code] += messages
+        self._gains[-1][checksum] += messages
 
     def _gain(self, server: ServerId) -> int:
-        code = self._compatibility.checksum_of(server)
-        return sum(gains[code] for gains in self._gains)
+        checksum = self._schemas.checksum_of(server)
+        return sum(gains[checksum] for gains in self._gains)
 
-    def successor_for_message(self, codes: Collection[int]) -> NodeId | None:
+    def successor_for_message(self, checksums: Collection[int]) -> NodeId | None:
         """Choose a new leader that can handle a message, or return None if no voter is suitable.
 
-        `codes` holds the schema checksums of the application versions that can handle the message.
+        `checksums` holds the schema checksums of the application versions that can handle the message.
 
         Call this before counting the message. The successor must be at least as healthy as this member and,
         including this message, able to handle more of the recent traffic.
         """
 
         def is_wanted(server: ServerId) -> bool:
-            is_able = self._compatibility.checksum_of(server) in codes and self._gain(server) >= 0
+            is_able = self._schemas.checksum_of(server) in checksums and self._gain(server) >= 0
             return is_able and self._health.condition_of(server) <= self._health.condition
 
         return self.successor(is_wanted)

@@ -19,22 +19,22 @@ from casty.wire.messages import Peers
 class SchemaGossip(MeshObserver):
     """Keeps `MemberSchemas` up to date, and refuses members that run an incompatible version."""
 
-    def __init__(self, node: Node, mesh: Mesh, log_storage: LogStorage, compatibility: MemberSchemas) -> None:
+    def __init__(self, node: Node, mesh: Mesh, log_storage: LogStorage, schemas: MemberSchemas) -> None:
         self._node = node
         self._mesh = mesh
         self._log_storage = log_storage
-        self._compatibility = compatibility
+        self._schemas = schemas
         mesh.subscribe(self)
         node.on_tick(self._tick)
 
     def _tick(self) -> None:
-        self._compatibility.keep([connection.server for connection in self._mesh.routes.all()])
+        self._schemas.keep([connection.server for connection in self._mesh.routes.all()])
 
     @property
     def readable_commands(self) -> bytes | None:
         """This node's encoded schema, or None on a non-member node (spec PEER-16)."""
         is_member = self._log_storage.storage is not None and self._node.identity.member
-        return self._compatibility.readable if is_member else None
+        return self._schemas.readable if is_member else None
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         """Record the schema in a member's PEER_LIST frame. The first frame may omit it (spec PEER-16)."""
@@ -46,7 +46,7 @@ class SchemaGossip(MeshObserver):
             schema = None
             if commands is not None:
                 schema = _schema_in(commands, connection.node_id)
-            self._compatibility.learn(connection.server, schema, crc32(commands or b""))
+            self._schemas.learn(connection.server, schema, crc32(commands or b""))
 
 
 def _schema_in(commands: bytes, sender: NodeId) -> Schema:

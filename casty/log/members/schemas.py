@@ -106,9 +106,11 @@ class MemberSchemas:
         """Return the members' schemas that differ from this node's, keyed by checksum."""
         servers = sorted(self._servers & self._schemas.keys())
         schemas = {self._checksums[server]: self._schemas[server] for server in servers}
-        codes = {code: each for code, each in schemas.items() if each is not None and each != self.here}
-        self.may_differ = bool(codes)
-        return codes
+        others = {
+            checksum: each for checksum, each in schemas.items() if each is not None and each != self.here
+        }
+        self.may_differ = bool(others)
+        return others
 
     def schema_of(self, server: ServerId) -> Schema | None:
         """Return the schema that a server last advertised, or None."""

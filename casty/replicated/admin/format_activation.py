@@ -33,9 +33,9 @@ def _obstacles(host: RaftHost, number: int) -> Iterator[str]:
     configuration = host.cluster.configuration
     assert configuration is not None, "this node leads"
     for server in sorted(configuration.servers):
-        schema = host.compatibility.schema_of(server)
+        schema = host.schemas.schema_of(server)
         if server == host.node.server:
-            schema = host.compatibility.here
+            schema = host.schemas.here
         elif server not in host.health.connected:  # it may have been rolled back since it last advertised
             yield f"{server.node_id} is not connected"
             continue

@@ -193,7 +193,7 @@ class Repairs(PipelineObserver):
             return {"refusal": "size"}
         return {
             "old": old,
-            "readable": can_run(self._host.compatibility.here, pending.data, address, None, None),
+            "readable": can_run(self._host.schemas.here, pending.data, address, None, None),
         }
 
     # -------------------------------------------------------------------------------------- stored messages

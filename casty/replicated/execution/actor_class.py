@@ -199,10 +199,10 @@ class ActorClass:
         """Decode the sample keys in a table's metadata, and describe any change in how they are encoded."""
         samples = Counter[Sample]()
         fault = ""
-        for data, place, count in note[1]:
-            sample, present_place = self._decode_sample(data)
+        for data, stored_key, count in note[1]:
+            sample, current_key = self._decode_sample(data)
             samples[sample] += count
-            if present_place != place:
+            if current_key != stored_key:
                 kind, value = sample
                 if isinstance(value, Enum):
                     what = f"the value of {value!r} has"

@@ -90,7 +90,7 @@ class Executor:
         registry: ActorRegistry,
         telemetry: Telemetry,
         time_limit: TimeLimit,
-        crashes: PoisonDetector,
+        poison_detector: PoisonDetector,
         replies: ValueCodec,
         cluster_id: Callable[[], bytes | None],
     ) -> None:
@@ -100,7 +100,7 @@ class Executor:
         self._registry = registry
         self._telemetry = telemetry
         self._time_limit = time_limit
-        self._guard = Guard(node, registry, time_limit, crashes)
+        self._guard = Guard(node, registry, time_limit, poison_detector)
         self._tracing = node.tracing
         self._invoke = partial(telemetry.measure, self._run)
         """Runs one message of a transaction. It must be called in a fresh `contextvars.Context`."""
@@ -191,8 +191,8 @@ class Executor:
             return variables.run(work, invocation)
         finally:
             invocation.end()
-            if place := limit.leave():
-                raise InspectionTimeoutError(f"took longer than {limit.seconds:g} s, at {place}")
+            if location := limit.leave():
+                raise InspectionTimeoutError(f"took longer than {limit.seconds:g} s, at {location}")
 
     def check_query(self, view: View, name: str, message: bytes, sender: Owner) -> None:
         """Raise UnreadableError unless clients may send this query to actors of the type `name`."""
@@ -249,13 +249,13 @@ class Executor:
             transaction.roll_back(savepoint)
             if isinstance(raised, UnreadableError):
                 transaction.abort(raised)
-            if transaction.unreadable is None and not self._time_limit.place:
+            if transaction.unreadable is None and not self._time_limit.interrupted_at:
                 return self._fail(invocation, message, safe_exception(raised))
         else:
             transaction.end(invocation)
         finally:
             invocation.end()
-        if self._time_limit.place:
+        if self._time_limit.interrupted_at:
             self._guard.record_interrupted(invocation.address, data)
             raise TimeLimitExceeded
         if transaction.unreadable is not None:

@@ -44,11 +44,11 @@ class Guard:
     """Applies the time limit to user code, and refuses messages that have crashed processes."""
 
     def __init__(
-        self, node: Node, registry: ActorRegistry, time_limit: TimeLimit, crashes: PoisonDetector
+        self, node: Node, registry: ActorRegistry, time_limit: TimeLimit, poison_detector: PoisonDetector
     ) -> None:
         self._built_in = registry.built_in
         self._time_limit = time_limit
-        self._crashes = crashes
+        self._poison_detector = poison_detector
         self._interrupted: str | None = None
         """Describes the innermost message that the time limit has interrupted."""
         self._log = LimitedLogger(logger, node.log_limiter)
@@ -64,9 +64,9 @@ class Guard:
         if invocation.name in self._built_in:
             return work(invocation, message)
         address = invocation.address
-        crashes = self._crashes
+        poison_detector = self._poison_detector
         limit = self._time_limit
-        if not crashes.enter(number := id_of(invocation.name, address, causation_id or message)):
+        if not poison_detector.enter(number := id_of(invocation.name, address, causation_id or message)):
             text = f"{_kind_in(message)} for {address} repeatedly crashed the process (message {number:016x})"
             raise self._abort(
                 address,
@@ -77,19 +77,19 @@ class Guard:
         try:
             result = work(invocation, message)
         except BaseException:
-            if not limit.place:
+            if not limit.interrupted_at:
                 raise
         else:
             # User code may have caught the interruption. Its result is discarded all the same.
-            if not limit.place:
+            if not limit.interrupted_at:
                 return result
         finally:
-            place = limit.leave()
-            crashes.leave()
+            location = limit.leave()
+            poison_detector.leave()
         who = self._interrupted or f"{_kind_in(message)} for {address}"
         self._interrupted = None
         text = (
-            f"{who} took longer than {limit.seconds:g} s, at {place}; "
+            f"{who} took longer than {limit.seconds:g} s, at {location}; "
             "move slow work to a job, or set transaction_timeout=0 while debugging"
         )
         raise self._abort(address, TIME_LIMIT, text)

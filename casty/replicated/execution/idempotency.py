@@ -61,8 +61,8 @@ def run_once(
     key: str,
 ) -> Result:
     """Run a message and store its reply or ApplicationError, or replay the response stored for `key`."""
-    place = store_keys.idempotency_key(address, key)
-    stored = view.data.get(place)
+    record_key = store_keys.idempotency_key(address, key)
+    stored = view.data.get(record_key)
     first = None if stored is None else IdempotencyRecord.decode(stored)
     if first is not None and first.expires > view.now:
         is_same = first.is_erased or first.message == message
@@ -76,7 +76,7 @@ def run_once(
     if result.status in (OK, REJECTED):
         expires = view.now + math.ceil(1000 * registry.classes[actor_type_of(address)].idempotency_seconds)
         if first is not None:
-            result.writes.keys[store_keys.expiry_key(first.expires, place)] = None
-        result.writes.keys[place] = pack(IdempotencyRecord(expires, message, result.status, result.data))
-        result.writes.keys[store_keys.expiry_key(expires, place)] = b""
+            result.writes.keys[store_keys.expiry_key(first.expires, record_key)] = None
+        result.writes.keys[record_key] = pack(IdempotencyRecord(expires, message, result.status, result.data))
+        result.writes.keys[store_keys.expiry_key(expires, record_key)] = b""
     return result

@@ -110,7 +110,7 @@ class TimeLimit(SliceObserver):
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
-        self.place: str | None = None
+        self.interrupted_at: str | None = None
         """The source location where the current transaction was interrupted, or None if it was not."""
         self.is_stuck = False
         self._stuck_seconds = max(STUCK_SECONDS_MIN, STUCK_LIMITS * seconds)
@@ -200,9 +200,9 @@ class TimeLimit(SliceObserver):
     def leave(self) -> str | None:
         """Return the location at which the code was interrupted, or None if it finished in time."""
         self._is_running = False
-        place = self.place
-        self.place = None
-        return place
+        interrupted_at = self.interrupted_at
+        self.interrupted_at = None
+        return interrupted_at
 
     # ------------------------------------------------------------------------------------------ interrupting
 
@@ -282,9 +282,9 @@ class TimeLimit(SliceObserver):
             is_safe = is_busy or not _is_python(file)
         if not (self._is_running and is_safe) or self._is_protected_import(frame):
             return
-        if not self.place and self._tool_id is not None:
+        if not self.interrupted_at and self._tool_id is not None:
             sys.monitoring.set_events(self._tool_id, _EVENTS.JUMP)  # so `finally` blocks can call functions
-        self.place = self.place or place_of(frame)
+        self.interrupted_at = self.interrupted_at or location_of(frame)
         raise TimeLimitExceeded
 
     def _monitor(self, monitored_slice: int) -> None:
@@ -340,7 +340,7 @@ def _is_python(file: str) -> bool:
     return file.startswith((_PYTHON, "<frozen")) and "site-packages" not in file
 
 
-def place_of(frame: FrameType) -> str:
+def location_of(frame: FrameType) -> str:
     """Format the innermost source location in user code, preferring the application over its libraries."""
     # Only this file is exempt from monitoring, so `traceback.walk_stack` could itself be interrupted.
     frames: list[FrameType] = []

@@ -285,7 +285,7 @@ class ClientWrites:
             failed = self._fail(failure(DISK_FULL, str(error)))
             self._node.refused["disk_full"] += 1
             return failed
-        if self._versions.compatibility.may_differ:
+        if self._versions.schemas.may_differ:
             self._versions.count_run(address, message)
         return Response(status, data)
 

@@ -68,7 +68,7 @@ class Delivery(PipelineObserver, ABC):
         scheduler: Scheduler,
         executor: Executor,
         telemetry: Telemetry,
-        crashes: PoisonDetector,
+        poison_detector: PoisonDetector,
         versions: MixedVersions,
     ) -> None:
         self.problems: dict[bytes, str] = {}
@@ -77,14 +77,14 @@ class Delivery(PipelineObserver, ABC):
         """The keys of `problems` that are worth retrying, least recently tried first."""
         self._watched: dict[bytes, dict[bytes, None]] = {}
         """Maps a store key to the keys of `problems` that are blocked until it changes."""
-        self._code: object = None
+        self._checksum: object = None
         """The application checksum at the time when the messages in `_watched` were last tried."""
         self._node = node
         self._pipeline = pipeline
         self._scheduler = scheduler
         self._executor = executor
         self._telemetry = telemetry
-        self._crashes = crashes
+        self._poison_detector = poison_detector
         self._versions = versions
         self._retries_left = 0
         self._is_retrying = False
@@ -119,9 +119,9 @@ class Delivery(PipelineObserver, ABC):
         return BlockedUntilChanged(problem, (next(iter(consume.keys)), *map(actor_key, addresses)))
 
     def _check_version(self) -> None:
-        code = self._versions.common_code()
-        if code != self._code:
-            self._code = code
+        checksum = self._versions.common_checksum()
+        if checksum != self._checksum:
+            self._checksum = checksum
             self._release(list(self._watched))
 
     def _store_changed(self, writes: Writes | None) -> None:
@@ -186,11 +186,11 @@ class Delivery(PipelineObserver, ABC):
         pipeline = self._pipeline
         if self._slow and not self._is_retrying and _kind_of(address, stored) in self._slow:
             return "postponed because another message of its type exceeded transaction_timeout"
-        crashes = self._crashes
-        if crashes.are_known:
+        poison_detector = self._poison_detector
+        if poison_detector.are_known:
             number = id_of(actor_type_of(address), address, stored.causation_id)
             is_committed = pipeline.is_committed(next(iter(consume.keys)))
-            if delay := crashes.delay(number, is_committed=is_committed):
+            if delay := poison_detector.delay(number, is_committed=is_committed):
                 if not is_committed:
                     pipeline.when_applied(self._retry_after_commit)
                 return delay
@@ -205,7 +205,9 @@ class Delivery(PipelineObserver, ABC):
             )
         except UnreadableError as unreadable:
             self._versions.report(address, stored.message, unreadable, is_repeated=self._is_retrying)
-            if self._versions.common_code() is None:  # a leadership transfer may become possible at any time
+            if (
+                self._versions.common_checksum() is None
+            ):  # a leadership transfer may become possible at any time
                 return str(unreadable)
             return self._block_until_changed(str(unreadable), consume, address, unreadable.address)
         error = "" if status == OK else error_text(Response(status, data))
@@ -237,7 +239,7 @@ class Delivery(PipelineObserver, ABC):
                     f"{_MIGRATING}: {error_text(too_large.response)}", consume, address
                 )
             return self._move_to_dead_letters(stored, consume, dead_key, error_text(too_large.response))
-        if problem is None and self._versions.compatibility.may_differ:
+        if problem is None and self._versions.schemas.may_differ:
             self._versions.count_run(address, stored.message)
         return problem
 

@@ -56,7 +56,7 @@ class MixedVersions:
     def __init__(self, node: Node, host: RaftHost, pipeline: Pipeline, registry: ActorRegistry) -> None:
         self.retired: set[str] = set()
         """The actor types that this version has retired."""
-        self.compatibility = host.compatibility
+        self.schemas = host.schemas
         self._node = node
         self._host = host
         self._pipeline = pipeline
@@ -69,26 +69,27 @@ class MixedVersions:
 
     def _others_have(self, name: str) -> bool:
         return any(
-            reported is not None and name in reported.classes
-            for reported in self.compatibility.members.values()
+            reported is not None and name in reported.classes for reported in self.schemas.members.values()
         )
 
     def able(
         self, data: OrderedMap, address: str, message: bytes, error: UnreadableError
     ) -> Callable[[ServerId], bool]:
         """Return a function that tests whether another member can run a message that this member cannot."""
-        codes = self._codes_for(data, address, message, error)
-        return lambda server: self.compatibility.checksum_of(server) in codes
+        checksums = self._checksums_for(data, address, message, error)
+        return lambda server: self.schemas.checksum_of(server) in checksums
 
-    def _codes_for(self, data: OrderedMap, address: str, message: bytes, error: UnreadableError) -> set[int]:
+    def _checksums_for(
+        self, data: OrderedMap, address: str, message: bytes, error: UnreadableError
+    ) -> set[int]:
         """Return the schema checksums of the other application versions that can run `message`."""
         if isinstance(error.__cause__, UndeclaredTypeError):
             return set()  # a schema does not say whether a version accepts a class from clients
         needs: dict[str, tuple[bytes | None, bytes | None]] = {error.address: (None, error.row)}
         needs[address] = message, error.row if error.address == address else None
         return {
-            code
-            for code, schema in self.compatibility.other_versions().items()
+            checksum
+            for checksum, schema in self.schemas.other_versions().items()
             if all(can_run(schema, data, each, sent, row) for each, (sent, row) in needs.items())
         }
 
@@ -101,9 +102,9 @@ class MixedVersions:
         kind = actor_type_of(address), type_name_of(message)
         runs = self._runs[kind] = self._runs[kind] + 1
         if runs.bit_count() == 1 and not self._registry.is_built_in(address):
-            for code, schema in self.compatibility.other_versions().items():
+            for checksum, schema in self.schemas.other_versions().items():
                 if not can_run(schema, self._pipeline.pending.data, address, message, None):
-                    self._host.policy.count(code, runs // 2 - runs)
+                    self._host.policy.count(checksum, runs // 2 - runs)
 
     def transfer_leadership_for(
         self, address: str, message: bytes, error: UnreadableError, *, is_repeated: bool = False
@@ -116,11 +117,11 @@ class MixedVersions:
         Raises NotExecutedError if the node has just started and may not have declared its actors yet.
         """
         policy = self._host.policy
-        codes = self._codes_for(self._pipeline.pending.data, address, message, error)
-        successor = policy.successor_for_message(codes)
+        checksums = self._checksums_for(self._pipeline.pending.data, address, message, error)
+        successor = policy.successor_for_message(checksums)
         if not is_repeated:
-            for code in codes:
-                policy.count(code, 1)
+            for checksum in checksums:
+                policy.count(checksum, 1)
         if successor is not None:
             self._pipeline.transfer_leadership(successor, f"its version can run this: {error}")
         elif self._host.health.ticks < START_TICKS and not self._host.applier.is_active:
@@ -137,19 +138,19 @@ class MixedVersions:
         text = f"messages or timers for {address} are blocked, see `casty actors outbox`: {error}"
         self._log.error(text, key=("unreadable", actor_type_of(address), error.kind), actor=address)
 
-    def common_code(self) -> int | None:
+    def common_checksum(self) -> int | None:
         """Return the schema checksum that all members share, or None while their versions differ."""
-        compatibility = self.compatibility
-        if compatibility.may_differ and compatibility.other_versions():
+        schemas = self.schemas
+        if schemas.may_differ and schemas.other_versions():
             return None
-        return compatibility.checksum()
+        return schemas.checksum()
 
     def retire(self, name: str) -> None:
         """Mark an actor type for deletion as soon as no member declares it."""
         self.retired.add(name)
 
     def _delete_retired(self) -> None:
-        if self._pipeline.is_ready and self.compatibility.knows_all:
+        if self._pipeline.is_ready and self.schemas.knows_all:
             data = self._pipeline.pending.data
             for name in sorted(self.retired):
                 key = store_keys.actor_key(name)

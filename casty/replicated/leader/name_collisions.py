@@ -34,10 +34,10 @@ class NameCollisions(PipelineObserver):
     """
 
     def __init__(
-        self, node: Node, pipeline: Pipeline, compatibility: MemberSchemas, relocations: Relocations
+        self, node: Node, pipeline: Pipeline, schemas: MemberSchemas, relocations: Relocations
     ) -> None:
         self._pipeline = pipeline
-        self._compatibility = compatibility
+        self._schemas = schemas
         self._relocations = relocations
         self._listed: dict[str, list[str]] = {}
         pipeline.subscribe(self)
@@ -50,7 +50,7 @@ class NameCollisions(PipelineObserver):
     def store(self) -> None:
         """Write any name collisions that are not stored yet, if this node is the leader."""
         pipeline = self._pipeline
-        if not pipeline.is_ready or not self._compatibility.here.classes:
+        if not pipeline.is_ready or not self._schemas.here.classes:
             return
         own = self._relocations.local_collisions()
         if own == self._listed:
@@ -74,8 +74,8 @@ class NameCollisions(PipelineObserver):
         Followers' types are included: they answer queries, but may never have led and stored their collisions.
         """
         qualname = qualname_in(name)
-        here = self._compatibility.here.types or {}
-        reported = [schema.types or {} for schema in self._compatibility.members.values() if schema is not None]
+        here = self._schemas.here.types or {}
+        reported = [schema.types or {} for schema in self._schemas.members.values() if schema is not None]
         versions = [
             self._relocations.local_collisions(),
             *(find_collisions(each) for each in reported if each.keys() != here.keys()),

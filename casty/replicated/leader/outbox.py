@@ -34,10 +34,10 @@ class Outbox(Delivery):
         scheduler: Scheduler,
         executor: Executor,
         telemetry: Telemetry,
-        crashes: PoisonDetector,
+        poison_detector: PoisonDetector,
         versions: MixedVersions,
     ) -> None:
-        super().__init__(node, pipeline, scheduler, executor, telemetry, crashes, versions)
+        super().__init__(node, pipeline, scheduler, executor, telemetry, poison_detector, versions)
         self._ready: OrderedDict[Channel, None] = OrderedDict()
         """The channels that may have a message."""
         self._unseen = OUTBOX

@@ -155,7 +155,7 @@ class Pipeline(SliceObserver):
         """Return the reason why this member cannot accept writes, or None if it can."""
         if not self._host.proposals.leads:
             return NotExecutedError(f"node {self._node.known_as} is not the leader")
-        if why := self._host.compatibility.batch_refusal:
+        if why := self._host.schemas.batch_refusal:
             return UnsupportedError(f"{why}, and replicated actors and leases need one on every member")
         return None
 

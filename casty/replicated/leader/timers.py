@@ -45,10 +45,10 @@ class Timers(Delivery, SliceObserver):
         scheduler: Scheduler,
         executor: Executor,
         telemetry: Telemetry,
-        crashes: PoisonDetector,
+        poison_detector: PoisonDetector,
         versions: MixedVersions,
     ) -> None:
-        super().__init__(node, pipeline, scheduler, executor, telemetry, crashes, versions)
+        super().__init__(node, pipeline, scheduler, executor, telemetry, poison_detector, versions)
         self.next_time = inf
         """A lower bound on the next runnable timer's deadline, ignoring timers set in this time slice."""
         self._is_next_paused = False

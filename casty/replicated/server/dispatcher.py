@@ -46,7 +46,7 @@ class Dispatcher(MeshObserver, PipelineObserver):
         clock: LogClock,
         scheduler: Scheduler,
         pipeline: Pipeline,
-        messages: ClientWrites,
+        client_writes: ClientWrites,
         reads: Reads,
         type_filter: TypeFilter,
     ) -> None:
@@ -55,7 +55,7 @@ class Dispatcher(MeshObserver, PipelineObserver):
         self._clock = clock
         self._scheduler = scheduler
         self._pipeline = pipeline
-        self._messages = messages
+        self._client_writes = client_writes
         self._reads = reads
         self._type_filter = type_filter
         self._callers: dict[Connection, Caller] = {}
@@ -117,11 +117,11 @@ class Dispatcher(MeshObserver, PipelineObserver):
             self._reads.receive(frame)
         elif requests.kind in (RENEW, HEARTBEAT):
             self._writers.add(caller)
-            caller.queue(Kind.RENEWALS, self._messages.renew).add(frame)
+            caller.queue(Kind.RENEWALS, self._client_writes.renew).add(frame)
         else:
             self._writers.add(caller)
-            self._messages.on_arrival(frame)
-            caller.queue(Kind.CLIENTS, self._messages.run).add(frame)
+            self._client_writes.on_arrival(frame)
+            caller.queue(Kind.CLIENTS, self._client_writes.run).add(frame)
 
     def _refusal(self, frame: QueuedFrame) -> Response | CastyError | None:
         kind = frame.requests.kind

@@ -75,7 +75,7 @@ class Engine:
             registry,
             telemetry,
             self.time_limit,
-            host.crashes,
+            host.poison_detector,
             replies,
             lambda: host.cluster.bound_cluster_id,
         )
@@ -86,18 +86,18 @@ class Engine:
         scheduler.subscribe(self.time_limit)
         self.pipeline = pipeline = Pipeline(node, host, store, clock, scheduler)
         self.versions = versions = MixedVersions(node, host, pipeline, registry)
-        self.name_collisions = NameCollisions(node, pipeline, host.compatibility, registry.relocations)
-        self.timers = Timers(node, pipeline, scheduler, executor, telemetry, host.crashes, versions)
-        self.outbox = Outbox(node, pipeline, scheduler, executor, telemetry, host.crashes, versions)
+        self.name_collisions = NameCollisions(node, pipeline, host.schemas, registry.relocations)
+        self.timers = Timers(node, pipeline, scheduler, executor, telemetry, host.poison_detector, versions)
+        self.outbox = Outbox(node, pipeline, scheduler, executor, telemetry, host.poison_detector, versions)
         self.repairs = Repairs(node, host, pipeline, registry, (self.timers, self.outbox))
         self._expiry = Expiry(node, pipeline, scheduler)
         self._indexes = IndexBackfill(node, pipeline, scheduler)
         self.erasure = Erasure(node, pipeline, store, executor, clock.now)
         self.file_erasure = FileErasure(node, host, store)
         self.leases = LeaseExpiry(node, store, pipeline, executor)
-        self.reader = reader = StoreScanner(executor, registry, versions.retired)
-        self.check = CompatibilityCheck(node, host, remote, store, scheduler, registry, reader)
-        self.migrations = Migrations(node, pipeline, scheduler, registry, reader, self.check)
+        self.scanner = scanner = StoreScanner(executor, registry, versions.retired)
+        self.check = CompatibilityCheck(node, host, remote, store, scheduler, registry, scanner)
+        self.migrations = Migrations(node, pipeline, scheduler, registry, scanner, self.check)
         self.outbox_age = OutboxAge()
         self.largest = Largest(node, store, scheduler)
         sender = RequestSender(node.wire)
@@ -116,15 +116,15 @@ class Engine:
             sender,
             self._indexes.declared,
         )
-        messages = ClientWrites(node, pipeline, executor, registry, telemetry, self.timers, versions)
-        self.handler = Dispatcher(
-            node, host.mesh, clock, scheduler, pipeline, messages, self.reads, registry.type_filter
+        client_writes = ClientWrites(node, pipeline, executor, registry, telemetry, self.timers, versions)
+        self.dispatcher = Dispatcher(
+            node, host.mesh, clock, scheduler, pipeline, client_writes, self.reads, registry.type_filter
         )
-        self.route = LocalRoute(node, to_leader, sender, host, self.handler, lambda: self.reads.is_able)
-        host.mesh.handle({p.REQUESTS: self.handler.receive})
+        self.route = LocalRoute(node, to_leader, sender, host, self.dispatcher, lambda: self.reads.is_able)
+        host.mesh.handle({p.REQUESTS: self.dispatcher.receive})
         host.mesh.handle({p.RESPONSES: sender.receive})
         host.mesh.subscribe(sender)
-        host.mesh.subscribe(self.handler)
+        host.mesh.subscribe(self.dispatcher)
         remote.lookups.find_replicated_with(self.class_at)
 
     def add(

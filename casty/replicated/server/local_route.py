@@ -27,12 +27,12 @@ class LocalRoute(Route):
         leader: LeaderRoute,
         sender: RequestSender,
         host: RaftHost,
-        handler: Dispatcher,
+        dispatcher: Dispatcher,
         can_read: Callable[[], bool],
     ) -> None:
         super().__init__(endpoint, leader, sender)
         self._host = host
-        self._handler = handler
+        self._dispatcher = dispatcher
         self._can_read = can_read
         self._own = InFlightRequests(self._deliver)
 
@@ -42,13 +42,13 @@ class LocalRoute(Route):
             return
         connection = self.leader.connection()
         if connection.server is not None and connection.has_listed:
-            schema = self._host.compatibility.schema_of(connection.server)
+            schema = self._host.schemas.schema_of(connection.server)
             if schema is None or STORE not in schema.machines:  # it would drop the frame
                 raise UnsupportedError(f"the leader, {connection.node_id}, does not support replicated actors")
         self._sender.send(connection, request, done)
 
     def _deliver(self, frame: RequestFrame, size: int) -> None:
-        self._handler.receive_local(frame, size, self._own.receive)
+        self._dispatcher.receive_local(frame, size, self._own.receive)
 
     def end(self) -> None:
         """Fail the requests that are being served locally with CommitUncertainError."""

@@ -81,13 +81,13 @@ class CompatibilityCheck(MeshObserver):
         store: Store,
         scheduler: Scheduler,
         registry: ActorRegistry,
-        reader: StoreScanner,
+        scanner: StoreScanner,
     ) -> None:
         self.not_ready_reason = ""
         """Why the check keeps this member from being ready; empty if it does not."""
         self.changes: ChangedClasses | None = None
         """What has changed since this member was last ready; None if that is unknown."""
-        self._fingerprints: Fingerprints | None = None
+        self._class_fingerprints: Fingerprints | None = None
         self._checked_schema: Schema | None = None
         """The schema against which the store was last checked, either in full or only for changed classes."""
         self._decision: asyncio.Task[None] | None = None
@@ -100,13 +100,13 @@ class CompatibilityCheck(MeshObserver):
         self._store = store
         self._scheduler = scheduler
         self._registry = registry
-        self._reader = reader
+        self._scanner = scanner
         self._log = LimitedLogger(logger, node.log_limiter)
         self._schema: Schema | None = None
-        self._code: int | None = None
-        self._codes: dict[ServerId, int | None] = {}
+        self._app_fingerprint: int | None = None
+        self._peer_fingerprints: dict[ServerId, int | None] = {}
         """The application fingerprint that each other member has advertised."""
-        self._last_scan = self._current_scan = ScanResult(reader)
+        self._last_scan = self._current_scan = ScanResult(scanner)
         self._needs_all = self._reads_all = self._has_passed = False
         self._written = SortedMap()
         """The keys written by a different application version since the last pass started."""
@@ -124,33 +124,35 @@ class CompatibilityCheck(MeshObserver):
     # ------------------------------------------------------------------------------- application versions
 
     def _on_version_change(self) -> None:
-        self._schema = self._host.compatibility.here
+        self._schema = self._host.schemas.here
         kinds = [each.kind for each in self._registry.classes.values()]
         types = self._registry.types.common_types()
-        self._code = code_of(self._host.compatibility.readable, [*kinds, *map(types.get, sorted(types))])
-        self._reader.use_code(self.code)
+        self._app_fingerprint = app_fingerprint_of(
+            self._host.schemas.readable, [*kinds, *map(types.get, sorted(types))]
+        )
+        self._scanner.use_app_fingerprint(self.app_fingerprint)
         self._needs_all = True
         self._trusted = b""
         self._has_passed |= self._node.options.accept_unreadable
-        self._fingerprints = self._reader.fingerprints()
-        saved = self._reader.saved
-        if self._fingerprints is not None and saved is not None:
-            self.changes = self._fingerprints.changes_since(saved)
+        self._class_fingerprints = self._scanner.fingerprints()
+        saved = self._scanner.saved
+        if self._class_fingerprints is not None and saved is not None:
+            self.changes = self._class_fingerprints.changes_since(saved)
             if not self.changes:
                 self._has_passed = True
             elif self._has_passed:
                 # Unchecked classes are about to write, so neither a restart nor a rollback may skip them.
-                self._reader.save(self._fingerprints.unverified_since(saved))
+                self._scanner.save(self._class_fingerprints.unverified_since(saved))
         self._set_not_ready_reason("" if self._has_passed else _CHECKING)
 
     @property
-    def code(self) -> int:
+    def app_fingerprint(self) -> int:
         """This member's application fingerprint, or its schema checksum if the source is unavailable."""
-        return self._code or self._host.compatibility.checksum()
+        return self._app_fingerprint or self._host.schemas.checksum()
 
     def _set_not_ready_reason(self, not_ready_reason: str) -> None:
         self.not_ready_reason = not_ready_reason
-        self._host.health.record_check(self._code, is_ready=not not_ready_reason)
+        self._host.health.record_check(self._app_fingerprint, is_ready=not not_ready_reason)
         self._reason_changed.set()
 
     async def wait_until_passed(self) -> None:
@@ -162,11 +164,11 @@ class CompatibilityCheck(MeshObserver):
 
     def peer_up(self, connection: Connection) -> None:
         if connection.server is not None:
-            self._codes.pop(connection.server, None)  # it may have restarted
+            self._peer_fingerprints.pop(connection.server, None)  # it may have restarted
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         if message.clock is not None and (server := connection.server) is not None and server in self._others:
-            self._codes[server] = message.code
+            self._peer_fingerprints[server] = message.code
 
     @property
     def _others(self) -> frozenset[ServerId]:
@@ -175,18 +177,28 @@ class CompatibilityCheck(MeshObserver):
             return frozenset()
         return configuration.servers - {self._node.server}
 
-    def _has_same_code(self, server: ServerId | None) -> bool:
-        return server is not None and self._code is not None and self._codes.get(server) == self._code
+    def _runs_same_version(self, server: ServerId | None) -> bool:
+        return (
+            server is not None
+            and self._app_fingerprint is not None
+            and self._peer_fingerprints.get(server) == self._app_fingerprint
+        )
 
     def differing(self) -> tuple[list[NodeId], list[NodeId]]:
         """Return the members that run a different version, and the members whose version is unknown."""
-        compatibility = self._host.compatibility
+        schemas = self._host.schemas
         others = sorted(self._others)
-        silent = [each.node_id for each in others if each not in self._codes]
-        known = [
-            (each, self._codes[each], compatibility.schema_of(each)) for each in others if each in self._codes
+        silent = [each.node_id for each in others if each not in self._peer_fingerprints]
+        different = [
+            each.node_id
+            for each in others
+            if each in self._peer_fingerprints
+            and (
+                self._peer_fingerprints[each] != self._app_fingerprint
+                or schemas.schema_of(each) != schemas.here
+            )
         ]
-        return [each.node_id for each, *code in known if code != [self._code, compatibility.here]], silent
+        return different, silent
 
     # -------------------------------------------------------------------------------------------- the passes
 
@@ -197,7 +209,7 @@ class CompatibilityCheck(MeshObserver):
             return
         if writes is None:
             self._needs_all = True
-        elif self._is_in_term() and (self._host.proposals.leads or self._has_same_code(self._leader)):
+        elif self._is_in_term() and (self._host.proposals.leads or self._runs_same_version(self._leader)):
             self._trusted = self._store.revision[:8]
         else:
             for key, value in writes.keys.items():
@@ -222,7 +234,7 @@ class CompatibilityCheck(MeshObserver):
         """Start the next pass over the store if one is due. Safe to call at any time."""
         if self._host.raft is None or not self._registry.classes:
             return
-        if self._host.compatibility.here is not self._schema:
+        if self._host.schemas.here is not self._schema:
             self._on_version_change()
         is_idle = self._task is None or self._task.done()
         if self._leader is None:
@@ -257,13 +269,13 @@ class CompatibilityCheck(MeshObserver):
             await self._read()
             self._start_decision()
         if self.is_done and not self._last_scan.keys:
-            self._reader.save(self._fingerprints)
+            self._scanner.save(self._class_fingerprints)
 
     async def _read_changed(self, changes: ChangedClasses) -> None:
         """Decode only the records affected by changed classes (the filtered pass)."""
         schema = self._schema
         view = View(self._store.data, self._store.time)
-        findings = ScanResult(self._reader)
+        findings = ScanResult(self._scanner)
         await self._run_pass(view, findings, findings.read_changed(view, changes))
         self._checked_schema = schema
 
@@ -278,7 +290,7 @@ class CompatibilityCheck(MeshObserver):
         self._needs_all = False
         view = View(self._store.data, self._store.time)
         self._revision = self._store.revision
-        findings = ScanResult(self._reader)
+        findings = ScanResult(self._scanner)
         again = findings.read_keys(view, self._last_scan.keys.items(b"", b"\xff"))
         new = findings.read_keys(view, written.items(b"", b"\xff"), all_rows=False)
         if self._reads_all or self._last_scan.truncated or written.size >= WRITTEN_BYTES_MAX:
@@ -300,7 +312,7 @@ class CompatibilityCheck(MeshObserver):
                 break
             await asyncio.sleep(seconds)  # a loop that never sleeps starves the disk thread of the GIL
         self._last_scan = findings
-        self._current_scan = ScanResult(self._reader)
+        self._current_scan = ScanResult(self._scanner)
         for each in self.status()["findings"]:
             text = f"{self._node.known_as} cannot read {describe_unreadable(each)}"
             self._log.warning(text, key=("check", each["name"], each["kind"]), on_change=True)
@@ -335,7 +347,7 @@ class CompatibilityCheck(MeshObserver):
 
     @property
     def _has_checked_changes(self) -> bool:
-        return self._checked_schema is self._host.compatibility.here
+        return self._checked_schema is self._host.schemas.here
 
     @property
     def _is_ready_unchecked(self) -> bool:
@@ -353,12 +365,12 @@ class CompatibilityCheck(MeshObserver):
     async def _decide(self) -> None:
         schema = self._schema
         not_ready_reason, self._awaits_peer = await self._judge()
-        if schema is not self._host.compatibility.here:
+        if schema is not self._host.schemas.here:
             return  # the program has declared more in the meantime
         self._set_not_ready_reason(not_ready_reason)
         self._has_passed = not not_ready_reason
         if self._has_passed:
-            self._reader.save(self._fingerprints)
+            self._scanner.save(self._class_fingerprints)
 
     async def _judge(self) -> tuple[str, bool]:
         """Return the reason why this member cannot become ready, and whether that decision is provisional.
@@ -372,7 +384,7 @@ class CompatibilityCheck(MeshObserver):
         listed = self.status()["findings"]
         provisional = ""
         connected = self._others.intersection(self._host.health.connected)
-        for server in sorted(each for each in connected if not self._has_same_code(each)):
+        for server in sorted(each for each in connected if not self._runs_same_version(each)):
             ref = self._remote.ref(server.node_id, ACTOR)
             unjudged = set(truncated)
             for items in batched(keys.items(b"", b"\xff"), ASKED_KEYS):
@@ -401,17 +413,17 @@ class CompatibilityCheck(MeshObserver):
 
     def _labels_of(self, keys: Iterable[bytes]) -> set[tuple[str, str]]:
         """Return the actor type and kind of each record among `keys` that still exists."""
-        subjects = (self._reader.subject(self._store.data, key) for key in keys)
+        subjects = (self._scanner.subject(self._store.data, key) for key in keys)
         return {(each.name, each.kind) for each in subjects if each is not None}
 
     @property
-    def _has_new_code(self) -> bool:
-        return bool(self._registry.classes) and self._host.compatibility.here is not self._schema
+    def _has_new_version(self) -> bool:
+        return bool(self._registry.classes) and self._host.schemas.here is not self._schema
 
     @property
     def is_done(self) -> bool:
         """Whether this member has checked its whole store against the currently declared classes."""
-        return not (self._needs_all or self._reads_all or self._has_new_code)
+        return not (self._needs_all or self._reads_all or self._has_new_version)
 
     def reads(self, keys: Iterable[bytes]) -> bool | None:
         """Return whether this member can decode any of `keys`, or None if its check is still running."""
@@ -443,7 +455,7 @@ class CompatibilityCheck(MeshObserver):
             "percent": 100 if self.is_done else self._current_scan.percent,
             "unreadable": found.failed.total(),
             "findings": findings,
-            "is_ready": not self.not_ready_reason and (self._has_passed or not self._has_new_code),
+            "is_ready": not self.not_ready_reason and (self._has_passed or not self._has_new_version),
             "awaits_peer": self._awaits_peer,
             "is_ready_unchecked": self._is_ready_unchecked,
         }
@@ -457,7 +469,7 @@ def describe_unreadable(finding: dict[str, Any]) -> str:
     return f"{finding['count']:,} of the {finding['kind']} of {of}: {finding['example']}"
 
 
-def code_of(schema: bytes, classes: Iterable[Any]) -> int | None:
+def app_fingerprint_of(schema: bytes, classes: Iterable[Any]) -> int | None:
     """Hash Casty's version, the schema, and the source files of `classes` and their bases into a fingerprint.
 
     Other modules, settings and constructor arguments are not covered. Return None if a class was created

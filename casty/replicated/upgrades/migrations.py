@@ -47,7 +47,7 @@ class Migration(NamedTuple):
     """The table row at which to resume, if the actor at `key` is only partly migrated."""
     done: int = 0
     skipped: int = 0
-    code: int = 0
+    app_fingerprint: int = 0
     """The fingerprint of the application version running the migration. Another version starts over."""
 
     @classmethod
@@ -64,13 +64,13 @@ class Migrations(PipelineObserver):
         pipeline: Pipeline,
         scheduler: Scheduler,
         registry: ActorRegistry,
-        reader: StoreScanner,
+        scanner: StoreScanner,
         check: CompatibilityCheck,
     ) -> None:
         self._pipeline = pipeline
         self._scheduler = scheduler
         self._registry = registry
-        self._reader = reader
+        self._scanner = scanner
         self._check = check
         self._problem = ""
         """Why migrations are blocked until the next tick; empty if they are not."""
@@ -131,9 +131,9 @@ class Migrations(PipelineObserver):
             name = key[len(MIGRATIONS) :].decode()
             migration = Migration.decode(value)
             if migration.key is not None and name in self._registry.classes:
-                code = self._check.code
-                if migration.code != code:
-                    migration = Migration(code=code)
+                app_fingerprint = self._check.app_fingerprint
+                if migration.app_fingerprint != app_fingerprint:
+                    migration = Migration(app_fingerprint=app_fingerprint)
                 return name, migration
         return None
 
@@ -162,11 +162,11 @@ class Migrations(PipelineObserver):
             return migration._replace(key=None, row=None), Writes()
         # Appending a zero byte gives the smallest key that sorts after this one.
         after = migration._replace(key=key + b"\0", row=None)
-        subject = self._reader.subject(pending.data, key)
+        subject = self._scanner.subject(pending.data, key)
         if subject is None or actor_type_of(subject.actor) != name:
             return after, Writes()
         try:
-            row, writes = self._reader.read(pending, subject, (key == migration.key and migration.row) or key)
+            row, writes = self._scanner.read(pending, subject, (key == migration.key and migration.row) or key)
         except UnreadableError:
             self._check.recheck(subject.key)
             return after._replace(skipped=after.skipped + 1), Writes()

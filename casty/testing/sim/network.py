@@ -25,7 +25,7 @@ RETRY_SECONDS_MAX = 1.0
 """Maximum delay between a partition healing and the retransmission of held data."""
 
 
-class Place(NamedTuple):
+class SocketAddress(NamedTuple):
     host: str
     port: int
 
@@ -95,7 +95,7 @@ class Network:
 class End:
     """The kernel's state for one end of a TCP connection."""
 
-    def __init__(self, interface: Interface, here: Place, there: Place, random: Random) -> None:
+    def __init__(self, interface: Interface, here: SocketAddress, there: SocketAddress, random: Random) -> None:
         self.interface = interface
         self.here = here
         self.there = there
@@ -225,7 +225,7 @@ class SimulatedSocket:
         self.end = end
         self.backlog: deque[End] = deque()
         self._interface = interface
-        self._place = Place("", 0)
+        self._address = SocketAddress("", 0)
         self._on_connection: Callable[[], object] | None = None
 
     def setsockopt(self, *option: object) -> None:
@@ -237,15 +237,15 @@ class SimulatedSocket:
     def fileno(self) -> int:
         return _descriptor()
 
-    def bind(self, place: tuple[str, int]) -> None:
-        port = place[1] or self._interface.new_port()
+    def bind(self, address: tuple[str, int]) -> None:
+        port = address[1] or self._interface.new_port()
         if port in self._interface.listening:
             raise OSError(errno.EADDRINUSE, "address already in use")
-        self._place = Place(self._interface.host, port)
+        self._address = SocketAddress(self._interface.host, port)
         self._interface.listening[port] = self
 
-    def getsockname(self) -> Place:
-        return self._place
+    def getsockname(self) -> SocketAddress:
+        return self._address
 
     def listen(self, backlog: int) -> None:
         """Do nothing. Connections are accepted once `watch` is called."""
@@ -269,7 +269,7 @@ class SimulatedSocket:
         if self._on_connection is not None:
             self._on_connection()
 
-    def accept(self) -> tuple[SimulatedSocket, Place]:
+    def accept(self) -> tuple[SimulatedSocket, SocketAddress]:
         if not self.backlog:
             raise BlockingIOError(errno.EAGAIN, "no connection is waiting to be accepted")
         end = self.backlog.popleft()
@@ -279,7 +279,7 @@ class SimulatedSocket:
         if self.end is not None:
             self.end.close()
         else:
-            self._interface.listening.pop(self._place.port, None)
+            self._interface.listening.pop(self._address.port, None)
             for end in self.backlog:
                 end.close()
 
@@ -325,7 +325,7 @@ class Interface:
         """Connect, retransmitting SYNs as a kernel would, and return the local end of the connection."""
         made: asyncio.Future[None] = loop.create_future()
         random = self.network.new_random()
-        end = End(self, Place(self.host, self.new_port()), Place(host, port), random)
+        end = End(self, SocketAddress(self.host, self.new_port()), SocketAddress(host, port), random)
         self.ends[end] = None
         self._send_syn(end, made, 0)
         try:

@@ -121,7 +121,7 @@ async def append_on(each: DistributedActorSystem, command: object) -> None:
 
 async def told(nodes: list[DistributedActorSystem]) -> None:
     """Waits until each node has the present schemas of the others."""
-    known = [raft_host_of(each).compatibility for each in nodes]
+    known = [raft_host_of(each).schemas for each in nodes]
     schemas = {each.node_id: own.here for each, own in zip(nodes, known, strict=True)}
     await until(
         lambda: all(

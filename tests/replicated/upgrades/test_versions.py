@@ -323,7 +323,7 @@ async def test_a_timer_waits_for_a_conversion_that_is_too_slow(world: World) -> 
     def spin(stored: dict[str, Any]) -> None:
         """Virtual time has no limit, so this does what the alarm does."""
         limits = [engine_of(each).time_limit for each in world.cluster.systems.values()]
-        next(limit for limit in limits if limit._is_running).place = "migrate"
+        next(limit for limit in limits if limit._is_running).interrupted_at = "migrate"
         raise TimeLimitExceeded
 
     await world.start(program(old := version(a=1, notes=[])))

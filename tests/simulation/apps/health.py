@@ -207,7 +207,7 @@ def require_one_connection(world: World) -> None:
         ends = [end for host in world.lights for end in host.interface.ends]
         members = [(node.name, node_parts(node.started)) for node in world.running(world.members)]
         served = [(each.node_id, name) for name, parts in members for each in parts.mesh.clients.connections]
-        is_tidy = all(each.is_open for _, parts in members for each in parts.engine.handler._callers)
+        is_tidy = all(each.is_open for _, parts in members for each in parts.engine.dispatcher._callers)
         return (
             is_tidy
             and [(names[end.here.host], names[end.there.host]) for end in ends] == sorted(served) == expected
@@ -223,15 +223,15 @@ def _parts_with_tables(node: Node) -> list[object]:
         own = client.actor_client.session, client.deadlines, client.leases, client.actor_client.sends
         return [*own, leader, leader.sender, leader.connections]
     parts = node_parts(node.started)
-    host, replicas, handler = parts.raft_host, parts.engine, parts.engine.handler
+    host, replicas, dispatcher = parts.raft_host, parts.engine, parts.engine.dispatcher
     calls = parts.replica_client.session, parts.barriers, parts.node.deadlines, parts.leader, parts.leases
     of_leader = replicas.pipeline, replicas.timers, replicas.outbox, replicas.leases
     for_others = (
         replicas.reads,
         replicas.reads._observers,
         parts.mesh.clients,
-        handler,
-        *handler._callers.values(),
+        dispatcher,
+        *dispatcher._callers.values(),
     )
     return [*calls, parts.remote, host.applier.in_store, host.proposals, *of_leader, *for_others]
 

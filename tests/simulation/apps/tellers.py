@@ -88,7 +88,7 @@ async def order(
         raise
     world.history.end(call, None)
     if call.index is not None and answer != (
-        (run := world.books.effects[call.index, call.place]).error,
+        (run := world.books.effects[call.index, call.position]).error,
         run.id,
     ):
         world.violate("a reply is that of the run that took effect", f"{call} got {answer}, not that of {run}")
@@ -133,7 +133,7 @@ async def query(node: Node, account: str, timeout: float, others: tuple[str, ...
     world.history.settle(node.process, count)
     accounts = account, *others
     books.position(accounts, runs, needed, "a query shows one moment, and is not stale")
-    own = [books.effects[call.index, call.place] for call in earlier if call.index is not None]
+    own = [books.effects[call.index, call.position] for call in earlier if call.index is not None]
     books.position(accounts, runs, max((each.position for each in own), default=0), "a query shows own orders")
 
 

@@ -367,10 +367,10 @@ async def _unreadable_keys(member: DistributedActorSystem) -> tuple[set[bytes], 
     """Run the filtered and the complete pass on the same state, and return the keys that each reports."""
     replicas = engine_of(member)
     view = View(replicas.store.data.copy(), replicas.store.time)
-    filtered = ScanResult(replicas.reader)
+    filtered = ScanResult(replicas.scanner)
     if replicas.check.changes:
         list(filtered.read_changed(view, replicas.check.changes))
-    complete = ScanResult(replicas.reader)
+    complete = ScanResult(replicas.scanner)
     list(complete.read_all(view))
     return set(dict(filtered.keys.items(b"", b"\xff"))), set(dict(complete.keys.items(b"", b"\xff")))
 
