@@ -3,8 +3,6 @@
 The *ready queue* contains the next job, or *head*, of each key that has a free slot, and the retries of jobs
 that hold a slot. All other waiting jobs are in their key's *backlog*. When a head starts, its successor joins
 the back of the ready queue. Finding the next job therefore never scans a backlog or a blocked key.
-
-A *position* sorts by age. It begins with a timestamp and ends with the job's revision.
 """
 
 from __future__ import annotations
@@ -16,9 +14,9 @@ from typing import Any, Final, Protocol
 
 from casty.replicated.api.table import Table
 from casty.replicated.jobs import legacy
+from casty.replicated.jobs.position import Position
 from casty.replicated.jobs.state import JobState
 from casty.replicated.store.pending import View
-from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES
 
 COUNT_BYTES: Final = 4
 _COUNT_MAX: Final = (1 << 8 * COUNT_BYTES) - 1
@@ -59,20 +57,20 @@ class FairQueue:
         self._tables = tables
         self._view = view
 
-    def ready(self, start: bytes | None, page_size: int) -> Iterator[bytes]:
+    def ready(self, start: bytes | None, page_size: int) -> Iterator[Position]:
         """Iterate over the positions in the ready queue, including those that are added meanwhile."""
         while page := list(islice(self._tables.line.range(start), page_size)):
-            for position, _ in page:
-                if position in self._tables.line:
-                    yield position
-            start = page[-1][0] + b"\0"
+            for encoded, _ in page:
+                if encoded in self._tables.line:
+                    yield Position(encoded)
+            start = Position(page[-1][0]).scan_after
 
     def add(self, key: str, revision: bytes, job: JobState) -> None:
         """Put a job at the back of its key or, if it holds a slot, at the back of the ready queue."""
         if job.serial:
-            job.position = self._last_position(revision)
+            job.position = self._last_position(revision).encoded
         else:  # a new job's own revision already sorts last
-            job.position = self._view.now.to_bytes(TIME_BYTES) + revision
+            job.position = Position.at(self._view.now, revision).encoded
         if job.has_slot:
             self._tables.line[job.position] = None
             return
@@ -91,7 +89,7 @@ class FairQueue:
             del self._tables.line[unkeyed or job.position]
         else:
             state = self._open(key)
-            if state.head.endswith(revision):
+            if Position(state.head).revision == revision:
                 self._remove_head(state)
             else:
                 del self._tables.backlog[_backlog_prefix(key) + job.position]
@@ -154,8 +152,8 @@ class FairQueue:
     def _is_full(self, state: KeyState) -> bool:
         return state.slots > 0 and 0 < self._tables.per_key <= state.slots
 
-    def _last_position(self, revision: bytes) -> bytes:
-        return self._view.now.to_bytes(TIME_BYTES) + self._view.new_revision() + revision
+    def _last_position(self, revision: bytes) -> Position:
+        return Position.at(self._view.now, revision, tiebreaker=self._view.new_revision())
 
     def _add_to_backlog(self, key: str, state: KeyState, position: bytes) -> None:
         self._tables.backlog[_backlog_prefix(key) + position] = None
@@ -167,7 +165,7 @@ class FairQueue:
         del self._tables.backlog[oldest]
         state.backlog -= 1
         state.head_origin = oldest.removeprefix(prefix)
-        state.head = self._last_position(oldest[-REVISION_BYTES:])
+        state.head = self._last_position(Position(state.head_origin).revision).encoded
         self._tables.line[state.head] = None
 
     def _demote_head(self, key: str, state: KeyState) -> None:

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
+from casty.replicated.jobs.position import Position
 from casty.replicated.jobs.state import JobState
 from casty.replicated.store.keys import due_time
-from casty.replicated.store.state_machine import TIME_BYTES
 
 _FIELDS_IN_0_3: Final = 12
 
@@ -31,4 +31,4 @@ def unkeyed_position(revision: bytes, state: JobState) -> bytes | None:
     """Return where 0.3 put a waiting job in the ready queue, or None if the job is in the current format."""
     if state.position:
         return None
-    return state.since.to_bytes(TIME_BYTES) + revision
+    return Position.at(state.since, revision).encoded

@@ -31,6 +31,7 @@ from casty.replicated.jobs import outcomes
 from casty.replicated.jobs.fair_queue import FairQueue
 from casty.replicated.jobs.legacy import read_state
 from casty.replicated.jobs.outcomes import CANCELLED, PROBLEM_MAX
+from casty.replicated.jobs.position import Position
 from casty.replicated.jobs.rate_limit import TokenBucket
 from casty.replicated.jobs.state import JobState, Phase, requested_delay, unreadable_delay
 from casty.replicated.protocol import job_messages
@@ -47,7 +48,6 @@ from casty.replicated.protocol.job_messages import (
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import READY_QUEUE_STARTS
 from casty.replicated.store.pauses import ALL, Pauses
-from casty.replicated.store.state_machine import REVISION_BYTES
 from casty.values.packing import (
     has_form,
     pack,
@@ -174,10 +174,10 @@ class JobQueue(SystemActor):
         if first is not None and not self._is_throttled(rate_limit):
             waiting = self.counts["waiting"]
             opened = TokenBucket(*self.bucket).opens if self.bucket else 0
-            since = max(store_keys.time_of(first), opened)
+            since = max(first.since, opened)
         return Status(waiting, self.counts["running"], self.counts["paused"], since, self.attempts)
 
-    def _ready_positions(self, pauses: Pauses, page_size: int) -> Iterator[bytes]:
+    def _ready_positions(self, pauses: Pauses, page_size: int) -> Iterator[Position]:
         """Iterate over the ready queue, skipping jobs that are already known to be paused."""
         if ALL in pauses:
             return iter(())
@@ -288,7 +288,7 @@ class JobQueue(SystemActor):
         data = self.context.view.data
         pauses = Pauses.of(data)
         for examined, position in enumerate(islice(self._ready_positions(pauses, count), SKIP_MAX)):
-            revision = position[-REVISION_BYTES:]
+            revision = position.revision
             entry = self._entry(revision)
             row = self.progress[revision]
             progress = store_keys.progress_of(data, revision)
@@ -297,8 +297,8 @@ class JobQueue(SystemActor):
                 break
             if pauses and pauses.is_paused(entry.actor):
                 # Within the current millisecond, another job could still be inserted ahead of this one.
-                if store_keys.time_of(position) < self._now:
-                    self.context.write(ready_queue_start_key(self.context.address), position + b"\0")
+                if position.since < self._now:
+                    self.context.write(ready_queue_start_key(self.context.address), position.scan_after)
                 continue
             job = read_state(row)
             if not self._order.claim(entry.effective_key, revision, job):

@@ -11,6 +11,7 @@ from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import split_row
 from casty.replicated.jobs.fair_queue import COUNT_BYTES, KeyState
 from casty.replicated.jobs.legacy import read_state
+from casty.replicated.jobs.position import Position
 from casty.replicated.jobs.queue import ready_queue_start_key
 from casty.replicated.jobs.rate_limit import TokenBucket
 from casty.replicated.jobs.state import JobState
@@ -18,7 +19,7 @@ from casty.replicated.protocol.job_messages import PREFIX, Entry
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import ACTORS, DEAD, TIMERS, TimerRecord
 from casty.replicated.store.pauses import Pauses
-from casty.replicated.store.state_machine import REVISION_BYTES, Writes
+from casty.replicated.store.state_machine import Writes
 from casty.values.packing import pack, unpack
 
 OLDEST_MAX: Final = 100
@@ -94,7 +95,7 @@ class StoredQueue:
         counts = self._value("counts")
         states = self._oldest_and_started()
         pauses = Pauses.of(self._data)
-        since = [store_keys.time_of(ready_key) for ready_key in islice(self._unpaused_ready_keys(pauses), 1)]
+        since = [position.since for position in islice(self._unpaused_positions(pauses), 1)]
         bucket = self.bucket()
         # Time spent waiting for the rate limit does not suggest that workers are missing.
         served = max(self._value("served"), bucket.opens if bucket else 0)
@@ -151,7 +152,7 @@ class StoredQueue:
         key = self._key_state(job.entry.effective_key)
         if not key.head or 0 < self._value("per_key") <= key.slots:
             return True
-        return self._is_paused(key.head[-REVISION_BYTES:], Pauses.of(self._data))
+        return self._is_paused(Position(key.head).revision, Pauses.of(self._data))
 
     def largest_backlogs(self, count: int) -> list[KeyBacklog]:
         """Return up to `count` keys with the most waiting jobs, largest first.
@@ -171,16 +172,14 @@ class StoredQueue:
         row = self._data.get(self._prefix("keys") + sort_key(key))
         return KeyState() if row is None else KeyState(*_decoded(row)[1])
 
-    def _unpaused_ready_keys(self, pauses: Pauses) -> Iterator[bytes]:
-        """Iterate over the keys at the front of the ready queue, skipping the jobs of paused actors."""
+    def _unpaused_positions(self, pauses: Pauses) -> Iterator[Position]:
+        """Iterate over the positions at the front of the ready queue, skipping the jobs of paused actors."""
         prefix = self._prefix("line")
         start = self._data.get(ready_queue_start_key(self.address))
         first_key = prefix + sort_key(start) if start else prefix
         rows = self._data.items(first_key, end_of(prefix))
-        ready_keys = (_decoded(row)[0] for _, row in islice(rows, OLDEST_MAX))
-        return (
-            ready_key for ready_key in ready_keys if not self._is_paused(ready_key[-REVISION_BYTES:], pauses)
-        )
+        positions = (Position(_decoded(row)[0]) for _, row in islice(rows, OLDEST_MAX))
+        return (position for position in positions if not self._is_paused(position.revision, pauses))
 
     def _is_paused(self, revision: bytes, pauses: Pauses) -> bool:
         if not pauses:

@@ -56,7 +56,7 @@ class JobState:
     A different id means that a backup was restored, so earlier attempts may have been forgotten.
     """
     position: bytes = b""
-    """A waiting job's position within its key or, if it holds a slot, in the ready queue."""
+    """A waiting job's encoded `Position` within its key or, if it holds a slot, in the ready queue."""
     has_slot: bool = False
     """Whether the job counts towards its key's concurrency limit."""
     uncounted: int = 0

@@ -125,7 +125,7 @@ def test_jobs_from_0_3_join_their_keys_in_order() -> None:
         tables.line[bytes(TIME_BYTES) + revision] = None
     order.add("key", new, jobs[new])
     for expected, job in jobs.items():
-        ready = (position[-REVISION_BYTES:] for position in order.ready(None, 10))
+        ready = (position.revision for position in order.ready(None, 10))
         assert [revision for revision in ready if order.claim("key", revision, jobs[revision])] == [expected]
         order.release("key", job)
     assert not tables.keys

@@ -1,0 +1,41 @@
+"""`Position`: where a waiting job stands in the order of its queue. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from casty.replicated.store.keys import time_of
+from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES
+
+
+class Position(NamedTuple):
+    """A job's position in the ready queue or in the backlog of its key. Older positions sort first.
+
+    Only this class knows the layout. Other code stores and compares `encoded`, but never takes it apart.
+    """
+
+    encoded: bytes
+    """The stored form: a timestamp, an optional tiebreaker, and the job's revision."""
+
+    @classmethod
+    def at(cls, since: int, revision: bytes, tiebreaker: bytes = b"") -> Position:
+        """Return the position of a job that starts to wait at `since`, in Unix milliseconds.
+
+        Positions within one millisecond sort by `tiebreaker`, which is a revision, or else by the job's own.
+        """
+        return cls(since.to_bytes(TIME_BYTES) + tiebreaker + revision)
+
+    @property
+    def since(self) -> int:
+        """When the job took this position, as Unix time in milliseconds."""
+        return time_of(self.encoded)
+
+    @property
+    def revision(self) -> bytes:
+        """The revision that identifies the job."""
+        return self.encoded[-REVISION_BYTES:]
+
+    @property
+    def scan_after(self) -> bytes:
+        """The key at which to start a scan of the later positions."""
+        return self.encoded + b"\0"
