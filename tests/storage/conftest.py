@@ -10,7 +10,7 @@ from tests.storage.stores import SOMEWHERE, FailingDisk, Machine, MachineWithFil
 
 @pytest.fixture(params=["files", "simulated files", "memory"])
 def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Machine:
-    """Every kind of store, so that each is held to what the others do."""
+    """Provide each storage backend in turn, so that all of them must pass the same tests."""
     match request.param:
         case "files":
             return MachineWithFiles(tmp_path / "store", FailingDisk())

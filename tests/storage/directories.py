@@ -22,19 +22,19 @@ FIRST = "0000000001.open"
 SNAPSHOT = re.compile(r"\d{20}-[0-9a-f]{8}\.snap")
 
 ROLLED = tuple(append(1 + 2 * n, *commands(2, 900)) for n in range(6))
-"""Enough for three segments."""
+"""A sequence of writes that fills three segments."""
 
 
 @contextmanager
 def opened(path: Path, disk: Disk | None = None) -> Generator[FileStorage]:
-    """The store of this directory, loaded. It is closed at the end."""
+    """Open and load the storage in `path`, and close it when the block exits."""
     with closing(file_store(disk or Disk(), path)) as store:
         store.load()
         yield store
 
 
 def store_with(path: Path, *writes: Write) -> Path:
-    """A directory to which these writes were made, one by one."""
+    """Create a data directory at `path`, apply each write separately, and return `path`."""
     with opened(path) as store:
         for write in writes:
             store.write([write])
@@ -51,7 +51,10 @@ def contents_of(path: Path) -> dict[str, bytes]:
 
 
 def refusal(path: Path) -> str:
-    """Why the directory is refused, without path and remedy. Nothing was changed, and it is refused again."""
+    """Return the error from loading a bad data directory, without the path and the suggested remedy.
+
+    Also assert that loading changes no file, and that a second attempt fails too.
+    """
     before = contents_of(path)
     for _ in range(2):
         with pytest.raises(UnusableStorageError) as refused:
@@ -67,7 +70,7 @@ def refusal(path: Path) -> str:
 
 
 def output_of(command_line: Sequence[str]) -> list[str]:
-    """The lines that a command prints. It must succeed; what it complains of is shown."""
+    """Run a command, assert that it succeeds, and return the lines of its standard output."""
     done = subprocess.run(command_line, capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout.splitlines()

@@ -33,7 +33,7 @@ CONFIGURATION = Configuration(ClusterId(b"c" * 16), SERVERS, ORIGIN, SERVERS[1:]
 
 
 KNOWN = tuple(PeerRevision(server, 1, b"b" * 16, (b"r" * 16,) * 30) for server in SERVERS)
-"""Known revisions of others that take more than a kilobyte."""
+"""Peer revisions that take more than a kilobyte on disk."""
 
 
 def command(data: bytes = b"x", term: int = 1) -> Entry:
@@ -57,14 +57,16 @@ def snapshot(index: int, data: bytes = b"state", term: int = 1) -> Snapshot:
 
 
 def arrived(snapshot: Snapshot, *, chunk_bytes: int = 1 << 20) -> tuple[SnapshotChunk, ...]:
-    """Its data, as it comes from a leader."""
+    """Split a snapshot's data into the chunks that a leader would send."""
     data = DATA[snapshot]
     starts = range(0, max(1, len(data)), chunk_bytes)
     return tuple(SnapshotChunk(snapshot, start, data[start : start + chunk_bytes]) for start in starts)
 
 
 def compact(index: int, data: bytes = b"state", term: int = 1, *, base: int | None = None) -> Write:
-    """Replaces the log up to `index`, or up to `base`, by a snapshot that has just arrived."""
+    """Return a write that installs a leader's snapshot at `index` and drops the log up to there, or
+    to `base`.
+    """
     kept = None if base is None else LogBase(Index(base), Term(1))
     taken = snapshot(index, data, term)
     return Write(0, snapshot=taken, base=kept, chunks=arrived(taken))
@@ -72,7 +74,7 @@ def compact(index: int, data: bytes = b"state", term: int = 1, *, base: int | No
 
 @dataclass
 class Account:
-    """What writes amount to, worked out in the simplest way there is."""
+    """A naive in-memory model of what the storage should contain after a sequence of writes."""
 
     hard_state: HardState = field(default_factory=HardState)
     snapshot: Snapshot | None = None
@@ -82,7 +84,9 @@ class Account:
 
     @property
     def is_fresh(self) -> bool:
-        """Whether nothing was promised, so that the next start draws another store id."""
+        """Whether there is no vote, lock or log yet, in which case the next start generates a new
+        storage id.
+        """
         return self.hard_state.voted_for is None and self.hard_state.lock is None and not self.last_index
 
     @property
@@ -121,7 +125,7 @@ def account(*writes: Write) -> Account:
 
 
 def next_write(random: Random, so_far: Account) -> Write:
-    """Some write that fits after `so_far`: each kind of change, alone and together."""
+    """Return a random write that is valid in the state `model`, with any combination of changes."""
     write = _next_change(random, so_far)._replace(peers=_peers(random) if random.random() < 0.2 else None)
     if write.snapshot is None:
         return write
@@ -146,7 +150,7 @@ def _next_change(random: Random, so_far: Account) -> Write:
 
 
 def _base(random: Random, so_far: Account, taken: Snapshot) -> LogBase | None:
-    """Where a log that reaches to the snapshot's end may begin after it."""
+    """Choose a random log base to keep with a new snapshot, or None if the log ends before the snapshot."""
     end = taken.last_included_index
     if end > so_far.last_index:
         return None
@@ -176,6 +180,6 @@ def _entries(random: Random, count: int) -> tuple[Entry, ...]:
 
 
 def _data(random: Random) -> bytes:
-    """Zeros among it, in runs of sectors, for those are what a lost sector looks like."""
+    """Return random entry data. It is often all zeros, because that is what a lost sector looks like."""
     size = random.choice((0, 1, 15, 16, 17, 100, 500, 1500))
     return bytes(size) if random.random() < 0.3 else random.randbytes(size)

@@ -16,14 +16,14 @@ from casty.testing.sim.files import SimulatedDisk
 from tests.storage.histories import ME
 
 SMALL = Sizes(segment_bytes_max=4096, room_bytes=1024, step_bytes=1000)
-"""So that a short test sees segments come and go."""
+"""File sizes small enough that a short test creates and deletes segments."""
 
 SOMEWHERE = Path("store")
-"""The directory of a simulated disk, which has only one."""
+"""The path to use on a simulated disk, which has only one directory."""
 
 
 class FailingDisk(Disk):
-    """A real disk, of which the next `failing_syncs` syncs of files fail."""
+    """A real disk whose next `failing_syncs` file syncs raise an I/O error."""
 
     def __init__(self) -> None:
         self.failing_syncs = 0
@@ -43,10 +43,10 @@ class FailingDisk(Disk):
 
 
 class Machine(Protocol):
-    """A place for one store, of which at most one is open."""
+    """A machine that holds one storage across restarts. Only one instance may be open at a time."""
 
     def open(self) -> Storage:
-        """The store as the next process opens it, not loaded yet."""
+        """Open the storage as a newly started process would, without loading it."""
         ...
 
     def fail_next_sync(self) -> None: ...
@@ -68,7 +68,7 @@ class MachineWithFiles:
 
 
 class MachineWithMemory:
-    """A `MemoryStorage`, which is its own disk."""
+    """A machine whose `MemoryStorage` doubles as its disk."""
 
     def __init__(self) -> None:
         self.store = MemoryStorage(Random(0))
@@ -92,7 +92,7 @@ def loaded(machine: Machine) -> Storage:
 
 
 def found(machine: Machine) -> Recovered:
-    """What the next process finds on the disk, which no process has open."""
+    """Open, load and close the machine's storage, and return the state that it recovered."""
     store = machine.open()
     try:
         return store.load()

@@ -27,28 +27,31 @@ from tests.support import SEEDS_FACTOR, seeds
 from tests.support.snapshots import save
 
 CUTS_MAX = 100
-"""States tried of each moment; there are seldom more."""
+"""The maximum number of post-crash disk states to try before each system call. There are rarely more."""
 BATCHES = 20 if SEEDS_FACTOR > 1 else 8
-"""How long a random history is. The states of a batch take longer the more there were before it."""
+"""The number of batches in a random history. Each batch takes longer to explore than the one before."""
 USED_SHARE = 0.3 if SEEDS_FACTOR > 1 else 0.1
-"""This share of the states also gets a power cut during recovery, and is then used."""
+"""The fraction of crash states that also get a power cut during recovery, followed by new writes."""
 
 
 @pytest.fixture(autouse=True)
 def _quiet(caplog: pytest.LogCaptureFixture) -> None:
-    """Thousands of torn records are cut off here, and each would be a line of a failure's report."""
+    """Silence the warnings about torn records, thousands of which would clutter a failure report."""
     caplog.set_level(logging.ERROR, logger="casty.storage")
 
 
 @dataclass
 class Progress:
-    """How far a history has come, in the accounts of its writes: after none of them, after one, and so on."""
+    """The progress of a write sequence, which determines the states that recovery may return.
+
+    `models[n]` is the expected state after the first `n` writes.
+    """
 
     accounts: list[Account] = field(default_factory=lambda: [Account()])
     store_id: StoreId | None = None
-    """Once `load` has returned it."""
+    """The storage id, once `load` has returned it."""
     promised: int = 0
-    """Writes from which `write` has returned."""
+    """The number of writes for which `write` has returned."""
     attempted: int = 0
 
     def attempt(self, batch: list[Write]) -> None:
@@ -69,7 +72,7 @@ type History = list[list[Write]]
 
 
 def perform(history: History, disk: SimulatedDisk, progress: Progress) -> None:
-    """Opens a store and writes the history to it, each snapshot saved ahead."""
+    """Open a storage and apply the history to it, saving each snapshot before the write that refers to it."""
     store = file_store(disk)
     progress.store_id = store.load().store_id
     for batch in history:
@@ -82,7 +85,7 @@ def perform(history: History, disk: SimulatedDisk, progress: Progress) -> None:
 
 
 def explore(history: History, random: Random, disabled: str | None = None) -> int:
-    """Tries the power cuts of every moment of the history, and says how many states there were."""
+    """Check recovery from a power cut at every point of the history, and return the number of states tried."""
     disk, progress, tried = SimulatedDisk(), Progress(), 0
     disk.disabled = disabled
 
@@ -100,12 +103,12 @@ def explore(history: History, random: Random, disabled: str | None = None) -> in
 
 @lru_cache(maxsize=10_000)
 def load(state: State) -> Recovered:
-    """What a store finds there. Most power cuts leave a state that another one has left."""
+    """Return what recovery finds in a disk state. This is cached because most power cuts repeat a state."""
     return file_store(disk_with(dict(state))).load()
 
 
 def check(disk: SimulatedDisk, progress: Progress, random: Random) -> None:
-    """The recovered state is allowed, a power cut during recovery changes nothing, and the store works."""
+    """Check that recovery returns an allowed state. For a sample, also interrupt recovery and then write."""
     recovered = load(disk.state())
     assert progress.allows(recovered)
     if random.random() < USED_SHARE:
@@ -130,7 +133,7 @@ def check_cuts_while_loading(disk: SimulatedDisk, recovered: Recovered, random: 
 
 
 def check_use(store: FileStorage, disk: SimulatedDisk, recovered: Recovered) -> None:
-    """A write goes on where the crash has cut the log off, and a snapshot leaves nothing behind."""
+    """Check that an append continues the recovered log, and that a snapshot then removes the old segments."""
     end = recovered.base.index + 1 + len(recovered.entries)
     store.write([append(end, command(b"used"))])
     found = file_store(disk.after_power_cut()).load()
@@ -164,14 +167,16 @@ PURGES: History = [
     [append(17, command()), compact(16)],
 ]
 FRESH: History = [*[[hard_state(term)._replace(peers=KNOWN)] for term in range(1, 6)], [append(1, command())]]
-"""Several segments without a promise, and then the first one."""
+"""A history that fills several segments before its first vote or log entry."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("history", [APPENDS, TRUNCATIONS, ROLLS, SNAPSHOTS, PURGES, FRESH])
 def test_a_power_cut_loses_nothing_that_was_promised(history: History) -> None:
-    """STORE-9: at any moment of a run that appends, truncates, closes segments, takes snapshots and purges."""
-    assert explore(history, Random(1)) > 50  # states
+    """[STORE-9] No completed write is lost, wherever a power cut interrupts an append, truncation
+    or snapshot.
+    """
+    assert explore(history, Random(1)) > 50  # Many crash states must have been tried.
 
 
 def random_history(random: Random, length: int) -> History:
@@ -189,20 +194,20 @@ def random_history(random: Random, length: int) -> History:
 @pytest.mark.slow
 @seeds(2)
 def test_a_power_cut_in_a_random_history_loses_nothing_that_was_promised(seed: int) -> None:
-    """STORE-9: the seed is in the name of the test, which runs that history again."""
+    """[STORE-9] The test id contains the seed, so rerunning a failed test replays the same history."""
     random = Random(seed)
     explore(random_history(random, BATCHES), random)
 
 
 @pytest.mark.parametrize("kind", ["sync_data", "sync", "sync_directory"])
 def test_the_exploration_finds_a_sync_that_is_missing(kind: str) -> None:
-    """The test of these tests: a disk on which one kind of sync does nothing must not pass."""
+    """The crash tests can fail: they detect a disk on which one kind of sync does nothing."""
     with pytest.raises((AssertionError, StorageError)):
         explore([*APPENDS, [append(6, *commands(6, 700))], [compact(8)]], Random(1), disabled=kind)
 
 
 class KilledError(BaseException):
-    """The process ends here."""
+    """Raised from a simulated system call to kill the process at that point."""
 
 
 def kill(disk: SimulatedDisk, call: str) -> None:
@@ -210,7 +215,7 @@ def kill(disk: SimulatedDisk, call: str) -> None:
 
 
 def fail(disk: SimulatedDisk, call: str) -> None:
-    """The call fails. A sync that fails leaves its pages clean, and not durable."""
+    """Make a simulated system call fail. A failed sync marks its pages clean without making them durable."""
     if call in ("sync", "sync_data"):
         disk.failing_syncs = 1
     else:
@@ -222,14 +227,15 @@ def fail(disk: SimulatedDisk, call: str) -> None:
 def test_data_recovered_after_a_fault_is_durable(
     history: History, fault: Callable[[SimulatedDisk, str], None]
 ) -> None:
-    """STORE-12: whichever call fails, or is its process's last, what `load` then returns survives a power cut.
+    """[STORE-12] Whatever `load` returns after a failed call or a killed process survives a later power cut.
 
-    After a failed sync the next process still reads what the disk does not have. To sync again is not enough.
+    After a failed sync, the page cache still serves data that never reached the disk, and syncing again
+    does not write it.
     """
     for moment in range(calls_of(history)):
         disk, progress = SimulatedDisk(), Progress()
         disk.before_call = at_call(moment, partial(fault, disk))
-        with contextlib.suppress(KilledError, OSError):  # a removal that fails is no error of the store's
+        with contextlib.suppress(KilledError, OSError):  # The storage tolerates a failed removal.
             perform(history, disk, progress)
         recovered = file_store(disk.after_kill(), random=Random(2)).load()
         assert progress.allows(recovered)
@@ -240,11 +246,11 @@ def test_data_recovered_after_a_fault_is_durable(
 
 @pytest.mark.parametrize("history", [[], TRUNCATIONS, ROLLS, SNAPSHOTS, PURGES, FRESH])
 def test_a_start_that_fails_closes_each_file_once(history: History) -> None:
-    """STORE-12: whichever call fails. To close a file twice could close one that another thread has opened."""
+    """[STORE-12] Closing a descriptor twice could close a file that another thread has just opened."""
     used = SimulatedDisk()
     perform(history, used, Progress())
     moment, has_failed = 0, True
-    while has_failed:  # until the start needs fewer calls
+    while has_failed:  # Stop once `moment` is past the last call of a start.
         disk, has_failed = used.after_kill(), False
 
         def break_down(call: str, disk: SimulatedDisk = disk) -> None:
@@ -254,7 +260,7 @@ def test_a_start_that_fails_closes_each_file_once(history: History) -> None:
 
         disk.before_call = at_call(moment, break_down)
         store = file_store(disk)
-        with contextlib.suppress(StorageError):  # a removal that fails is no error of the store's
+        with contextlib.suppress(StorageError):  # The storage tolerates a failed removal.
             store.load()
         store.close()
         assert disk.open_files == 0
@@ -262,7 +268,9 @@ def test_a_start_that_fails_closes_each_file_once(history: History) -> None:
 
 
 def test_removal_interrupted_by_a_crash_finishes_at_startup() -> None:
-    """STORE-13: the segments that a snapshot covers, although the process that took it came to nothing more."""
+    """[STORE-13] The next start deletes the segments that a snapshot covers, if a crash prevented their
+    removal.
+    """
     disk = SimulatedDisk()
     disk.before_call = lambda call: kill(disk, call) if call == "unlink" else None
     with pytest.raises(KilledError):
@@ -273,7 +281,7 @@ def test_removal_interrupted_by_a_crash_finishes_at_startup() -> None:
 
 
 def calls_of(history: History) -> int:
-    """How many calls that change the disk the history makes."""
+    """Return how many disk-modifying system calls the history makes."""
     calls: list[str] = []
     disk = SimulatedDisk()
     disk.before_call = calls.append
@@ -283,7 +291,7 @@ def calls_of(history: History) -> int:
 
 
 def at_call(moment: int, act: Callable[[str], None]) -> Callable[[str], None]:
-    """Acts before the call of that number, and lets the others pass."""
+    """Return a `before_call` hook that runs `act` only before the call numbered `moment`, counting from 0."""
     passed = 0
 
     def before_call(call: str) -> None:

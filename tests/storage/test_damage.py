@@ -23,7 +23,9 @@ from tests.storage.histories import ME, append, command, commands, compact, hard
 
 @pytest.mark.parametrize("name", ["0000000002.log", "0000000003.open"])
 def test_a_missing_segment_is_noticed(tmp_path: Path, name: str) -> None:
-    """STORE-10: one in the middle by its number, the newest because its predecessor is closed."""
+    """[STORE-10] A gap in the numbers reveals a missing middle segment, and a closed last segment a missing
+    newest one.
+    """
     path = store_with(tmp_path / "store", *ROLLED)
     names = sorted(contents_of(path))
     assert names == ["0000000001.log", "0000000002.log", "0000000003.open"]
@@ -33,7 +35,7 @@ def test_a_missing_segment_is_noticed(tmp_path: Path, name: str) -> None:
 
 
 def test_a_missing_first_segment_is_noticed(tmp_path: Path) -> None:
-    """STORE-10: because the entries it held are in no other, unless a snapshot covers them."""
+    """[STORE-10] The first segment may be missing only if a snapshot covers its entries."""
     path = store_with(tmp_path / "store", *ROLLED)
     (path / "0000000001.log").unlink()
     assert refusal(path) == "segment 1 is missing: the log begins at entry 1, the segments at entry 5"
@@ -43,14 +45,14 @@ def test_a_missing_first_segment_is_noticed(tmp_path: Path) -> None:
 
 
 def test_a_missing_log_beside_a_snapshot_is_noticed(tmp_path: Path) -> None:
-    """STORE-10: the term and the vote are gone with it."""
+    """[STORE-10] A snapshot alone is not enough, because the term and the vote are stored in the log."""
     path = store_with(tmp_path / "store", append(1, *commands(3)), compact(2))
     (path / FIRST).unlink()
     assert refusal(path) == "found snapshots, but no log segments"
 
 
 def test_an_emptied_directory_is_another_store(tmp_path: Path) -> None:
-    """STORE-1: it does not know what it has promised, so it must not be taken for the one that did."""
+    """[STORE-1] An emptied directory has forgotten its votes and entries, so it must get a new storage id."""
     path = tmp_path / "store"
     store = FileStorage.open(path, ME)
     before = store.load()
@@ -62,7 +64,7 @@ def test_an_emptied_directory_is_another_store(tmp_path: Path) -> None:
 
 
 def test_a_copied_segment_is_noticed(tmp_path: Path) -> None:
-    """STORE-10: one number twice, or a number that is not its own."""
+    """[STORE-10] Loading fails if two segments share a number, or if a file name disagrees with its header."""
     path = store_with(tmp_path / "store", *ROLLED)
     content = (path / "0000000003.open").read_bytes()
     (path / "0000000003.log").write_bytes(content)
@@ -76,7 +78,9 @@ def test_a_copied_segment_is_noticed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("content", [b"", bytes(700), b"garbage that is no record", b"\1"])
 def test_a_segment_without_a_header_is_refused(tmp_path: Path, content: bytes) -> None:
-    """STORE-7: a file gets its name only when its header is durable, so no crash explains that."""
+    """[STORE-7] A segment gets its name only after its header is durable, so no crash can explain a
+    bad header.
+    """
     path = store_with(tmp_path / "store", hard_state(5))
     (path / FIRST).write_bytes(content)
     assert refusal(path).startswith("0000000001.open: corrupt at offset 0: ")
@@ -84,7 +88,9 @@ def test_a_segment_without_a_header_is_refused(tmp_path: Path, content: bytes) -
 
 @pytest.mark.extended
 def test_every_flipped_byte_is_refused_and_named(tmp_path: Path) -> None:
-    """STORE-7: in all segments and in the snapshot, with the offset of the record it is in."""
+    """[STORE-7] A flipped byte in any file is detected, and for a segment the error gives the
+    record's offset.
+    """
     path = store_with(tmp_path / "store", *ROLLED, compact(3))
     files = contents_of(path)
     assert {bool(SNAPSHOT.fullmatch(name)) for name in files} == {True, False}
@@ -104,7 +110,7 @@ def test_every_flipped_byte_is_refused_and_named(tmp_path: Path) -> None:
 
 
 def test_a_closed_segment_is_not_cut(tmp_path: Path) -> None:
-    """STORE-6: it was durable before its successor was made, so what it lacks was lost."""
+    """[STORE-6] A closed segment was durable before its successor existed, so a short one has lost data."""
     path = store_with(tmp_path / "store", *ROLLED)
     first = path / "0000000001.log"
     content = first.read_bytes()
@@ -120,7 +126,7 @@ def test_a_closed_segment_is_not_cut(tmp_path: Path) -> None:
 def test_torn_record_is_truncated_and_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, cut: int
 ) -> None:
-    """STORE-6: with the file, the offset and the number of bytes; the cut is made once."""
+    """[STORE-6] The warning gives the file, offset and byte count, and the next start does not repeat it."""
     path = store_with(tmp_path / "store", append(1, *commands(3)), append(4, command(b"x" * 1500)))
     segment = path / FIRST
     content = segment.read_bytes().rstrip(b"\0")
@@ -133,14 +139,17 @@ def test_torn_record_is_truncated_and_reported(
     assert text.startswith(f"{segment}: cut off {kept} bytes at offset {last}, torn: ")
     written = scan(segment.read_bytes()).records[-1]
     (start,) = unpack_changes(written.payload)
-    assert (written.offset, start.boot_id is None) == (last, False)  # the record of the start that cut it off
+    assert (written.offset, start.boot_id is None) == (last, False)  # The boot record took its place.
     caplog.clear()
     assert recovered_from(path).entries == commands(3)
     assert not [record for record in caplog.records if record.levelno == logging.WARNING]
 
 
 def damaged_snapshot(tmp_path: Path, change: bytes | None, *, rest: slice = slice(None)) -> str:
-    """The refusal of a store whose snapshot file was replaced by `change` and a part of it, or removed."""
+    """Damage a snapshot file and return the load error.
+
+    The file becomes `change` followed by the slice `rest` of its content. If `change` is None, it is deleted.
+    """
     path = store_with(tmp_path / "store", append(1, *commands(5)), compact(3, b"data of the snapshot"))
     (file,) = (file for file in path.iterdir() if SNAPSHOT.fullmatch(file.name))
     content = file.read_bytes()
@@ -159,7 +168,7 @@ def test_a_snapshot_that_the_log_refers_to_must_be_there(tmp_path: Path) -> None
 
 
 def test_a_snapshot_cut_short_is_refused(tmp_path: Path) -> None:
-    """STORE-14: with what was found and what was expected."""
+    """[STORE-14] The error gives the actual and the expected size and checksum."""
     text = damaged_snapshot(tmp_path, b"", rest=slice(0, -1))
     assert re.fullmatch(
         r"corrupt: data at offset \d+ is 19 bytes with checksum \w{8}; expected 20 with \w{8}"
@@ -169,7 +178,9 @@ def test_a_snapshot_cut_short_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_snapshot_of_another_kind_is_refused(tmp_path: Path) -> None:
-    """STORE-14: another snapshot, another file, or none at all."""
+    """[STORE-14] A snapshot file is rejected if it holds garbage, another snapshot, a segment or a malformed
+    header.
+    """
     assert "no valid record at offset 0" in damaged_snapshot(tmp_path / "a", b"garbage of some length")
     other = store_with(tmp_path / "b", append(1, *commands(5)), compact(4))
     (file,) = (file for file in other.iterdir() if SNAPSHOT.fullmatch(file.name))
@@ -215,7 +226,7 @@ HEADER = SegmentHeader(FORMAT, ME, StoreId(b"s" * 16), 1, 0, HardState(), None, 
 def test_intact_records_with_invalid_content_are_refused(
     tmp_path: Path, records: list[tuple[RecordType, bytes]], offset: int, text: str
 ) -> None:
-    """STORE-7: no version writes that."""
+    """[STORE-7] A record that no version would write counts as corruption, even if its checksum is right."""
     chain = Chain()
     path = store_with(tmp_path / "store")
     (path / FIRST).write_bytes(b"".join(chain.append(kind, payload) for kind, payload in records))
@@ -223,7 +234,7 @@ def test_intact_records_with_invalid_content_are_refused(
 
 
 def test_an_unknown_format_is_named_before_anything_else(tmp_path: Path) -> None:
-    """STORE-3: what follows in the file may be what this version does not know."""
+    """[STORE-3] The format is checked first, because this version may not understand the rest of the file."""
     path = store_with(tmp_path / "store")
     newer = Chain().append(RecordType.SEGMENT, b"\x93\x07\xc0\xc0")
     (path / FIRST).write_bytes(newer + b"whatever version 7 writes")
@@ -236,7 +247,7 @@ def test_an_unknown_format_is_named_before_anything_else(tmp_path: Path) -> None
 
 @pytest.mark.parametrize(("number", "which"), [(4, "an older"), (7, "a newer")])
 def test_a_snapshot_of_another_format_is_not_called_corrupt(tmp_path: Path, number: int, which: str) -> None:
-    """STORE-3: an operator would delete it."""
+    """[STORE-3] An operator would delete a file that is reported as corrupt."""
     header = Chain().append(RecordType.SNAPSHOT, bytes([0x91, number]))
     text = damaged_snapshot(tmp_path, header, rest=slice(0))
     assert text.startswith(f"has format {number}, and this version of Casty reads formats 5 to 6.")

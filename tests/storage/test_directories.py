@@ -31,7 +31,7 @@ consume = deque[None](maxlen=0).extend
 
 
 def test_everything_is_for_the_owner_alone(tmp_path: Path) -> None:
-    """STORE-1: also what is made while the umask allows more, and directories on the way."""
+    """[STORE-1] Files and new parent directories are private to their owner, even with a permissive umask."""
     before = os.umask(0)
     try:
         path = store_with(tmp_path / "a" / "b", *ROLLED, compact(3))
@@ -44,7 +44,7 @@ def test_everything_is_for_the_owner_alone(tmp_path: Path) -> None:
 
 
 class WrittenDisk(Disk):
-    """A real disk that counts the bytes which are written and not yet synced, at most."""
+    """A real disk that records in `most` the largest number of bytes written but not yet synced."""
 
     def __init__(self) -> None:
         self.dirty = self.most = 0
@@ -60,7 +60,7 @@ class WrittenDisk(Disk):
 
 
 def test_a_large_file_is_synced_in_parts_and_nothing_of_it_is_lost(tmp_path: Path) -> None:
-    """STORE-9, STORE-14: so the log waits for a part of a snapshot, and never for all of it."""
+    """[STORE-9] [STORE-14] A log sync waits for at most one part of a large snapshot, never for all of it."""
     disk, data = WrittenDisk(), os.urandom(1 << 20) * 20
     directory = Directory(tmp_path, disk)
     try:
@@ -74,7 +74,9 @@ def test_a_large_file_is_synced_in_parts_and_nothing_of_it_is_lost(tmp_path: Pat
 
 @pytest.mark.extended
 def test_a_directory_is_used_by_one_process(tmp_path: Path) -> None:
-    """STORE-16: the refusal names the other, as far as it is known; and a lock file can be removed."""
+    """[STORE-16] The error names the other process if it is known. Deleting the lock file does not release the
+    lock.
+    """
     path = store_with(tmp_path / "store")
     script = (
         "import sys; from casty.storage.files import FileStorage; FileStorage.open(sys.argv[1], sys.argv[2])"
@@ -99,10 +101,12 @@ def test_a_directory_is_used_by_one_process(tmp_path: Path) -> None:
 
 
 def test_a_directory_whose_file_alone_is_locked_is_in_use(tmp_path: Path) -> None:
-    """STORE-16: as by another machine on NFS. What the file says was true of another process once."""
+    """[STORE-16] Another machine on NFS may lock only the file, and the process id in that file may
+    be stale.
+    """
     path = store_with(tmp_path / "store")
     with (path / "lock").open("r+") as file:
-        ended = 2**22 + 1  # above every process id, so no later process can have it
+        ended = 2**22 + 1  # This is above every real process id.
         file.write(f"{ended}\n")
         file.flush()
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -114,7 +118,7 @@ def test_a_directory_whose_file_alone_is_locked_is_in_use(tmp_path: Path) -> Non
 
 
 def test_a_directory_that_cannot_be_locked_itself_is_locked_by_its_file(tmp_path: Path) -> None:
-    """STORE-16: as on NFS, which locks only what is open for writing."""
+    """[STORE-16] NFS cannot lock a directory, because it only locks files that are open for writing."""
     path = store_with(tmp_path / "store")
 
     def flock(fd: int, operation: int) -> None:
@@ -134,7 +138,9 @@ def test_a_directory_that_cannot_be_locked_itself_is_locked_by_its_file(tmp_path
 
 @pytest.mark.parametrize("change", ["write", "snapshot"])
 def test_a_directory_that_came_in_the_place_of_another_is_not_touched(tmp_path: Path, change: str) -> None:
-    """STORE-16: it may be another store's by now; STORE-11 for the one that was moved away."""
+    """[STORE-16] [STORE-11] A storage whose directory was moved stops, and leaves the new one at its path
+    alone.
+    """
     path = store_with(tmp_path / "store")
     store = file_store(Disk(), path)
     store.load()
@@ -152,7 +158,7 @@ def test_a_directory_that_came_in_the_place_of_another_is_not_touched(tmp_path: 
 
 
 def test_a_directory_belongs_to_one_node(tmp_path: Path) -> None:
-    """STORE-1: the refusal names both."""
+    """[STORE-1] The error names both the directory's node and the node that tried to open it."""
     path = store_with(tmp_path / "store", hard_state(3))
     store_id = recovered_from(path).store_id
     store = FileStorage.open(path, NodeId("node-2"))
@@ -167,7 +173,7 @@ def test_a_directory_belongs_to_one_node(tmp_path: Path) -> None:
 
 
 def test_a_directory_remembers_its_node(tmp_path: Path) -> None:
-    """STORE-1: the node id is needed only once; the default applies to a new directory."""
+    """[STORE-1] The node id is needed only on first use, and the default applies only to a new directory."""
     path = tmp_path / "store"
     for given, default in ((None, ME), (None, NodeId("other")), (None, None), (ME, NodeId("other"))):
         store = FileStorage.open(path, given, default_node_id=default)
@@ -180,7 +186,7 @@ def test_a_directory_remembers_its_node(tmp_path: Path) -> None:
     "content", [b"", b"garbage that is no record", Chain().append(RecordType.SEGMENT, b"")]
 )
 def test_directory_without_an_owner_is_refused(tmp_path: Path, content: bytes) -> None:
-    """STORE-7: with the file and the offset; and the lock is let go."""
+    """[STORE-7] The error gives the file and the offset, and the failed open releases the lock."""
     path = store_with(tmp_path / "store")
     (path / FIRST).write_bytes(content)
     for _ in range(2):
@@ -189,7 +195,7 @@ def test_directory_without_an_owner_is_refused(tmp_path: Path, content: bytes) -
 
 
 def test_two_stores_have_different_ids(tmp_path: Path) -> None:
-    """STORE-1: unless told otherwise, the system draws them."""
+    """[STORE-1] By default, storage ids come from the operating system's random source."""
     ids: set[StoreId] = set()
     for name in ("a", "b"):
         store = FileStorage.open(tmp_path / name, ME)
@@ -199,7 +205,7 @@ def test_two_stores_have_different_ids(tmp_path: Path) -> None:
 
 
 def test_a_log_that_was_removed_promises_nothing(tmp_path: Path) -> None:
-    """STORE-8: the kernel goes on taking what is written, and forgets it with the process."""
+    """[STORE-8] The kernel accepts writes to a deleted file, but they would vanish with the process."""
     path = store_with(tmp_path / "store")
     with opened(path) as store:
         shutil.rmtree(path)
@@ -210,7 +216,7 @@ def test_a_log_that_was_removed_promises_nothing(tmp_path: Path) -> None:
 
 
 def test_a_file_is_not_a_directory(tmp_path: Path) -> None:
-    """STORE-1: nor is what lies below one."""
+    """[STORE-1] Opening a regular file, or a path below one, fails without changing the file."""
     file = tmp_path / "file"
     file.write_bytes(b"precious")
     for path in (file, file / "below"):
@@ -235,7 +241,7 @@ def test_a_directory_that_may_not_be_used_is_refused(tmp_path: Path) -> None:
 
 
 def test_unrelated_files_are_left_alone(tmp_path: Path) -> None:
-    """STORE-1: a directory that held something before is used, and what it held stays."""
+    """[STORE-1] A directory that already holds other files can be used, and those files are kept."""
     path = tmp_path / "store"
     path.mkdir()
     names = ("notes.txt", "1.log", "00000000000000000001.snap", "00000000001.open", "notes.tmp")
@@ -247,13 +253,15 @@ def test_unrelated_files_are_left_alone(tmp_path: Path) -> None:
 
 
 def test_a_segment_larger_tha_limit_holds_one_record(tmp_path: Path) -> None:
-    """STORE-10, STORE-18: and no segment is made to stay empty. The first holds the record of the start."""
+    """[STORE-10] [STORE-18] An oversized record gets its own segment, and none is left empty. The first holds
+    the boot record.
+    """
     path = store_with(tmp_path / "store", *(append(n, *commands(1, 9000)) for n in (1, 2, 3)))
     assert sorted(contents_of(path)) == [*(f"000000000{n}.log" for n in (1, 2, 3)), "0000000004.open"]
 
 
 def test_crash_leftovers_are_removed(tmp_path: Path) -> None:
-    """STORE-13: unfinished files, and snapshots the log does not refer to."""
+    """[STORE-13] Startup removes unfinished files, and snapshots that the log does not refer to."""
     path = store_with(tmp_path / "store", append(1, *commands(5)), compact(3))
     with opened(path) as store:
         save(store, snapshot(5))
@@ -264,7 +272,7 @@ def test_crash_leftovers_are_removed(tmp_path: Path) -> None:
 
 
 def test_partially_created_storage_is_removed_after_a_crash(tmp_path: Path) -> None:
-    """STORE-1: it had not been made."""
+    """[STORE-1] A storage whose first segment was never published counts as not created."""
     path = tmp_path / "store"
     path.mkdir()
     (path / "0000000001.open.tmp").write_bytes(b"half a he")
@@ -273,7 +281,7 @@ def test_partially_created_storage_is_removed_after_a_crash(tmp_path: Path) -> N
 
 
 def test_superseded_files_are_removed(tmp_path: Path) -> None:
-    """STORE-13: the segments and snapshots that a newer snapshot covers, at once."""
+    """[STORE-13] The segments and snapshots that a newer snapshot covers are removed immediately."""
     path = store_with(tmp_path / "store", *ROLLED, compact(3), compact(9))
     assert sorted(contents_of(path))[1:] == ["0000000003.log", "0000000004.open"]
     assert len(contents_of(path)) == 3
@@ -281,7 +289,9 @@ def test_superseded_files_are_removed(tmp_path: Path) -> None:
 
 
 def test_a_snapshot_that_is_newer_stays(tmp_path: Path) -> None:
-    """STORE-13: it may have been saved for the write after this one."""
+    """[STORE-13] A saved snapshot that is newer than the current one is kept, because a later write may refer
+    to it.
+    """
     path = tmp_path / "store"
     with opened(path) as store:
         store.write([append(1, *commands(9))])
@@ -303,7 +313,7 @@ def test_recovery_is_one_line_of_the_log(tmp_path: Path, caplog: pytest.LogCaptu
 
 
 def test_the_default_sizes_work(tmp_path: Path) -> None:
-    """STORE-5: a file grows in steps, and is read without its room."""
+    """[STORE-5] A segment grows by preallocated steps, and loading ignores the unused space."""
     path = tmp_path / "store"
     store = FileStorage.open(path, ME)
     store.load()
@@ -319,7 +329,7 @@ def test_the_default_sizes_work(tmp_path: Path) -> None:
 
 
 def test_a_term_that_is_not_a_number_never_reaches_the_disk(tmp_path: Path) -> None:
-    """STORE-11: a write that fails ends the store, because its effect is unknown."""
+    """[STORE-11] A failed write stops the storage, because its effect is unknown."""
     path = tmp_path / "store"
     with opened(path) as store:
         with pytest.raises(TypeError, match="18446744073709551616 cannot be stored"):
@@ -330,7 +340,9 @@ def test_a_term_that_is_not_a_number_never_reaches_the_disk(tmp_path: Path) -> N
 
 
 def test_a_store_without_promises_replaces_its_segments(tmp_path: Path) -> None:
-    """FORM-14, STORE-20: by one segment with the new id, also if there were several."""
+    """[FORM-14] [STORE-20] A storage with no vote or entry restarts with a single segment that carries its new
+    id.
+    """
     path = tmp_path / "store"
     with opened(path) as store:
         for _ in range(5):

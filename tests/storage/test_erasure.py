@@ -1,4 +1,4 @@
-"""What happens to the storage files during an erasure."""
+"""Tests of how an erasure removes data from the storage files."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def has_secret(disk: SimulatedDisk) -> bool:
 
 
 def test_overwritten_entries_and_unfinished_snapshots_delay_an_erasure() -> None:
-    """STORE-29: the overwritten entries have higher indexes than the erasure."""
+    """[STORE-29] An erasure also waits for overwritten entries whose indexes are higher than its own."""
     store = file_store(disk := SimulatedDisk())
     store.load()
     store.write([append(1, *commands(5, 1), command(SECRET))])

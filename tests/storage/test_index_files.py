@@ -1,4 +1,4 @@
-"""The index file beside a snapshot."""
+"""Tests of the index file that is stored beside a snapshot."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def undetected_offsets(file: OpenSnapshot, path: Path) -> list[int]:
 
 
 def test_bad_index_is_ignored(file: OpenSnapshot, monkeypatch: pytest.MonkeyPatch) -> None:
-    """STORE-30: whether it is newer, corrupt, truncated, foreign or missing."""
+    """[STORE-30] An index is ignored if it is newer, corrupt, truncated, from another snapshot or missing."""
     path = Path(f"{file.path}.idx")
     assert file.read_index() == INDEX
     with monkeypatch.context() as patch:

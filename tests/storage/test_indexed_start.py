@@ -19,7 +19,7 @@ from tests.storage.test_scrub import flip
 
 
 def test_a_start_reads_the_state_of_the_callback_but_not_the_store(tmp_path: Path) -> None:
-    """[ACTOR-105]: the store's blocks are verified when they are used."""
+    """[ACTOR-105] Startup skips the blocks of the actor store, because they are verified when they are read."""
     write = compact(1, b"STORE" + b"CALLBACK")
     assert write.snapshot is not None
     index = IndexFile(0, len(b"STORE"), crc32(b"STORE"), b"")
@@ -41,7 +41,7 @@ def test_a_start_reads_the_state_of_the_callback_but_not_the_store(tmp_path: Pat
 
 
 def test_recover_refuses_damage_that_a_start_skips(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """[ACTOR-105]: the copy gets a new checksum, which would hide the damage forever."""
+    """[ACTOR-105] Recovery gives its copy a new checksum, which would hide the damage forever."""
     directory = tmp_path / "data"
     write = compact(1, b"STORE")
     assert write.snapshot is not None

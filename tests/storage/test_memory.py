@@ -23,7 +23,7 @@ STAGED = [append(1, *commands(2)), hard_state(3), append(2)]
 
 
 def test_process_exit_loses_no_staged_data() -> None:
-    """STORE-15: the next process finds it, and then it is durable."""
+    """[STORE-15] The next process finds the staged writes, and loading makes them durable."""
     store = memory_store()
     store.stage(STAGED)
     recovered = store.load()
@@ -34,7 +34,9 @@ def test_process_exit_loses_no_staged_data() -> None:
 
 @pytest.mark.parametrize("kept", [0, 2])
 def test_a_failed_sync_may_have_kept_what_was_staged(kept: int) -> None:
-    """STORE-15: the simulation says which; until then the store does nothing."""
+    """[STORE-15] After a failed sync the storage refuses all work, and the simulation chooses which writes
+    survive.
+    """
     store = memory_store()
     store.stage(STAGED)
     store.fail_next_sync()
@@ -50,7 +52,7 @@ def test_a_failed_sync_may_have_kept_what_was_staged(kept: int) -> None:
 
 
 def test_staged_snapshots_stay_if_an_older_one_is_saved_again() -> None:
-    """STORE-13: the disk is slow, and the state machine still has the older state."""
+    """[STORE-13] This happens when the disk is slow and the state machine still has the older state."""
     store = memory_store()
     store.write([append(1, *commands(5))])
     older, newer = snapshot(2, b"older"), snapshot(4, b"newer")
@@ -74,7 +76,7 @@ def test_a_crashed_disk_is_used_only_after_it_was_loaded() -> None:
 
 
 def test_a_lost_disk_is_another_store() -> None:
-    """STORE-15: its id is drawn from the random numbers it was given, so that a seed replays it."""
+    """[STORE-15] The new storage id comes from the given random generator, so a seed reproduces it."""
     ids = [_ids_of_two_disks(MemoryStorage(Random(seed))) for seed in (1, 1, 2)]
     assert ids[0] == ids[1]
     assert len({*ids[0], *ids[2]}) == 4

@@ -15,7 +15,7 @@ from tests.support.snapshots import save
 
 
 def next_batch(random: Random, so_far: Account) -> list[Write]:
-    """One to four writes, which `so_far` then contains."""
+    """Return one to four random writes, and apply them to `model`."""
     batch: list[Write] = []
     for _ in range(random.choice((1, 1, 1, 2, 4))):
         batch.append(next_write(random, so_far))
@@ -24,7 +24,7 @@ def next_batch(random: Random, so_far: Account) -> list[Write]:
 
 
 def read_some(random: Random, store: Storage, so_far: Account) -> None:
-    """Reads entries from any index on, as `Storage.read_entries` promises it."""
+    """Read entries from a random index, and check the result against the contract of `Storage.read_entries`."""
     first, bytes_max = random.randint(1, so_far.last_index + 1), random.choice((1, 500, 1 << 20))
     entries = store.read_entries(Index(first), bytes_max)
     assert list(entries) == [so_far.log[first + place] for place in range(len(entries))]
@@ -33,7 +33,7 @@ def read_some(random: Random, store: Storage, so_far: Account) -> None:
 
 
 def require_summary(recovered: Recovered, so_far: Account) -> None:
-    """The entries that were left on the disk are summarised as the core needs it."""
+    """Assert that `recovered` gives the Raft core a correct summary of the entries that were left on disk."""
     base = recovered.base
     log = Log(recovered.entries, base_index=base.index, base_term=base.term, older=recovered.older)
     assert [log.term_at(Index(index)) for index in sorted(so_far.log)] == [
@@ -51,7 +51,9 @@ def require_summary(recovered: Recovered, so_far: Account) -> None:
 
 @seeds(5)
 def test_a_store_reads_every_entry_again(machine: Machine, seed: int) -> None:
-    """STORE-22, STORE-23: after any writes, also after a start that leaves most of the log on the disk."""
+    """[STORE-22] [STORE-23] Any entry can be read back after random writes, even if the start left most of the
+    log on disk.
+    """
     random = Random(seed)
     so_far = Account()
     store = loaded(machine)
@@ -68,8 +70,9 @@ def test_a_store_reads_every_entry_again(machine: Machine, seed: int) -> None:
 
 @seeds(5)
 def test_storage_matches_a_naive_model(machine: Machine, seed: int) -> None:
-    """STORE-2, STORE-13: the id in the name of a failing test is its seed; naming the test runs that history
-    again."""
+    """[STORE-2] [STORE-13] The test id contains the seed, so rerunning a failed test replays the
+    same history.
+    """
     random = Random(seed)
     so_far = Account()
     store = loaded(machine)
@@ -90,7 +93,9 @@ def test_storage_matches_a_naive_model(machine: Machine, seed: int) -> None:
 
 @seeds(5)
 def test_memory_disk_keeps_a_prefix_of_unsynced_writes(seed: int) -> None:
-    """STORE-15: as much as it was told to, whatever was staged; and all that was synced."""
+    """[STORE-15] A simulated crash keeps all synced writes, and exactly as many staged ones as the caller
+    specifies.
+    """
     random = Random(seed)
     durable: list[Write] = []
     store = MemoryStorage(random)

@@ -51,9 +51,9 @@ resource.setrlimit(resource.RLIMIT_FSIZE, unlimited)
 @pytest.mark.extended
 @pytest.mark.parametrize("limit", [4000, 4096, 5000])
 def test_a_full_disk_is_final_and_leaves_what_was_promised(tmp_path: Path, limit: int) -> None:
-    """STORE-11: whether the kernel takes a part of the bytes or none; with space again, the store goes on.
+    """[STORE-11] A full disk stops the storage with a clear error, whether or not the last write was partial.
 
-    The error says why in both cases.
+    Once there is space again, the directory loads with every completed write.
     """
     path = tmp_path / "store"
     promised, first, second = output_of([sys.executable, "-c", UNTIL_FULL, str(path), str(limit)])
@@ -68,7 +68,7 @@ def test_a_full_disk_is_final_and_leaves_what_was_promised(tmp_path: Path, limit
 
 
 class FailingDisk(Disk):
-    """Fails in the call of one name once it is told to."""
+    """A real disk on which the method named `call` fails once `armed` is set."""
 
     def __init__(self, call: str) -> None:
         self.call = call
@@ -99,7 +99,7 @@ class FailingDisk(Disk):
 def test_a_snapshot_that_a_write_needs_and_that_cannot_be_saved_ends_the_store(
     tmp_path: Path, call: str
 ) -> None:
-    """STORE-11: it is named, and the log still refers to the one before."""
+    """[STORE-11] The error names the file, and the log still refers to the previous snapshot."""
     path = tmp_path / "store"
     failing = FailingDisk(call)
     with opened(path, failing) as store:
@@ -113,7 +113,9 @@ def test_a_snapshot_that_a_write_needs_and_that_cannot_be_saved_ends_the_store(
 
 @pytest.mark.parametrize("call", ["write", "sync", "create"])
 def test_an_own_snapshot_that_cannot_be_saved_leaves_nothing_behind(tmp_path: Path, call: str) -> None:
-    """STORE-11, STORE-13: nothing rests on it, so the store goes on, and saves the next one."""
+    """[STORE-11] [STORE-13] Nothing depends on the unsaved snapshot, so the storage keeps working and saves the
+    next one.
+    """
     path = tmp_path / "store"
     failing = FailingDisk(call)
     with opened(path, failing) as store:
@@ -133,7 +135,7 @@ def test_an_own_snapshot_that_cannot_be_saved_leaves_nothing_behind(tmp_path: Pa
 def test_a_file_that_cannot_be_removed_is_named_and_removed_at_the_next_start(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """STORE-13: nothing rests on that it is gone."""
+    """[STORE-13] A failed removal only logs a warning, because correctness does not depend on it."""
     path = tmp_path / "store"
     failing = FailingDisk("unlink")
     with opened(path, failing) as store:
@@ -153,7 +155,7 @@ def snapshots_in(path: Path) -> list[Path]:
 
 
 def test_old_files_are_removed_while_writes_continue(tmp_path: Path) -> None:
-    """STORE-13: a removal that hangs holds up no write."""
+    """[STORE-13] A removal that hangs does not delay any write."""
     release = threading.Event()
 
     class HangingDisk(Disk):
@@ -174,7 +176,9 @@ def test_old_files_are_removed_while_writes_continue(tmp_path: Path) -> None:
 
 
 def test_a_save_that_takes_long_holds_up_no_write(tmp_path: Path) -> None:
-    """STORE-13: neither the write that refers to an earlier snapshot, nor one that brings its own."""
+    """[STORE-13] A slow save delays neither a write that refers to an earlier snapshot, nor one that brings its
+    own.
+    """
     release, begun = threading.Event(), threading.Event()
 
     class HangingDisk(Disk):
@@ -212,7 +216,7 @@ def test_a_save_that_takes_long_holds_up_no_write(tmp_path: Path) -> None:
 
 
 def test_a_disk_that_cannot_be_synced_again_ends_the_load(tmp_path: Path) -> None:
-    """STORE-12: data that was read must be durable before it is used."""
+    """[STORE-12] Loaded data must be durable before it is used."""
     failing = FailingDisk("sync")
     with closing(file_store(failing, store_with(tmp_path / "store"))) as store:
         failing.armed = True
@@ -223,7 +227,7 @@ def test_a_disk_that_cannot_be_synced_again_ends_the_load(tmp_path: Path) -> Non
 def test_a_lock_that_cannot_be_taken_leaves_no_file_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """STORE-1: whatever the reason."""
+    """[STORE-1] No file descriptor leaks when locking fails for an unexpected reason."""
 
     def broken(fd: int, operation: int) -> None:
         raise OSError(errno.ENOLCK, "no locks available")
@@ -236,7 +240,7 @@ def test_a_lock_that_cannot_be_taken_leaves_no_file_open(
 
 
 def test_full_fsync_is_used_where_available(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """STORE-8: macOS keeps what was fsynced in the drive's cache unless it is told otherwise."""
+    """[STORE-8] On macOS, a plain `fsync` may leave the data in the drive's cache."""
     asked: list[tuple[int, int]] = []
     monkeypatch.setattr("fcntl.fcntl", lambda fd, command: asked.append((fd, command)))
     for sync in sync_calls(51):
@@ -246,7 +250,7 @@ def test_full_fsync_is_used_where_available(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_large_files_go_out_in_pieces(tmp_path: Path) -> None:
-    """STORE-13: a system call takes 2 GiB at most."""
+    """[STORE-13] Large files are written in pieces, because one system call writes at most 2 GiB."""
     sizes: list[int] = []
 
     class Watching(Disk):

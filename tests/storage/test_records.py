@@ -13,7 +13,7 @@ from casty.storage.records import SECTOR_BYTES, Chain, Damage, Record, RecordTyp
 
 
 def written(*payloads: bytes) -> bytes:
-    """A file with these payloads, the first of them its header."""
+    """Return the bytes of a segment file with these payloads, the first of which is its header."""
     chain = Chain()
     types = [RecordType.SEGMENT] + [RecordType.CHANGES] * (len(payloads) - 1)
     return b"".join(chain.append(kind, payload) for kind, payload in zip(types, payloads, strict=True))
@@ -30,7 +30,7 @@ def damage_in(data: bytes) -> Damage:
 
 
 def offsets_in(data: bytes) -> list[int]:
-    """Where the records of a whole file begin, and where the next would."""
+    """Return the offset of each record in an undamaged file, followed by the offset of its end."""
     found = scan(data)
     assert found.damage is None
     return [*(record.offset for record in found.records), found.chain.offset]
@@ -46,11 +46,13 @@ def flipped(data: bytes, at: int, bit: int) -> bytes:
 
 SMALL = written(b"header", b"one" * 7, b"two" * 50, b"three" * 3)
 LARGE = written(b"header", b"1" * 700, Random(1).randbytes(2600))
-"""Its last record begins in the middle of a sector, and ends in the middle of the sixth."""
+"""A file whose last record begins in the middle of a sector and spans six sectors."""
 
 
 def test_a_record_is_laid_out_as_the_specification_says() -> None:
-    """STORE-3: length, type, blanks, checksum, seal, payload and padding, in network byte order."""
+    """[STORE-3] A record holds its length, type, blank count, checksum, seal, payload and padding, in network
+    order.
+    """
     data = written(b"head", b"0123456789abcdef")
     first, second = data[:32], data[32:]
     assert first[16:] == b"head" + b"\x0c" * 12
@@ -66,7 +68,7 @@ def test_a_record_is_laid_out_as_the_specification_says() -> None:
 
 
 def test_records_round_trip() -> None:
-    """STORE-3: of every length, so with every padding."""
+    """[STORE-3] Payloads of every length from 0 to 49 cover every amount of padding."""
     payloads = [bytes([n]) * n for n in range(50)]
     data = written(*payloads)
     assert payloads_in(data) == payloads
@@ -74,7 +76,7 @@ def test_records_round_trip() -> None:
 
 
 def test_a_scan_can_be_continued_by_an_append() -> None:
-    """STORE-3: the chain at the end of a scan is the one the writer had."""
+    """[STORE-3] A scan ends with the same checksum chain that the writer had."""
     chain = scan(SMALL).chain
     more = SMALL + chain.append(RecordType.CHANGES, b"four")
     assert payloads_in(more) == [*payloads_in(SMALL), b"four"]
@@ -82,14 +84,16 @@ def test_a_scan_can_be_continued_by_an_append() -> None:
 
 @pytest.mark.parametrize("data", [SMALL, LARGE], ids=["small", "large"])
 def test_a_file_cut_anywhere_is_torn_where_the_last_record_begins(data: bytes) -> None:
-    """STORE-6: a last record that is shorter than its length says is torn; what is before it is whole."""
+    """[STORE-6] A last record that is shorter than its declared length is torn, and the records before it are
+    intact.
+    """
     offsets = offsets_in(data)
     for number, (start, end) in enumerate(pairwise(offsets)):
         for size in range(start, end):
             found = scan(data[:size])
             assert [record.offset for record in found.records] == offsets[:number]
             assert found.chain.offset == start
-            if any(data[start:size]):  # where only zeros are left of it, nothing was written
+            if any(data[start:size]):  # If only zeros remain, the record counts as never written.
                 assert found.damage is not None
                 assert (found.damage.offset, found.damage.torn) == (start, True)
             else:
@@ -99,7 +103,7 @@ def test_a_file_cut_anywhere_is_torn_where_the_last_record_begins(data: bytes) -
 @pytest.mark.parametrize("data", [SMALL, LARGE], ids=["small", "large"])
 @pytest.mark.parametrize("room", [0, 600], ids=["to the end", "with room"])
 def test_any_flipped_bit_is_corruption(data: bytes, room: int) -> None:
-    """STORE-7: in any record, the last one included, at any place in it, with the offset of that record."""
+    """[STORE-7] A flipped bit anywhere, even in the last record, is reported with the offset of its record."""
     offsets = offsets_in(data)
     for start, end in pairwise(offsets):
         for at in range(start, end):
@@ -109,21 +113,21 @@ def test_any_flipped_bit_is_corruption(data: bytes, room: int) -> None:
 
 
 def test_zeros_after_the_last_record_are_free_space() -> None:
-    """STORE-5: any number of them, for a file grows by zeros ahead of its records."""
+    """[STORE-5] Any number of trailing zeros is valid, because files are preallocated with zeros."""
     for count in (1, 15, 16, 17, 511, 512, 5000):
         assert scan(SMALL + bytes(count)).damage is None
         assert payloads_in(SMALL + bytes(count)) == payloads_in(SMALL)
 
 
 def sectors_of(data: bytes, start: int) -> list[tuple[int, int]]:
-    """The sectors, or parts of one, from `start` on."""
+    """Return the (start, end) offsets of the whole and partial sectors from `start` to the end of `data`."""
     edges = [start, *range(start - start % SECTOR_BYTES + SECTOR_BYTES, len(data), SECTOR_BYTES), len(data)]
     return list(pairwise(edges))
 
 
 @pytest.mark.parametrize("room", [0, 600], ids=["to the end", "with room"])
 def test_a_last_record_without_some_of_its_sectors_is_torn(room: int) -> None:
-    """STORE-6: whichever of its sectors are missing, the one of its header included."""
+    """[STORE-6] The record is torn whichever sectors are missing, including the one that holds its header."""
     start = offsets_in(LARGE)[-2]
     sectors = sectors_of(LARGE, start)
     assert len(sectors) > 1
@@ -138,14 +142,16 @@ def test_a_last_record_without_some_of_its_sectors_is_torn(room: int) -> None:
             assert found.damage is not None
             assert (found.damage.offset, found.damage.torn) == (start, True)
         else:
-            assert found.damage is None  # nothing of it arrived, so there is nothing to cut
+            assert found.damage is None  # None of the record was written, so there is nothing to truncate.
 
 
 def test_an_older_record_without_some_of_its_sectors_is_corrupt() -> None:
-    """STORE-7: what is followed by a record was durable, for each was synced before the next was written."""
+    """[STORE-7] Each record is synced before the next is written, so one that has a successor
+    cannot be torn.
+    """
     data = LARGE + scan(LARGE).chain.append(RecordType.CHANGES, b"later" * 200)
     start = offsets_in(LARGE)[-2]
-    sectors = sectors_of(LARGE, start)[:-1]  # the last one would take the next header along
+    sectors = sectors_of(LARGE, start)[:-1]  # The last sector also holds the next record's header.
     assert sectors
     for first, last in sectors:
         damage = damage_in(zeroed(data, first, last))
@@ -153,14 +159,16 @@ def test_an_older_record_without_some_of_its_sectors_is_corrupt() -> None:
 
 
 def test_a_zero_header_in_a_sector_that_is_not_zero_is_corrupt() -> None:
-    """STORE-7: a sector is written whole or not at all, so no crash leaves that."""
+    """[STORE-7] Sector writes are atomic, so no crash can zero only a part of a sector."""
     start = offsets_in(LARGE)[-2]
     damage = damage_in(zeroed(LARGE, start, start + 16))
     assert (damage.offset, damage.torn) == (start, False)
 
 
 def test_a_payload_of_zeros_is_not_taken_for_lost_sectors() -> None:
-    """STORE-4: the header counts the sectors that are zeros on purpose; damage beside them is corruption."""
+    """[STORE-4] The header counts the sectors that are meant to be zeros, so damage near them is still
+    corruption.
+    """
     for zeros in (511, 512, 1023, 5000):
         data = written(b"header", b"a" * 333 + bytes(zeros) + b"z" * 333)
         start = offsets_in(data)[-2]
@@ -173,7 +181,7 @@ def test_a_payload_of_zeros_is_not_taken_for_lost_sectors() -> None:
 
 
 def test_a_record_that_was_lost_repeated_or_moved_is_corruption() -> None:
-    """STORE-3: the checksums are chained, and the seal holds the offset."""
+    """[STORE-3] The checksums are chained, and each record's seal covers its offset."""
     first, second = written(b"header", b"same"), written(b"header", b"same", b"same")
     start = len(first)
     record, repeated = first[start - 32 :], second[start:]
@@ -183,14 +191,16 @@ def test_a_record_that_was_lost_repeated_or_moved_is_corruption() -> None:
 
 
 def test_record_from_another_file_is_rejected() -> None:
-    """STORE-3: the checksum of a file's first record goes into all others."""
+    """[STORE-3] The checksum of a file's first record feeds into the checksums of all later records."""
     mine, other = written(b"header of a", b"payload"), written(b"header of b", b"payload")
     damage = damage_in(mine[:32] + other[32:])
     assert (damage.offset, damage.torn) == (32, False)
 
 
 def test_a_payload_that_holds_a_copy_of_a_log_is_not_taken_for_the_log() -> None:
-    """STORE-6: when its first sector is lost, no record is seen in it, for none has its place there."""
+    """[STORE-6] Records embedded in a payload are not valid at that offset, even when the outer
+    header is lost.
+    """
     start = offsets_in(LARGE)[-2]
     data = LARGE[:start]
     chain = scan(data).chain
@@ -199,21 +209,21 @@ def test_a_payload_that_holds_a_copy_of_a_log_is_not_taken_for_the_log() -> None
 
 
 def sealed(length: int, kind: int) -> bytes:
-    """A header from a version that knows more record types."""
+    """Return a record with a valid seal and the given length and type, which need not be valid."""
     front = pack("!III", length, kind << 24, 0)
     return front + pack("!I", crc32(front + pack("!Q", 0))) + bytes([16]) * 32
 
 
 @pytest.mark.parametrize(("length", "kind"), [(16, 0x58), (17, ord("L")), (0, ord("L"))])
 def test_a_header_that_no_version_writes_is_corruption(length: int, kind: int) -> None:
-    """STORE-3: types are known, and lengths are multiples of 16 above 0."""
+    """[STORE-3] A record must have a known type, and a length that is a positive multiple of 16."""
     damage = damage_in(sealed(length, kind))
     assert (damage.offset, damage.torn) == (0, False)
     assert f"record of type {kind} and length {length}" in damage.text
 
 
 def test_one_record_is_read_from_the_front_of_anything() -> None:
-    """STORE-14: the record of a snapshot file is followed by data of any kind."""
+    """[STORE-14] The header record of a snapshot file may be followed by arbitrary data."""
     record, end = scan_one(written(b"header") + b"data")
     assert (record.type, bytes(record.payload), end) == (RecordType.SEGMENT, b"header", 32)
     with pytest.raises(ValueError, match="no valid record at offset 0: truncated header: 15 of 16 bytes"):
@@ -221,7 +231,7 @@ def test_one_record_is_read_from_the_front_of_anything() -> None:
 
 
 def test_record_that_overflows_its_length_field_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """STORE-3: before the chain has moved, so that the next record still fits."""
+    """[STORE-3] The refusal leaves the checksum chain unchanged, so the next record is still valid."""
     monkeypatch.setattr("casty.storage.records.PAYLOAD_BYTES_MAX", 64)
     chain = Chain()
     with pytest.raises(ValueError, match="record of 80 bytes is too large; the limit is 64"):

@@ -21,7 +21,7 @@ from tests.storage.histories import commands, snapshot
 def test_a_change_applies_to_the_entries_that_were_seen(
     change: Change, in_memory: tuple[Entry, ...], first_seen_last: tuple[int, int, int]
 ) -> None:
-    """The log has the entries 11 to 60, of which the last 20 were seen."""
+    """The log has entries 11 to 60, and only the last 20 were replayed."""
     replayed = ReplayedState(Metadata(HardState(), snapshot(10), base_after(snapshot(10)), Index(40)))
     replayed.apply(Change(None, None, Index(41), commands(20)))
     replayed.apply(change)

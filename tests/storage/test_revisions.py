@@ -21,7 +21,7 @@ KNOWN = tuple(
 
 
 def test_a_revision_rises_with_each_start_and_each_write(machine: Machine) -> None:
-    """STORE-18: also with a start that writes nothing else."""
+    """[STORE-18] The revision rises even at a start that writes nothing else."""
     revisions = [0]
     for _ in range(3):
         store = loaded(machine)
@@ -41,7 +41,7 @@ def loaded_and_closed(machine: Machine) -> int:
 
 
 def test_a_revision_outlives_the_segments_it_was_counted_in(tmp_path: Path) -> None:
-    """STORE-18: each segment says how many records there were before it."""
+    """[STORE-18] Each segment header stores the number of records that came before it."""
     path = store_with(tmp_path / "store", *ROLLED)
     segments = len(contents_of(path))
     with opened(path) as store:
@@ -53,11 +53,13 @@ def test_a_revision_outlives_the_segments_it_was_counted_in(tmp_path: Path) -> N
 
 
 def test_a_stale_copy_has_a_lower_revision(tmp_path: Path) -> None:
-    """STORE-18: whenever it was made, and even where the process that went on was never started again."""
+    """[STORE-18] A copy of a running storage restarts at no more than the revision that the original last
+    reported.
+    """
     path, copy = tmp_path / "store", tmp_path / "copy"
     with opened(path) as store:
         store.write([append(1, *commands(3))])
-        shutil.copytree(path, copy)  # while it runs
+        shutil.copytree(path, copy)  # The storage is still open.
         store.write([append(4, *commands(1))])
         said = store.revision
     with opened(copy) as older:
@@ -67,7 +69,9 @@ def test_a_stale_copy_has_a_lower_revision(tmp_path: Path) -> None:
 
 
 def test_a_store_remembers_its_latest_boots(machine: Machine) -> None:
-    """STORE-18, HELLO-10: each with the revision that its start made; the oldest are left out."""
+    """[STORE-18] [HELLO-10] Each boot is stored with the revision of its start, and the oldest boots are
+    dropped.
+    """
     earlier: list[Boot] = []
     for count in range(1, BOOTS_MAX + 3):
         store = machine.open()
@@ -83,7 +87,7 @@ def test_a_store_remembers_its_latest_boots(machine: Machine) -> None:
 
 
 def test_peer_revisions_are_remembered(machine: Machine) -> None:
-    """STORE-19: the newest of it, whole, beside whatever else is written."""
+    """[STORE-19] The latest list of peer revisions replaces the previous one, and survives unrelated writes."""
     with closing(loaded(machine)) as store:
         store.write([Write(0, peers=KNOWN[:1])])
         store.write([append(1, *commands(1)), Write(0, peers=KNOWN)])
@@ -92,7 +96,7 @@ def test_peer_revisions_are_remembered(machine: Machine) -> None:
 
 
 def test_peer_revisions_outlive_their_segment(tmp_path: Path) -> None:
-    """STORE-19: each segment begins with it."""
+    """[STORE-19] Every segment header repeats the peer revisions."""
     path = store_with(tmp_path / "store", Write(0, peers=KNOWN), *ROLLED, compact(3))
     with opened(path) as store:
         store.write([compact(ROLLED_END + 3)])

@@ -21,7 +21,7 @@ FAST = 1 << 40
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[FileStorage]:
-    """A store with three closed segments and a snapshot."""
+    """Provide an open storage with three closed segments and a snapshot."""
     made = FileStorage.open(tmp_path / "store", ME, sizes=Sizes(4096, 1024))
     made.load()
     for index in range(1, 16):
@@ -33,7 +33,7 @@ def store(tmp_path: Path) -> Iterator[FileStorage]:
 
 @pytest.fixture
 def errors(caplog: pytest.LogCaptureFixture) -> Iterator[threading.Event]:
-    """Set at the first line of the log at ERROR."""
+    """Provide an event that is set when the first error is logged."""
     seen = threading.Event()
     caplog.handler.addFilter(filter_ := _Seen(seen))
     yield seen
@@ -61,7 +61,9 @@ def flip(path: Path, offset: int) -> None:
 def test_a_damaged_segment_is_named_with_its_file_and_offset(
     store: FileStorage, tmp_path: Path, caplog: pytest.LogCaptureFixture, errors: threading.Event
 ) -> None:
-    """STORE-17: once for each file, however often it is read again; the store goes on."""
+    """[STORE-17] Each damaged file is reported once, however often it is scrubbed, and the storage keeps
+    working.
+    """
     path = tmp_path / "store"
     damaged = path / closed_names([file.name for file in path.iterdir()])[1]
     flip(damaged, 1500)
@@ -74,7 +76,7 @@ def test_a_damaged_segment_is_named_with_its_file_and_offset(
 
 
 def test_a_damaged_snapshot_is_reported(store: FileStorage, tmp_path: Path) -> None:
-    """STORE-17, STORE-28: each time, because it can be replaced."""
+    """[STORE-17] [STORE-28] A damaged snapshot is reported on every pass, because the node can replace it."""
     flip(next((tmp_path / "store").glob("*.snap")), 1500)
     reports: Queue[tuple[Snapshot, str]] = Queue()
     store.scrub(FAST, lambda snapshot, why: reports.put((snapshot, why)), pause_seconds=0.001)
@@ -86,7 +88,7 @@ def test_a_damaged_snapshot_is_reported(store: FileStorage, tmp_path: Path) -> N
 def test_the_rate_grows_with_the_snapshot(
     store: FileStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """STORE-17: at the configured rate, this pass would take a quarter of an hour."""
+    """[STORE-17] Without scaling, this pass would take a quarter of an hour at the configured rate."""
     monkeypatch.setattr("casty.storage.scrub.SCALE_BYTES", 1)
     flip(next((tmp_path / "store").glob("*.snap")), 1500)
     reported = threading.Event()
@@ -112,7 +114,7 @@ def unexpected(snapshot: Snapshot, why: str) -> None:
 def test_intact_data_passes_the_scrub(
     store: FileStorage, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """STORE-17: files that are removed meanwhile, and the segment that is written, are no damage."""
+    """[STORE-17] The scrubber does not mistake the open segment, or files deleted during a pass, for damage."""
     read, done = store._directory.read_uncached, threading.Semaphore(0)
 
     def reading(name: str) -> Iterator[bytes]:
@@ -130,7 +132,7 @@ def test_intact_data_passes_the_scrub(
 
 
 def test_a_store_that_is_closed_is_not_read_any_more(store: FileStorage) -> None:
-    """STORE-17: however slowly it was being read."""
+    """[STORE-17] Closing the storage stops the scrubber, however low its rate is."""
     store.scrub(1, unexpected, pause_seconds=0.001)
     [scrubber] = [thread for thread in threading.enumerate() if thread.name == "casty-scrubber"]
     store.close()

@@ -29,7 +29,7 @@ from tests.support.snapshots import save
 
 
 def after(machine: Machine, *writes: Write) -> Recovered:
-    """What is found when each write was one call and the process then ended."""
+    """Apply each write in a separate call, close the storage, and return what the next start recovers."""
     with closing(loaded(machine)) as store:
         for write in writes:
             store.write([write])
@@ -42,7 +42,7 @@ def expected(machine: Machine, *writes: Write) -> Recovered:
 
 @pytest.mark.parametrize("kind", [FileStorage, MemoryStorage])
 def test_a_store_has_the_methods_of_the_contract(kind: type[FileStorage | MemoryStorage]) -> None:
-    """STORE-2: with the parameters it names, and none more."""
+    """[STORE-2] Each implementation has the methods of `Storage`, with exactly the same signatures."""
     contract = {name: member for name, member in vars(Storage).items() if not name.startswith("_")}
     methods = ["close", "load", "read_chunk", "read_entries", "revision", "save_snapshot", "write"]
     assert sorted(contract) == methods
@@ -63,7 +63,7 @@ NO_PROMISE = Write(0, HardState(Term(7)), peers=(PeerRevision(SERVERS[1], 7, b"b
 
 
 def test_a_store_without_promises_gets_another_id_at_each_start(machine: Machine) -> None:
-    """FORM-14, STORE-20: and keeps the rest, such as its term and what it knows of other servers."""
+    """[FORM-14] [STORE-20] Only the id changes: the term and the peer revisions are kept."""
     first = found(machine)
     for _ in range(2):
         again = after(machine, NO_PROMISE)
@@ -93,7 +93,7 @@ def test_a_store_keeps_its_id_after_the_first_promise(machine: Machine, promise:
 
 
 def test_hard_state_is_remembered_whole(machine: Machine) -> None:
-    """STORE-2: the newest one, and only that."""
+    """[STORE-2] Recovery returns the latest hard state, with no field left over from an earlier one."""
     old = Write(1, HardState(Term(1), SERVERS[0], SERVERS))
     new = Write(2, HardState(Term(2**64 - 1), None, SERVERS[:1]))
     assert after(machine, old, new).hard_state == new.hard_state
@@ -101,7 +101,7 @@ def test_hard_state_is_remembered_whole(machine: Machine) -> None:
 
 
 def test_the_log_from_first_index_on_becomes_the_entries(machine: Machine) -> None:
-    """STORE-2: an old suffix does not come back, were the new one shorter or empty."""
+    """[STORE-2] An overwritten suffix never comes back, even if its replacement is shorter or empty."""
     writes = append(1, *commands(5)), append(3, command(b"new", 2))
     assert after(machine, *writes).entries == (*commands(2), command(b"new", 2))
     assert after(machine, append(2)).entries == commands(1)
@@ -110,7 +110,9 @@ def test_the_log_from_first_index_on_becomes_the_entries(machine: Machine) -> No
 
 
 def test_a_snapshot_can_keep_a_part_of_what_it_covers(machine: Machine) -> None:
-    """STORE-2: entries before its end stay, from one past the base on, and go with a later snapshot."""
+    """[STORE-2] Entries after the log base are kept although the snapshot covers them, until a later one drops
+    them.
+    """
     recovered = after(machine, append(1, *commands(5)), compact(4, base=2), append(6, command(b"sixth")))
     assert (recovered.snapshot, recovered.base) == (snapshot(4), LogBase(Index(2), Term(1)))
     assert recovered.entries == (*commands(5)[2:], command(b"sixth"))
@@ -122,14 +124,16 @@ def test_a_snapshot_can_keep_a_part_of_what_it_covers(machine: Machine) -> None:
 
 
 def test_a_snapshot_can_replace_the_whole_log(machine: Machine) -> None:
-    """STORE-2: where the log conflicts with it, the same write says that nothing stays."""
+    """[STORE-2] If the log conflicts with a snapshot, one write can install the snapshot and
+    discard the log.
+    """
     recovered = after(machine, append(1, *commands(9)), compact(3)._replace(first_index=Index(4)))
     assert recovered.snapshot == snapshot(3)
     assert recovered.entries == ()
 
 
 def test_a_call_makes_all_its_writes_durable(machine: Machine) -> None:
-    """STORE-2: in their order."""
+    """[STORE-2] The writes of one call are applied in order."""
     writes = [hard_state(1), append(1, *commands(3)), compact(2), append(3, command(b"y", 7)), hard_state(7)]
     with closing(loaded(machine)) as store:
         store.write([])
@@ -150,7 +154,7 @@ def test_a_snapshot_that_was_saved_counts_only_once_it_is_written(machine: Machi
 
 
 def test_a_snapshot_that_was_saved_never_replaces_the_one_in_use(machine: Machine) -> None:
-    """STORE-13: were it of the same index and the same bytes."""
+    """[STORE-13] The current snapshot is kept even if the saved one has the same index and the same data."""
     with closing(loaded(machine)) as store:
         store.write([append(1, *commands(5)), compact(3, b"same")])
         save(store, snapshot(3, b"same", term=2))
@@ -158,7 +162,7 @@ def test_a_snapshot_that_was_saved_never_replaces_the_one_in_use(machine: Machin
 
 
 def test_an_older_snapshot_stays_while_it_is_needed(machine: Machine) -> None:
-    """STORE-26: the write of a newer one says so. The next one replaces both."""
+    """[STORE-26] A write can keep an older snapshot readable. The next snapshot then replaces both."""
     with closing(loaded(machine)) as store:
         old, newer = snapshot(2, b"old"), snapshot(4, b"newer")
         store.write([append(1, *commands(9)), compact(2, b"old")])
@@ -172,7 +176,9 @@ def test_an_older_snapshot_stays_while_it_is_needed(machine: Machine) -> None:
 
 
 def test_a_snapshot_arrives_in_the_chunks_of_several_writes(machine: Machine) -> None:
-    """STORE-27: those of another one, even in the same write, do not harm it, and none of them is recorded."""
+    """[STORE-27] Chunks of another snapshot do no harm, even in the same write, and chunks add no
+    log record.
+    """
     with closing(loaded(machine)) as store:
         whole = snapshot(9, b"0123456789")
         first, second, third = arrived(whole, chunk_bytes=4)
@@ -188,7 +194,7 @@ def test_a_snapshot_arrives_in_the_chunks_of_several_writes(machine: Machine) ->
 
 
 def test_a_snapshot_can_be_saved_while_the_log_is_written(machine: Machine) -> None:
-    """STORE-13: from another thread."""
+    """[STORE-13] Another thread can save a snapshot while entries are appended."""
     with closing(loaded(machine)) as store:
         store.write([append(1, *commands(50))])
         large = snapshot(20, b"large" * 500_000)
@@ -203,7 +209,7 @@ def test_a_snapshot_can_be_saved_while_the_log_is_written(machine: Machine) -> N
 
 
 def test_a_snapshot_can_replace_one_of_the_same_state_at_once(machine: Machine) -> None:
-    """STORE-28: the second is saved before the log refers to the first."""
+    """[STORE-28] Both snapshots are saved before the log refers to the first."""
     with closing(loaded(machine)) as store:
         store.write([append(1, *commands(5))])
         damaged, intact = snapshot(3, b"damaged"), snapshot(3, b"intact, and longer")
@@ -239,7 +245,7 @@ def test_a_snapshot_can_replace_one_of_the_same_state_at_once(machine: Machine) 
     ],
 )
 def test_a_write_that_does_not_fit_is_refused(machine: Machine, write: Write, text: str) -> None:
-    """STORE-2: with all the others of its call; the store goes on as if nothing had been asked of it."""
+    """[STORE-2] An invalid write fails its whole call without any effect, and the storage keeps working."""
     before = [append(1, *commands(5)), compact(2)]
     with closing(loaded(machine)) as store:
         store.write(before)
@@ -250,7 +256,7 @@ def test_a_write_that_does_not_fit_is_refused(machine: Machine, write: Write, te
 
 
 def test_a_failed_sync_is_final(machine: Machine) -> None:
-    """STORE-11: nothing is tried again, and every later call says why it did nothing."""
+    """[STORE-11] A failed sync is never retried, and every later call reports that the storage has stopped."""
     with closing(loaded(machine)) as store:
         store.write([append(1, *commands(2))])
         machine.fail_next_sync()
@@ -269,7 +275,7 @@ def test_a_failed_sync_is_final(machine: Machine) -> None:
 
 
 def test_a_closed_store_does_nothing(machine: Machine) -> None:
-    """STORE-11: to close it again is not a mistake."""
+    """[STORE-11] A closed storage refuses writes, but closing it again is harmless."""
     store = loaded(machine)
     store.close()
     store.close()

@@ -39,7 +39,9 @@ store.close()
 
 @pytest.fixture(scope="module")
 def calls(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
-    """The calls from the first to the last thing the script says, each as one line."""
+    """Run `SCRIPT` under strace, and return its system calls between its first and last output, one
+    per line.
+    """
     place = tmp_path_factory.mktemp("traced")
     trace = place / "trace"
     watched = "trace=openat,write,pwrite64,fdatasync,fsync,rename,unlink"
@@ -62,7 +64,7 @@ def calls(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
 
 
 def sections(calls: list[str], name: str) -> list[list[str]]:
-    """The calls that the script made after it said `name`, until it said something else."""
+    """Return one list of system calls for each time the script printed `name`, up to its next output."""
     found: list[list[str]] = []
     current: list[str] = []
     for line in calls:
@@ -76,7 +78,7 @@ def sections(calls: list[str], name: str) -> list[list[str]]:
 
 
 def file_of(line: str) -> str:
-    """What the call's descriptor is open for; the data may hold angle brackets, too."""
+    """Return the path of the file descriptor in a line of strace output."""
     found = re.match(r"\w+\(\d+<(.*?)>", line)
     assert found is not None, line
     return found[1]
@@ -88,7 +90,9 @@ def count(lines: list[str], call: str) -> int:
 
 @pytest.mark.extended
 def test_each_write_is_one_write_and_one_fdatasync(calls: list[str]) -> None:
-    """STORE-8: in this order, on the same file, and with nothing else where no segment begins."""
+    """[STORE-8] A write is a `pwrite` and then an `fdatasync` of the same file, and more only if it starts a
+    segment.
+    """
     writes = sections(calls, "write")
     assert len(writes) == 40
     for lines in writes:
@@ -103,7 +107,7 @@ def test_each_write_is_one_write_and_one_fdatasync(calls: list[str]) -> None:
 
 
 def test_each_change_of_names_is_followed_by_a_sync_of_the_directory(calls: list[str]) -> None:
-    """STORE-9: at once, before anything rests on it."""
+    """[STORE-9] The directory is synced right after each rename or unlink, before anything can depend on it."""
     changes = [n for n, line in enumerate(calls) if line.startswith(("rename(", "unlink("))]
     assert len(changes) > 6
     for number in changes:
@@ -112,7 +116,7 @@ def test_each_change_of_names_is_followed_by_a_sync_of_the_directory(calls: list
 
 
 def test_a_file_is_synced_before_it_gets_its_name(calls: list[str]) -> None:
-    """STORE-9: so that what has a name is whole."""
+    """[STORE-9] A file that has its final name is therefore complete."""
     published = [number for number, line in enumerate(calls) if line.startswith("rename(") and ".tmp" in line]
     assert len(published) >= 4
     for number in published:
@@ -121,7 +125,7 @@ def test_a_file_is_synced_before_it_gets_its_name(calls: list[str]) -> None:
 
 
 def test_old_segments_are_deleted_only_after_the_snapshot_is_logged(calls: list[str]) -> None:
-    """STORE-13: after the fdatasync of the record that refers to it."""
+    """[STORE-13] Segments are unlinked only after the `fdatasync` of the record that refers to the snapshot."""
     last = sections(calls, "write")[-1]
     kinds = [line.split("(")[0] for line in last]
     assert "unlink" in kinds
@@ -130,7 +134,9 @@ def test_old_segments_are_deleted_only_after_the_snapshot_is_logged(calls: list[
 
 
 def test_a_store_is_durable_before_it_is_used(calls: list[str]) -> None:
-    """STORE-1: the directory in its parent, the first segment in the directory."""
+    """[STORE-1] Creating a storage syncs the parent directory, the first segment and then the
+    directory itself.
+    """
     opening = calls[: next(number for number, line in enumerate(calls) if line.startswith("write(1<"))]
     synced = [file_of(line).rpartition("/traced0")[2] for line in opening if "fsync(" in line]
     assert synced == ["", "/store/0000000001.open.1.tmp", "/store"]
@@ -155,7 +161,7 @@ for index in range(1, 9):
 
 @pytest.mark.extended
 def test_the_first_fdatasync_that_fails_is_the_last_call(tmp_path: Path) -> None:
-    """STORE-11: the kernel answers EIO once; nothing is written or synced after that."""
+    """[STORE-11] After a single EIO from the kernel, nothing more is written or synced."""
     trace = tmp_path / "trace"
     inject = ["-e", "trace=pwrite64,fdatasync", "-e", "inject=fdatasync:error=EIO:when=5"]
     store = tmp_path / "store"

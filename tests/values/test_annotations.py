@@ -152,7 +152,7 @@ async def test_messages_errors_jobs_and_callbacks_work(app: Any, tmp_path: Path)
 
 
 def test_an_error_that_0_4_stored_unchecked_stays_readable(app: Any) -> None:
-    """One annotation of `Refused` cannot be resolved, so 0.4 did not mark `code` as violating its own."""
+    """Version 0.4 could not resolve one annotation of `Refused`, so it did not flag the mistyped `code`."""
     error = [f"{app.__name__}:Refused", "", [], {"numbers": [], "code": "E1"}]
     stored = record_of_packed("casty:Error", {"value": pack(error)})
     decoded: Any = ValueCodec(TypeRegistry(), CodecMode.STATE).decode(stored)

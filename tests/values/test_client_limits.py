@@ -140,7 +140,9 @@ def test_ordinary_keys_are_accepted_from_clients(keys: Iterable[object]) -> None
 
 @pytest.mark.extended
 def test_probe_budget_covers_one_whole_value() -> None:
-    """CLIENT-6: splitting the keys between maps, or putting optional fields between them, gains nothing."""
+    """[CLIENT-6] The limit cannot be evaded by splitting the keys between maps, or by separating them with
+    records.
+    """
     values = codec()
     part = [dict.fromkeys(index << 46 for index in range(2000)), Box()]
     for _ in range(30):
@@ -151,7 +153,7 @@ def test_probe_budget_covers_one_whole_value() -> None:
 
 @pytest.mark.extended
 def test_undecoded_client_bytes_cannot_flood_a_dict() -> None:
-    """CLIENT-6: fingerprints and the messages of built-in actors build dicts too."""
+    """[CLIENT-6] Fingerprints and the messages of built-in actors also build dicts from a client's bytes."""
     data = msgpack.packb(dict.fromkeys(crowding_keys()))
     assert fingerprint(data) == derive(data)
     with pytest.raises(SerializationError, match="crowd the same slots"):
@@ -189,7 +191,9 @@ def test_long_integers_and_deep_dataclasses_cost_more() -> None:
 
 
 def test_nested_optional_fields_are_not_decoded_exponentially_often() -> None:
-    """COMMIT-8: an integer key after an optional field does not restart its decoding at every level."""
+    """[COMMIT-8] An integer key after an optional field does not restart the field's decoding at
+    every level.
+    """
     made: list[object] = []
 
     def make_ref(node_id: str, address: str) -> None:

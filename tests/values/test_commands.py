@@ -19,11 +19,11 @@ from tests.wire.nodes import value_codec
 
 
 def apply(command: object) -> None:
-    """Stands for a member's apply callback."""
+    """Do nothing. This stands in for a member's apply callback."""
 
 
 def member(*hints: object) -> tuple[TypeRegistry, ValueCodec]:
-    """What one member knows, and how it reads and writes commands."""
+    """Return the type registry and command codec of a member that accepts commands of the types `hints`."""
     registry = TypeRegistry()
     registry.admit_commands(apply, *hints)
     return registry, ValueCodec(CommonTypes(registry), CodecMode.COMMAND)
@@ -40,7 +40,7 @@ def clock() -> None:
 
 @dataclass
 class Offer:
-    """As a program validates its own input."""
+    """A command whose constructor validates its input against the current time."""
 
     until: int
     tags: list[str] = field(default_factory=list[str])
@@ -62,7 +62,7 @@ class FrozenOffer:
 
 @dataclass
 class Stamped:
-    """As a program notes the day, in its own time zone."""
+    """A command whose constructor overwrites a field with the current day."""
 
     text: str
     day: int = 0
@@ -74,17 +74,19 @@ class Stamped:
 
 @pytest.mark.parametrize("offer", [Offer(5, ["a"]), FrozenOffer(5), [{"a": (Offer(7),)}]])
 def test_constructor_that_later_rejects_a_command_stops_no_member(offer: object) -> None:
-    """COMMIT-6: it was applied once, so it must be applied again at the next start."""
+    """[COMMIT-6] A command that was applied once must be applied again when the log is replayed."""
     _, codec = member()
     data = codec.encode(offer)
     Clock.now = 10
     assert codec.decode(data) == offer
     with pytest.raises(SerializationError, match="could not be created"):
-        value_codec(TypeRegistry(("tests",))).decode(data)  # a message is another matter
+        value_codec(TypeRegistry(("tests",))).decode(data)  # Ordinary messages are still validated.
 
 
 def test_defaults_are_filled_in_where_the_constructor_refuses() -> None:
-    """COMMIT-6: of fields that were added since; a constant is the same for all members."""
+    """[COMMIT-6] Fields added since the command was written get their constant defaults, which all members
+    share.
+    """
     _, codec = member()
     body = msgpack.packb([f"{__name__}:Offer", {"until": 5}])
     Clock.now = 10
@@ -93,7 +95,7 @@ def test_defaults_are_filled_in_where_the_constructor_refuses() -> None:
 
 
 def test_fields_are_what_they_were_when_it_was_appended() -> None:
-    """COMMIT-6: whatever the constructor makes of them on another day, or in another place."""
+    """[COMMIT-6] Decoded fields keep their logged values, whatever the constructor would compute now."""
     _, codec = member()
     data = codec.encode(Stamped("a"))
     Clock.now = 3
@@ -108,20 +110,20 @@ class Base:
 
 @dataclass(init=False)
 class Heir(Base):
-    """Its constructor is that of its base."""
+    """A dataclass that inherits its constructor, which does not accept the field `b`."""
 
     b: int = 0
 
 
 def test_a_constructor_that_was_inherited_is_tried() -> None:
-    """VALUE-8: `dataclass` wrote it, but for another class."""
+    """[VALUE-8] A constructor that `dataclass` generated for a base class still needs a trial decoding."""
     for codec in (value_codec(), member()[1]):
         with pytest.raises(SerializationError, match="unexpected keyword argument 'b'"):
             codec.encode(Heir(1))
 
 
 def test_a_constructor_written_in_a_string_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """VALUE-8: as in `python -c`. The code that `dataclass` writes comes from a string, too."""
+    """[VALUE-8] A constructor defined under `python -c` is not mistaken for one that `dataclass` generated."""
     module = ModuleType("written")
     monkeypatch.setitem(sys.modules, "written", module)
     source = """if True:
@@ -138,7 +140,7 @@ def test_a_constructor_written_in_a_string_is_tried(monkeypatch: pytest.MonkeyPa
 
 
 class Priced(enum.Enum):
-    """`value` is something else than what members are found by."""
+    """An enum whose `value` property differs from the value by which members are looked up."""
 
     TEA = 1
     COFFEE = 2
@@ -185,7 +187,9 @@ class Colour(enum.StrEnum):
     "value", [{Folded("a")}, {(1, Folded("a")): 2}, [{Plain(Folded("a")): 1}], {Alike.A: 1}, Plain({Alike.A})]
 )
 def test_no_class_decides_for_each_member_which_keys_are_equal(value: object) -> None:
-    """COMMIT-6: by another seed for hashes, two keys might be one there, and the map be refused."""
+    """[COMMIT-6] With a custom `__eq__` or `__hash__`, two keys could be equal on one member but not on
+    another.
+    """
     _, codec = member()
     with pytest.raises(SerializationError, match="has its own __eq__ or __hash__"):
         codec.encode(value)
@@ -194,7 +198,7 @@ def test_no_class_decides_for_each_member_which_keys_are_equal(value: object) ->
 
 
 def test_other_classes_may_be_keys_in_commands() -> None:
-    """COMMIT-6: what `dataclass` and `enum` write decides by the content."""
+    """[COMMIT-6] The equality methods that `dataclass` and `enum` generate depend only on the content."""
     _, codec = member()
     for value in ({Plain(1), Plain((2, Colour.RED))}, {Colour.RED: Folded("a")}, [Folded("a"), Folded("a")]):
         assert codec.decode(codec.encode(value)) == value
@@ -208,7 +212,7 @@ def make_class(monkeypatch: pytest.MonkeyPatch, module: str) -> Any:
 
 
 def test_type_accepted_only_by_a_local_actor_is_not_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    """COMMIT-6: other members may have no such actor, nor this node when it reads its log again."""
+    """[COMMIT-6] Other members may have no such actor, and neither may this node when it replays its log."""
     put = make_class(monkeypatch, "shop.orders")
     registry, codec = member()
     registry.trust(put)
@@ -220,7 +224,7 @@ def test_type_accepted_only_by_a_local_actor_is_not_a_command(monkeypatch: pytes
 
 
 def test_type_loaded_after_the_callback_was_set_is_not_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    """COMMIT-6: after a restart it would not be loaded yet when the log is read."""
+    """[COMMIT-6] After a restart, the type would not be loaded yet when the log is replayed."""
     late = make_class(monkeypatch, "tests.late")
     monkeypatch.delitem(sys.modules, "tests.late")
     registry, codec = member()

@@ -127,7 +127,7 @@ def record(cls: type, **fields: bytes) -> bytes:
 
 
 CREDENTIALS = record(Credentials, **{"password?": pack(pack(SECRET))})
-"""Decodes in every mode to an object whose repr shows the secret."""
+"""An encoded record that decodes in every mode to an object whose repr shows the secret."""
 
 LEAKS = {
     "enum": pack(extension(6, b"\x92" + pack(f"{__name__}:Level") + CREDENTIALS)),

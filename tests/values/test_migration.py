@@ -1,4 +1,4 @@
-"""The mode `stored`: another version of a class reads a value, and loses nothing without an error."""
+"""Stored state is read by another version of its class either without loss or with an error."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_stored_value_survives_new_defaults_and_constructors() -> None:
 
 
 def test_migrate_drops_no_field_that_it_has_not_read() -> None:
-    """[ACTOR-61]: unless the field has its default."""
+    """[ACTOR-61] `migrate` may drop a field without reading it only if the field has its default value."""
 
     def migrate(stored: dict[str, Any]) -> dict[str, Any]:
         return {"things": stored["items"]}
@@ -169,7 +169,9 @@ def carried(value: object, old: type, new: type) -> Any:
 @pytest.mark.extended
 @given(st.permutations("ABCDE"), st.permutations("ABCD"), st.sets(st.sampled_from("ABCD")))
 def test_members_and_flags_keep_their_names(later: list[str], first: list[str], names: set[str]) -> None:
-    """[VALUE-10]: also as keys and elements, and if a combination has a name that later means more."""
+    """[VALUE-10] Names are kept in keys and sets too, and when a named combination of flags later gains a
+    member.
+    """
     old, new = enum_of(Enum, first), enum_of(Enum, later)
     assert carried({old[name]: {old[name]} for name in names}, old, new) == {new[n]: {new[n]} for n in names}
     old, new = (
@@ -250,7 +252,7 @@ def test_the_attributes_of_an_error_are_like_fields(is_dataclass: bool) -> None:
         carried(error, old, error_version({"owed": 0}, is_dataclass))
     del error.cents
     error.other = 250
-    assert vars(carried(error, old, old)) == {"other": 250}, "a writer reads what it has written"
+    assert vars(carried(error, old, old)) == {"other": 250}, "a version can read what it wrote"
 
 
 def test_the_check_needs_the_class_of_an_error_that_its_writer_had() -> None:
@@ -278,7 +280,7 @@ DIFFERENT: list[Callable[[], object]] = [
 
 
 def test_migrate_may_log_a_timestamp() -> None:
-    """[ACTOR-61]: only the result must be deterministic."""
+    """[ACTOR-61] Only the result of `migrate` must be deterministic."""
     log: list[float] = []
 
     def migrate(stored: dict[str, Any]) -> dict[str, Any]:
@@ -299,7 +301,10 @@ def test_a_new_field_outside_the_constructor_needs_a_constant_default() -> None:
 
 @pytest.mark.parametrize("make", DIFFERENT)
 def test_a_new_field_that_differs_each_time_cannot_be_read(make: Callable[[], Any]) -> None:
-    """[ACTOR-61]: by its default, by `__post_init__` or by `migrate`. A client's message may have one."""
+    """[ACTOR-61] A stored value cannot gain a nondeterministic field, although a client's message can.
+
+    The field may come from a default, from `__post_init__` or from `migrate`.
+    """
     old, new = version("items"), ("items", ("key", Any, field(default_factory=make)))
     data = codec_of(cart=old).encode(old([1]))
     hook: dict[str, Callable[[Any], None]] = {
@@ -353,7 +358,9 @@ FITTING: list[tuple[object, object]] = [
 @pytest.mark.extended
 @given(st.sampled_from(FITTING), st.sampled_from(FITTING), st.sampled_from(FITTING))
 def test_a_field_with_another_type_needs_migrate(old: Any, new: Any, written: Any) -> None:
-    """[ACTOR-61], [VALUE-12]: unless the value had the wrong type for its writer, too."""
+    """[ACTOR-61] [VALUE-12] A changed field type needs `migrate`, unless the value already violated its
+    writer's annotation.
+    """
     first, value = version(("x", old[0])), written[1]
     data = codec_of(it=first, color=Color).encode(first(value))
 

@@ -27,7 +27,7 @@ class Basket(casty.Actor[Add]):
 
 
 class Cart(casty.ReplicatedActor[Add | str | casty.Done[Charge]]):
-    """Each text names a way to use a class that has the same name as the expected one."""
+    """An actor that misuses a class with the same name as the expected one, in the way each message names."""
 
     async def receive(self, msg: Add | str | casty.Done[Charge], ctx: casty.ReplicatedContext[Any]) -> None:
         match msg:

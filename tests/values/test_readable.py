@@ -39,7 +39,7 @@ NOWHERE = ZoneInfo.from_file(
     io.BytesIO(b"TZif" + bytes(16) + struct.pack(">6llbb", 0, 0, 0, 0, 1, 4, 0, 0, 0) + b"UTC\0"),
     key="No/Where",
 )
-"""As a program makes one of a file of its own."""
+"""A time zone that was loaded from a file instead of the system's database."""
 
 
 def nan() -> float:
@@ -47,13 +47,13 @@ def nan() -> float:
 
 
 def same_hash(count: int) -> list[int]:
-    """Integers of one hash, in every process."""
+    """Return `count` integers that share one hash in every process."""
     return [number * (2**61 - 1) for number in range(1, 1 + count)]
 
 
 @dataclass
 class OwnInit:
-    """Does not take one of its fields."""
+    """A dataclass whose constructor does not accept one of its fields."""
 
     a: int
     b: int
@@ -95,7 +95,7 @@ class Unspeakable:
 
     def __post_init__(self) -> None:
         if self.a:
-            raise ValueError(10**5000)  # which cannot be converted to a string
+            raise ValueError(10**5000)  # This integer is too long for `str()`.
 
 
 @dataclass
@@ -149,7 +149,7 @@ class Odd(enum.Enum):
 
 
 def changed[T](value: T, **fields: object) -> T:
-    """An instance with fields that its constructor would have refused or changed."""
+    """Set fields on `value`, bypassing its constructor's validation, and return it."""
     for name, content in fields.items():
         object.__setattr__(value, name, content)
     return value
@@ -213,7 +213,9 @@ UNREADABLE: dict[str, tuple[Any, str]] = {
 @pytest.mark.parametrize("at", [0, 1, 2, 3], ids=["alone", "in a list", "in a dataclass", "in a tuple of maps"])
 @pytest.mark.parametrize("case", UNREADABLE.values(), ids=UNREADABLE.keys())
 def test_sender_rejects_values_that_no_receiver_could_decode(case: tuple[Any, str], at: int) -> None:
-    """VALUE-7, VALUE-8: the text says where it is, and why; a codec is as before."""
+    """[VALUE-7] [VALUE-8] The error gives the path to the value and the reason, and the codec
+    remains usable.
+    """
     value, text = case
     whole, path = [
         (value, ""),
@@ -231,7 +233,7 @@ def test_sender_rejects_values_that_no_receiver_could_decode(case: tuple[Any, st
 
 @pytest.mark.parametrize("case", UNREADABLE.values(), ids=UNREADABLE.keys())
 def test_messages_asks_and_replies_with_it_are_refused_alike(case: tuple[Any, str]) -> None:
-    """VALUE-8: whatever frame it would go in."""
+    """[VALUE-8] An undecodable value is refused in every type of frame that carries user values."""
     node = new_node()
     with pytest.raises(SerializationError):
         node.messages.encode(ActorMessage("a", case[0]))
@@ -263,14 +265,16 @@ READABLE: list[Any] = [
 
 @pytest.mark.parametrize("value", READABLE, ids=range(len(READABLE)))
 def test_the_sender_is_refused_nothing_else(value: Any) -> None:
-    """VALUE-8: what only looks like it is sent."""
+    """[VALUE-8] Values that merely resemble undecodable ones are sent normally."""
     codec = value_codec()
     data = codec.encode(value)
     assert codec.encode(codec.decode(data)) == data
 
 
 def test_obviously_readable_values_skip_trial_decoding(monkeypatch: pytest.MonkeyPatch) -> None:
-    """VALUE-8: most messages cost no second look: their kinds alone say that they can be read."""
+    """[VALUE-8] Most messages need no trial decoding, because their types alone show that they are
+    decodable.
+    """
 
     def refuse(*_: object) -> None:
         raise AssertionError("it was tried")
@@ -300,7 +304,7 @@ def test_obviously_readable_values_skip_trial_decoding(monkeypatch: pytest.Monke
 
 
 def test_a_constructor_that_sends_spoils_nothing() -> None:
-    """VALUE-8: a trial may enter the codec that tries."""
+    """[VALUE-8] A constructor may use the codec reentrantly during a trial decoding."""
     registry = TypeRegistry()
     codec = value_codec(registry)
     sent: list[bytes] = []
@@ -318,7 +322,7 @@ def test_a_constructor_that_sends_spoils_nothing() -> None:
     assert codec.decode(sent[0]) == [5, (1, {2: 3})]
 
 
-# Whatever the process is like, equal values are equal bytes, and the same bytes are read or refused.
+# Encoding and decoding do not depend on the settings of the process.
 
 OFFSETS = st.timedeltas(dt.timedelta(hours=-23), dt.timedelta(hours=23)).map(dt.timezone)
 ZONES = st.none() | OFFSETS | st.sampled_from([BERLIN, ZoneInfo("UTC")])
@@ -369,7 +373,7 @@ CONTEXTS = (
 
 @contextmanager
 def elsewhere(context: decimal.Context) -> Iterator[None]:
-    """As in a process with other settings for numbers."""
+    """Temporarily use another decimal context and a lower limit on integer digits, as another process might."""
     digits = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(640)
     try:
@@ -380,7 +384,7 @@ def elsewhere(context: decimal.Context) -> Iterator[None]:
 
 
 def outcome(work: Callable[[], bytes]) -> bytes | None:
-    """The bytes, or None for what is refused; anything else is a failure."""
+    """Return the result of `work`, or None if it raises `SerializationError`."""
     try:
         return work()
     except SerializationError:
@@ -391,7 +395,9 @@ def outcome(work: Callable[[], bytes]) -> bytes | None:
 @settings(max_examples=200 if SEEDS_FACTOR > 1 else 60, deadline=None, database=None, derandomize=True)
 @given(VALUES)
 def test_sent_values_decode_under_any_numeric_settings(value: Any) -> None:
-    """VALUE-8: and gives the same bytes again; or it is refused, and that everywhere."""
+    """[VALUE-8] Under any numeric settings, a value either round-trips to the same bytes or is
+    always refused.
+    """
     codec = value_codec()
     data = outcome(lambda: codec.encode(value))
     for context in CONTEXTS:
@@ -402,7 +408,7 @@ def test_sent_values_decode_under_any_numeric_settings(value: Any) -> None:
 
 
 def test_a_set_is_the_same_bytes_in_whatever_order_it_was_made() -> None:
-    """VALUE-1: its elements go in the order of their bytes."""
+    """[VALUE-1] The elements of a set are sorted by their encoded bytes."""
     numbers = [8, 0, 16, 24, -1, 2**40]
     one, other = set(numbers), {*numbers[3:], *numbers[:3]}
     for item in (32, 40, 48):
@@ -440,7 +446,7 @@ def packed(keys: list[object], code: int = p.EXT_SET) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", ["0", "1"])
 def test_other_processes_read_and_refuse_the_same(seed: str) -> None:
-    """VALUE-8: with another seed for hashes, and another limit for the digits of integers."""
+    """[VALUE-8] Decoding does not depend on the hash seed or on the limit for integer digits."""
     codec = value_codec()
     sent = [codec.encode(value).hex() for value in READABLE if not isinstance(value, memoryview)]
     refused = [
@@ -465,7 +471,7 @@ def test_other_processes_read_and_refuse_the_same(seed: str) -> None:
     assert json.loads(done.stdout) == sent + [None] * len(refused)
 
 
-# Commands, which every member must read alike.
+# Commands, which every member must decode to the same value.
 
 
 @dataclass
@@ -494,7 +500,7 @@ def record(name: str, **fields: object) -> bytes:
 
 
 def test_an_unknown_field_in_a_command_is_refused_and_both_shapes_are_named() -> None:
-    """COMMIT-6: else those who know it and those who do not would differ for good."""
+    """[COMMIT-6] Otherwise, members that know the field would permanently diverge from those that do not."""
     shapes = "fields 'a', 'new' in the command, but 'a', 'b', 'c' on this node, which does not know 'new'"
     with pytest.raises(SerializationError, match=shapes):
         command_codec().decode(record("Versioned", a=1, new=2))
@@ -503,7 +509,9 @@ def test_an_unknown_field_in_a_command_is_refused_and_both_shapes_are_named() ->
 
 
 def test_a_missing_field_in_a_command_takes_a_default_that_is_one_constant() -> None:
-    """COMMIT-6: the same on every member that knows the field, now and whenever the log is read again."""
+    """[COMMIT-6] A constant default is the same on every member that knows the field, and at every replay of
+    the log.
+    """
     assert command_codec().decode(record("Versioned", a=1)) == Versioned(1, 2, [])
     assert command_codec().decode(record("Stamped", a=1, at=5.0)) == Stamped(1, 5.0)
     with pytest.raises(
@@ -517,7 +525,7 @@ def test_a_missing_field_in_a_command_takes_a_default_that_is_one_constant() -> 
 
 
 def test_messages_may_be_of_another_version() -> None:
-    """VALUE-3: there, nothing has to stay alike."""
+    """[VALUE-3] Unlike commands, messages may have unknown fields and computed defaults."""
     codec = value_codec(TypeRegistry(("tests",)))
     assert codec.decode(record("Versioned", a=1, new=2)) == Versioned(1)
     assert codec.decode(record("Stamped", a=1)) == Stamped(1, 1.0)
@@ -525,13 +533,13 @@ def test_messages_may_be_of_another_version() -> None:
 
 @pytest.mark.parametrize("moment", [dt.datetime(2024, 1, 1, tzinfo=BERLIN), dt.time(1, tzinfo=BERLIN)])
 def test_a_command_holds_no_zone_by_its_name(moment: object) -> None:
-    """COMMIT-6: who has not that zone could not read it, who has an older table would read another time."""
+    """[COMMIT-6] A member could lack the named time zone, or compute another time from an older database."""
     codec = command_codec()
     with pytest.raises(
         SerializationError,
         match=r"list\[0\]: a command cannot contain .* in the zone Europe/Berlin: the time zone data",
     ):
         codec.encode([moment])
-    assert codec.decode(value_codec().encode(moment)) == moment  # what is in a log is read if it can be
+    assert codec.decode(value_codec().encode(moment)) == moment  # One already in a log still decodes.
     fixed = dt.datetime(2024, 1, 1, tzinfo=dt.timezone(dt.timedelta(hours=1)))
     assert codec.decode(codec.encode(fixed)) == fixed

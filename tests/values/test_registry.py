@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
 
 def named(name: str, code: int = p.EXT_DATACLASS, content: object = None) -> bytes:
-    """A value of the type of that name, as a peer would send it."""
+    """Encode a dataclass or enum value with an arbitrary type name, as a peer could send it."""
     body = msgpack.packb([name, {} if content is None else content])
     return msgpack.packb(msgpack.ExtType(code, body))
 
 
 def admits(registry: TypeRegistry, cls: type) -> bool:
-    """Whether a value of the class, under its own name, gets in."""
+    """Return whether the registry accepts `cls` under its default wire name."""
     try:
         registry.codec_named(wire_name(cls))
     except UnknownTypeError:
@@ -41,38 +41,38 @@ def admits(registry: TypeRegistry, cls: type) -> bool:
     return True
 
 
-# Who gets in.
+# Which types are accepted.
 
 
 def test_nothing_is_admitted_at_first() -> None:
-    """VALUE-2: the modules of these classes are loaded, and that alone is no reason."""
+    """[VALUE-2] A class is not accepted merely because its module is loaded."""
     registry = TypeRegistry()
     assert not any(admits(registry, cls) for cls in (Add, Order, Color))
 
 
 def test_a_registered_type_is_admitted_and_its_package_trusted() -> None:
-    """VALUE-2: one type of a package vouches for what is loaded of it."""
+    """[VALUE-2] Registering one type also admits the other loaded types of its package."""
     registry = TypeRegistry()
     registry.register(Add)
     assert all(admits(registry, cls) for cls in (Add, Get, Color))
 
 
 def test_a_type_sent_from_here_vouches_for_its_package() -> None:
-    """VALUE-2: a node that sends a type accepts the types of that package."""
+    """[VALUE-2] A node that sends a type accepts the types of that package."""
     registry = TypeRegistry()
     value_codec(registry).encode([Get()])
     assert admits(registry, Order)
 
 
 def test_trust_can_be_given_to_a_package_by_the_types_it_spawns() -> None:
-    """VALUE-2: an actor class counts as a type of its package."""
+    """[VALUE-2] Spawning an actor class makes the registry trust its package."""
     registry = TypeRegistry()
     registry.trust(Add)
     assert admits(registry, Order)
 
 
 def test_trusted_modules_are_trusted_and_no_others() -> None:
-    """VALUE-2: with a list, only the list counts; a module means itself and what is below it."""
+    """[VALUE-2] With an explicit list, only the listed modules and their submodules are trusted."""
     enough: list[list[str]] = [["tests"], ["tests.wire"], ["tests.wire.orders"], ["os", "tests.wire.orders"]]
     assert all(admits(TypeRegistry(trusted), Add) for trusted in enough)
     too_little: list[list[str]] = [[], ["test"], ["tests.wire.order"], ["tests.wire.orders.Add"]]
@@ -84,20 +84,22 @@ def test_trusted_modules_are_trusted_and_no_others() -> None:
 
 
 def test_a_single_name_is_not_taken_for_its_letters() -> None:
-    """VALUE-2: trust is given on purpose."""
+    """[VALUE-2] A string is rejected rather than treated as a collection of one-letter module names."""
     with pytest.raises(TypeError, match="must be a collection of names, not 'tests'"):
         TypeRegistry("tests")
 
 
 def test_with_no_trusted_modules_the_registry_decides() -> None:
-    """VALUE-2: (), and what was registered or is part of a spawned actor's messages."""
+    """[VALUE-2] With an empty list, only registered types and the message types of spawned actors
+    are accepted.
+    """
     registry = TypeRegistry(())
     registry.register(Get)
     registry.admit(Order | int)
     assert [cls for cls in (Add, Get, Item, Order, Color) if admits(registry, cls)] == [Get, Item, Order]
 
 
-# What a message type is made of.
+# The classes that a message type refers to.
 
 type Alias = Get | list["Add"]
 type Broken = Unknown
@@ -151,12 +153,14 @@ class Odd(Enum):
     ids=lambda value: "" if isinstance(value, set) else str(value),
 )
 def test_a_message_type_names_classes_at_any_depth(hint: object, found: set[type]) -> None:
-    """VALUE-2: what `Actor[...]` says, and the hints of fields, recursively; the rest names nothing."""
+    """[VALUE-2] The argument of `Actor[...]` and the type hints of its fields are searched recursively."""
     assert classes_in([hint]) == found
 
 
 def test_type_variables_and_callables_name_what_they_are_bound_to() -> None:
-    """VALUE-2: hints may be generic themselves."""
+    """[VALUE-2] Classes are also found in the bounds and constraints of type variables, and in
+    argument lists.
+    """
 
     def bound[B: Add](value: B) -> Callable[[Get], B]:
         raise NotImplementedError
@@ -170,7 +174,7 @@ def test_type_variables_and_callables_name_what_they_are_bound_to() -> None:
 
 
 def test_admission_reaches_the_fields_of_fields() -> None:
-    """VALUE-2: without any trust, a spawned actor's messages can be made, and nothing else."""
+    """[VALUE-2] A spawned actor's messages and their nested fields are accepted without any trusted module."""
     registry = TypeRegistry(())
     registry.admit(Everything[Odd])
     assert all(admits(registry, cls) for cls in (Everything, Odd, Order, Item))
@@ -180,7 +184,7 @@ def test_admission_reaches_the_fields_of_fields() -> None:
 
 
 def test_a_name_given_at_registration_is_the_name_on_the_wire() -> None:
-    """VALUE-2: so a class can move to another module and still be known."""
+    """[VALUE-2] An explicit name lets a class move to another module and still be recognized."""
     registry = TypeRegistry(())
     codec = value_codec(registry)
     registry.register(Add, "shop/add")
@@ -189,7 +193,7 @@ def test_a_name_given_at_registration_is_the_name_on_the_wire() -> None:
 
 
 def test_a_later_registration_renames_what_has_been_sent_before() -> None:
-    """VALUE-2: what is remembered of a class does not keep an old name."""
+    """[VALUE-2] A codec does not keep using a name that it cached before the registration."""
     registry = TypeRegistry()
     codec = value_codec(registry)
     assert b"tests.wire.orders:Add" in codec.encode(Add(2))
@@ -199,7 +203,7 @@ def test_a_later_registration_renames_what_has_been_sent_before() -> None:
 
 
 def test_a_name_belongs_to_one_class() -> None:
-    """VALUE-2: otherwise a message would become something else."""
+    """[VALUE-2] If two classes shared a name, a message could be decoded as the wrong one."""
     registry = TypeRegistry()
     registry.register(Add, "x")
     registry.register(Add, "x")
@@ -212,13 +216,15 @@ def test_a_name_belongs_to_one_class() -> None:
 
 @pytest.mark.parametrize("thing", [int, list, object, Exception, 5, None, len, Add()])
 def test_only_dataclasses_and_enums_can_be_registered(thing: Any) -> None:
-    """VALUE-2: nothing else is ever made."""
+    """[VALUE-2] The decoder never instantiates any other kind of class."""
     with pytest.raises(TypeError, match="only dataclasses and enums can be registered, not"):
         TypeRegistry().register(thing)
 
 
 def test_local_class_can_be_sent_once_it_has_a_name() -> None:
-    """VALUE-2: a receiver cannot find it by its qualified name."""
+    """[VALUE-2] A class defined inside a function needs an explicit name, because a receiver cannot
+    look it up.
+    """
 
     @dataclass
     class Local:
@@ -238,7 +244,7 @@ def test_local_class_can_be_sent_once_it_has_a_name() -> None:
 
 
 def test_a_class_defined_again_takes_the_place_of_the_first() -> None:
-    """VALUE-2: a reloaded module is not a name clash."""
+    """[VALUE-2] Reloading a module does not cause a name collision."""
     registry = TypeRegistry(())
     registry.register(Add)
     again: Any = dataclass(type("Add", (), {"__annotations__": {"amount": int}, "__module__": Add.__module__}))
@@ -247,7 +253,7 @@ def test_a_class_defined_again_takes_the_place_of_the_first() -> None:
 
 
 def test_unknown_type_error_explains_how_to_register_it() -> None:
-    """VALUE-2: UNKNOWN_TYPE says what to do about it, and repeats little of the name."""
+    """[VALUE-2] The error says how to fix the problem, and quotes only a short, escaped part of the name."""
     with pytest.raises(
         UnknownTypeError,
         match=r"type 'shop:Refund' is not registered on this node: .*register_type.*trusted_modules",
@@ -264,7 +270,7 @@ def test_unknown_type_error_explains_how_to_register_it() -> None:
 
 @pytest.fixture
 def main_module(monkeypatch: pytest.MonkeyPatch) -> types.ModuleType:
-    """A `__main__` with a dataclass in it."""
+    """Replace `__main__` with a module that defines the dataclass `Job`."""
     module = types.ModuleType("__main__")
     module.__dict__["Job"] = make_class("__main__", "Job")
     monkeypatch.setitem(sys.modules, "__main__", module)
@@ -276,7 +282,7 @@ def make_class(module: str, name: str) -> Any:
 
 
 def test_a_script_is_called_main(main_module: types.ModuleType) -> None:
-    """VALUE-2: every node that runs the same script has the same `__main__`."""
+    """[VALUE-2] All nodes that run the same script agree on the name `__main__`."""
     registry = TypeRegistry()
     codec = value_codec(registry)
     job = main_module.Job(1)
@@ -287,12 +293,14 @@ def test_a_script_is_called_main(main_module: types.ModuleType) -> None:
 
 @pytest.mark.usefixtures("main_module")
 def test_a_script_whose_module_others_import_is_told_how_to_start() -> None:
-    """VALUE-2: `python shop.py` calls its types `__main__:Job`, and all who import them `shop:Job`."""
+    """[VALUE-2] `python shop.py` calls its type `__main__:Job`, while processes that import it call it
+    `shop:Job`.
+    """
     codec = value_codec(TypeRegistry())
-    for name in "shop:Job", "__main__:Refund":  # as such a script receives and sends them
+    for name in "shop:Job", "__main__:Refund":  # Such a script receives the first and sends the second.
         with pytest.raises(UnknownTypeError, match="start it with `python -m MODULE`"):
             codec.decode(named(name))
-    for name in "shop:Refund", "__main__:Job":  # the second is only not trusted
+    for name in "shop:Refund", "__main__:Job":  # The second exists, but is not trusted.
         with pytest.raises(UnknownTypeError, match="import its module"):
             value_codec(TypeRegistry(())).decode(named(name))
 
@@ -300,7 +308,7 @@ def test_a_script_whose_module_others_import_is_told_how_to_start() -> None:
 def test_a_module_run_with_m_is_called_by_its_name(
     main_module: types.ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """VALUE-2: so it meets nodes that have imported it."""
+    """[VALUE-2] A module run with `python -m` uses its real name, so it can talk to nodes that import it."""
     main_module.__spec__ = importlib.util.spec_from_loader("shop.worker", None)
     imported = types.ModuleType("shop.worker")
     imported.__dict__["Job"] = make_class("shop.worker", "Job")
@@ -319,7 +327,9 @@ def test_a_module_run_with_m_is_called_by_its_name(
 def test_the_program_is_the_same_module_in_a_spawned_process(
     monkeypatch: pytest.MonkeyPatch, started_with_m: bool, still_runs: bool
 ) -> None:
-    """VALUE-2: `multiprocessing` runs it once more there, by another name, and then calls it by both."""
+    """[VALUE-2] `multiprocessing` reruns the main module as `__mp_main__`, and then also registers it as
+    `__main__`.
+    """
     here = types.ModuleType("__mp_main__")
     here.__dict__["Job"] = make_class("__mp_main__", "Job")
     if started_with_m:
@@ -332,7 +342,7 @@ def test_the_program_is_the_same_module_in_a_spawned_process(
         if trusted == ():
             registry.register(here.Job)
         if trusted == ("__main__",) and still_runs and started_with_m:
-            continue  # there is another program by this name
+            continue  # Here `__main__` is a different program.
         codec = value_codec(registry)
         data = codec.encode(here.Job(1))
         assert name in data
@@ -341,11 +351,11 @@ def test_the_program_is_the_same_module_in_a_spawned_process(
             codec.decode(named("__mp_main__:Job", content={"n": 1}))
 
 
-# Nothing is run.
+# Decoding runs no code that a peer chooses.
 
 
 def test_no_name_from_the_network_is_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """VALUE-2, T-02: not even one whose package is trusted."""
+    """[VALUE-2] [T-02] A module named by a peer is not imported even if its package is trusted."""
     (tmp_path / "shop_canary.py").write_text("raise SystemExit('imported')")
     monkeypatch.syspath_prepend(str(tmp_path))
     for registry in (TypeRegistry(), TypeRegistry(("shop_canary",))):
@@ -355,7 +365,7 @@ def test_no_name_from_the_network_is_imported(tmp_path: Path, monkeypatch: pytes
 
 
 def test_the_decoder_of_old_would_have_run_a_command(tmp_path: Path) -> None:
-    """VALUE-2, T-01: no class but a dataclass or an enum is made, whatever its package is trusted for."""
+    """[VALUE-2] [T-01] Only dataclasses and enums are instantiated, even from a trusted package."""
     canary = tmp_path / "canary"
     registry = TypeRegistry(("subprocess", "os", "builtins"))
     arguments = {"args": ["touch", str(canary)]}
@@ -389,13 +399,15 @@ def test_the_decoder_of_old_would_have_run_a_command(tmp_path: Path) -> None:
     ],
 )
 def test_a_name_must_be_the_classs_own(name: str) -> None:
-    """VALUE-2: what a module has imported, and attributes of classes, go by other names."""
+    """[VALUE-2] A class cannot be reached through a module's imports or through the attributes of another
+    class.
+    """
     with pytest.raises(UnknownTypeError):
         value_codec(TypeRegistry(("tests", ""))).decode(named(name))
 
 
 def test_modules_that_load_on_demand_are_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """VALUE-2: looking is done in namespaces, past `__getattr__` and `__getattribute__`."""
+    """[VALUE-2] Lookups read `__dict__` directly, so they never trigger `__getattr__` or `__getattribute__`."""
     asked: list[str] = []
 
     class Lazy(types.ModuleType):
@@ -427,7 +439,7 @@ def test_modules_that_load_on_demand_are_not_asked(monkeypatch: pytest.MonkeyPat
 
 
 def test_enums_and_dataclasses_are_not_taken_for_each_other() -> None:
-    """VALUE-4: the code says which of the two it is."""
+    """[VALUE-4] The extension code must match the kind of class that the name refers to."""
     codec = value_codec(TypeRegistry(("tests",)))
     with pytest.raises(SerializationError, match="orders:Color is an enum"):
         codec.decode(named("tests.wire.orders:Color"))

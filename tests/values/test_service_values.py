@@ -166,7 +166,7 @@ def test_a_message_is_validated_and_a_committed_value_is_not(field: dict[str, An
 
 @pytest.mark.parametrize("mode", MODES)
 def test_all_kinds_of_records_read_each_other(mode: str) -> None:
-    default = Point(0).y if mode == "stored" else 3  # there, another one looks like a rename
+    default = Point(0).y if mode == "stored" else 3  # In stored state, another default looks like a rename.
     model = create_model("Model", x=(float, ...), z=(int, default))
     kinds: list[Any] = [Point, model, make_dataclass("Plain", ["x"])]
     for sender in kinds:
@@ -258,8 +258,7 @@ def test_a_wrong_registration_is_refused() -> None:
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_field_may_have_any_name(mode: str) -> None:
-    """The functions that are built for a class have variables of their own, and no name is a part of their
-    code."""
+    """Field names never become part of a class's generated code, so they cannot clash with its variables."""
     names = ["value", "fields", "level", "cls", "self", "type", "v0", "key1", "é"]
     fields: dict[str, Any] = dict.fromkeys([*names, "class", "a.b", "ﬁ", "'\"\n)", ""], (int, 0))
     kinds: list[Any] = [
@@ -289,7 +288,7 @@ def grown(items: list[int]) -> list[int]:
 
 
 class Growing(BaseModel):
-    metadata: Annotated[list[int], BeforeValidator(grown)]  # the name of an entry in pydantic's schemas
+    metadata: Annotated[list[int], BeforeValidator(grown)]  # Pydantic's schemas use this name too.
 
 
 def test_a_model_without_own_code_is_neither_tried_nor_copied(
@@ -316,7 +315,7 @@ def test_a_validator_changes_neither_the_sent_nor_the_received_model(codec: Valu
 @pytest.mark.parametrize("mode", ["message", "command"])
 @pytest.mark.parametrize(("count", "text"), [(0, "greater than"), ("5", "the wrong type")])
 def test_the_sender_refuses_a_model_that_has_become_invalid(mode: str, count: Any, text: str) -> None:
-    """VALUE-8: pydantic does not check an assignment."""
+    """[VALUE-8] Pydantic does not validate assignments, so the sender must."""
     cart = Cart(lines=[Line(count=1)])
     cart.lines[0].count = count
     with pytest.raises(

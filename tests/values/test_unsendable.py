@@ -25,14 +25,14 @@ class Node:
 
 @dataclass
 class Seeded:
-    """Takes something that it does not keep, and cannot do without."""
+    """A dataclass with a required constructor argument that is not stored."""
 
     seed: dataclasses.InitVar[int]
 
 
 @dataclass
 class Half:
-    """Loses a field that its constructor needs."""
+    """A dataclass from which a test deletes a required field."""
 
     left: int
     right: int
@@ -62,7 +62,7 @@ class Zone(dt.tzinfo):
 
 
 def trouble(value: object) -> str:
-    """What the sender is told about a value that cannot be sent."""
+    """Return the message of the error that encoding `value` raises."""
     with pytest.raises(SerializationError) as caught:
         value_codec().encode(value)
     return str(caught.value)
@@ -93,7 +93,7 @@ def local_class() -> Any:
 
 
 class Shadowed:
-    """Named as another class was, before this one took its name."""
+    """A class whose name is shared by `Shadow`."""
 
 
 Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
@@ -146,14 +146,16 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
     ids=lambda value: type(value).__name__ if not isinstance(value, str) else "",
 )
 def test_error_gives_the_path_to_the_unsendable_value(value: object, text: str) -> None:
-    """VALUE-1: nothing is sent, and the text names value, place and remedy."""
+    """[VALUE-1] The error names the value, its path and the remedy."""
     said = trouble(value)
     assert text in said
     assert not said.endswith(".")
 
 
 def test_a_circle_is_cut_short() -> None:
-    """VALUE-1, PAYLOAD-6: what has no end is told from what is merely deep."""
+    """[VALUE-1] [PAYLOAD-6] The error for a cyclic value truncates the path, and suggests that the value
+    contains itself.
+    """
     items: list[object] = [1]
     items.append(items)
     node = Node()
@@ -166,7 +168,7 @@ def test_a_circle_is_cut_short() -> None:
 
 @pytest.mark.parametrize("levels", [255, 256, 257, 300, 600])
 def test_lists_nest_to_the_limit_and_no_further(levels: int) -> None:
-    """PAYLOAD-6: 256 levels, in both directions."""
+    """[PAYLOAD-6] The limit is 256 levels, for both encoding and decoding."""
     value: Any = []
     for _ in range(levels - 1):
         value = [value]
@@ -182,7 +184,7 @@ def test_lists_nest_to_the_limit_and_no_further(levels: int) -> None:
 
 @pytest.mark.parametrize(("nodes", "fits"), [(85, True), (86, False), (200, False), (5000, False)])
 def test_a_dataclass_is_three_levels(nodes: int, fits: bool) -> None:
-    """PAYLOAD-6: its extension value, the array in it, and its fields. The innermost one holds nil."""
+    """[PAYLOAD-6] The extension value, its array and its map of fields each count as one level."""
     value: Any = Node()
     for _ in range(nodes - 1):
         value = Node(value)
@@ -193,7 +195,7 @@ def test_a_dataclass_is_three_levels(nodes: int, fits: bool) -> None:
 
 
 def test_a_scalar_extension_fits_where_nothing_else_would() -> None:
-    """PAYLOAD-6: 127 tuples and a list are 255 levels, and a date is one more."""
+    """[PAYLOAD-6] A date still fits inside 127 tuples and a list, which take 255 levels."""
     value: Any = [dt.date(2024, 1, 1)]
     for _ in range(127):
         value = (value,)
@@ -202,7 +204,7 @@ def test_a_scalar_extension_fits_where_nothing_else_would() -> None:
 
 
 def test_a_codec_can_be_entered_while_it_works() -> None:
-    """VALUE-1: a property that sends a message of its own spoils neither of the two."""
+    """[VALUE-1] A property can encode another value with the same codec without corrupting either result."""
     registry = TypeRegistry()
     codec = value_codec(registry)
     inner: list[bytes] = []
@@ -223,14 +225,14 @@ def test_a_codec_can_be_entered_while_it_works() -> None:
 
 
 def test_a_field_that_is_gone_is_named() -> None:
-    """VALUE-1: the constructor would ask for it."""
+    """[VALUE-1] The sender refuses an instance that lacks a field which its constructor requires."""
     half = Half(1, 2)
     del half.right
     assert trouble([half]) == "list[0]: tests.values.test_unsendable:Half has no value for its field 'right'"
 
 
 def test_value_near_the_recursion_limit_is_too_deep_and_codec_stays_usable() -> None:
-    """PAYLOAD-6: what would fit elsewhere may not fit there; nothing is sent, and nothing is left behind."""
+    """[PAYLOAD-6] Encoding with little stack left fails cleanly, and does not corrupt later results."""
     codec = value_codec()
     value: Any = None
     for _ in range(80):

@@ -33,7 +33,7 @@ class Node:
 
 @dataclass
 class Account:
-    """Has a field that its constructor does not take."""
+    """A dataclass with fields that its constructor does not accept."""
 
     deposits: list[int]
     balance: int = field(init=False, default=0)
@@ -51,7 +51,7 @@ class Frozen:
 
 @dataclass
 class Priced:
-    """Takes something that it does not keep, and can do without."""
+    """A dataclass with an optional constructor argument that is not stored."""
 
     net: float
     rate: dataclasses.InitVar[float] = 0.0
@@ -129,26 +129,26 @@ SENT: list[Any] = [
 
 @pytest.mark.parametrize("value", SENT, ids=lambda value: type(value).__name__)
 def test_values_arrive_with_the_same_value_and_type(value: object) -> None:
-    """VALUE-1, VALUE-5: exactly, at any depth."""
+    """[VALUE-1] [VALUE-5] Values keep their exact type at every depth."""
     again = round_trip(value)
     assert type(again) is type(value)
     assert repr(again) == repr(value) or again == value
 
 
 def test_a_zone_arrives_as_the_zone_and_not_as_an_offset() -> None:
-    """VALUE-1: a time next year knows its summer time, and which of two equal hours it is."""
+    """[VALUE-1] A datetime keeps its named zone and its `fold`, so daylight saving time still applies."""
     again = round_trip(dt.datetime(2024, 10, 27, 2, 30, tzinfo=BERLIN, fold=1))
     assert (again.tzinfo, again.fold) == (BERLIN, 1)
     assert again.utcoffset() == dt.timedelta(hours=1)
 
 
 def test_a_mutable_buffer_arrives_as_bytes() -> None:
-    """VALUE-1: a bin is a bin; the decoded value is immutable."""
+    """[VALUE-1] `bytearray` and `memoryview` are encoded as msgpack bin, which decodes to `bytes`."""
     assert [round_trip(value) for value in (bytearray(b"ab"), memoryview(b"ab"))] == [b"ab", b"ab"]
 
 
 def test_random_values_arrive_as_they_were_sent() -> None:
-    """VALUE-1, for a thousand trees of everything; the seed is the number in the failure."""
+    """[VALUE-1] A thousand random nested values round-trip. The assertion message is the failing seed."""
     codec = value_codec()
     for seed in range(1000):
         value = random_value(random.Random(seed), 4)
@@ -191,7 +191,7 @@ TWINS: list[tuple[object, object]] = [
 @pytest.mark.parametrize("twins", TWINS, ids=str)
 @pytest.mark.parametrize("within", [0, 1, 300], ids=["alone", "in a tuple", "in a large payload"])
 def test_a_map_or_set_loses_no_entry_in_silence(twins: tuple[object, object], within: int) -> None:
-    """VALUE-6: another language may tell 1 from 1.0; what cannot be kept apart here is refused."""
+    """[VALUE-6] Another language may distinguish 1 from 1.0, so keys that are equal in Python are refused."""
     codec = value_codec()
     one, other = (codec.encode(twin) for twin in twins)
     for data in (b"\x82" + one + b"\xa1x" + other + b"\xa1y", packed_set(b"\x92" + one + other)):
@@ -208,7 +208,7 @@ def packed_set(items: bytes) -> bytes:
 
 
 def test_keys_of_any_kind_make_no_value_dear() -> None:
-    """VALUE-6: maps with such keys in each other are read twice at most, and not twice for each level."""
+    """[VALUE-6] Nested maps with non-string keys are decoded at most twice in total, not twice per level."""
     made = 0
 
     def make(node_id: str, address: str) -> Ref:
@@ -224,28 +224,28 @@ def test_keys_of_any_kind_make_no_value_dear() -> None:
     assert made == 2
 
 
-# Dataclasses: constructed, with what the sender and the receiver know of each other's fields.
+# Dataclasses are rebuilt through their constructor, even if the sender's fields differ.
 
 
 def test_the_constructor_runs_and_then_other_fields_are_restored() -> None:
-    """VALUE-1: `__post_init__` runs, and a field it computed keeps what the sender had."""
+    """[VALUE-1] `__post_init__` runs, but a field that it computes then gets the sender's value."""
     sent = Account([1, 2])
     sent.balance, sent.owner = 77, "ann"
     assert vars(round_trip(sent)) == {"deposits": [1, 2], "balance": 77, "owner": "ann"}
 
 
 def test_a_field_that_is_not_set_and_need_not_be_is_left_out() -> None:
-    """VALUE-3: an attribute that only `init=False` announces may be absent."""
+    """[VALUE-3] A field declared with `init=False` may be absent."""
     assert vars(round_trip(Account([1]))) == {"deposits": [1], "balance": 1}
 
 
 def test_init_only_argument_may_have_a_default() -> None:
-    """VALUE-1: the default stands in; what was made of the value is restored."""
+    """[VALUE-1] The constructor gets the default, and the field computed from the argument is then restored."""
     assert round_trip(Priced(100.0, rate=0.5)).gross == 150.0
 
 
 def test_a_frozen_slotted_class_is_restored_too() -> None:
-    """VALUE-1: also past the setter that refuses."""
+    """[VALUE-1] Restoring a field bypasses the `__setattr__` of a frozen class."""
     sent = Frozen(a=1)
     object.__setattr__(sent, "b", 9)
     assert round_trip(sent).b == 9
@@ -260,7 +260,7 @@ def test_a_frozen_slotted_class_is_restored_too() -> None:
     ],
 )
 def test_a_field_that_nothing_fills_is_named(fields: dict[Any, Any], text: str) -> None:
-    """VALUE-3: BAD_MESSAGE says what is missing."""
+    """[VALUE-3] The BAD_MESSAGE error names the missing field."""
     registry = TypeRegistry()
     registry.register(Item, "Item")
     data = msgpack.packb(msgpack.ExtType(p.EXT_DATACLASS, msgpack.packb(["Item", fields])))
@@ -269,7 +269,7 @@ def test_a_field_that_nothing_fills_is_named(fields: dict[Any, Any], text: str) 
 
 
 def test_an_exception_of_the_constructor_is_the_receivers_answer() -> None:
-    """VALUE-3, VALUE-4: whatever a class raises, no other exception leaves the codec."""
+    """[VALUE-3] [VALUE-4] Whatever a constructor raises, the codec raises only `SerializationError`."""
     sender = value_codec()
     data = sender.encode(Add(1001)).replace((1001).to_bytes(2), (1000).to_bytes(2))
     with pytest.raises(
@@ -278,11 +278,11 @@ def test_an_exception_of_the_constructor_is_the_receivers_answer() -> None:
         sender.decode(data)
 
 
-# Refs, and copies.
+# Actor references and copies.
 
 
 def test_a_ref_is_its_node_and_its_address() -> None:
-    """VALUE-5: the code that builds the ref decides whether the actor is local."""
+    """[VALUE-5] The codec leaves it to the `make_ref` callback to decide whether the actor is local."""
     data = value_codec().encode(Ref("n1", "counter"))
     assert msgpack.unpackb(data) == msgpack.ExtType(p.EXT_REF, msgpack.packb(["n1", "counter"]))
     with pytest.raises(SerializationError, match="refs are not supported in this context"):
@@ -290,13 +290,15 @@ def test_a_ref_is_its_node_and_its_address() -> None:
 
 
 def test_without_refs_a_ref_is_like_any_other_object() -> None:
-    """VALUE-5: there must be a node for it to name."""
+    """[VALUE-5] A codec that was configured without references cannot send one."""
     with pytest.raises(SerializationError, match=r"cannot send a value of type tests\.wire\.nodes\.Ref"):
         ValueCodec(TypeRegistry()).encode(Ref("n1", "a"))
 
 
 def test_a_ref_that_leads_nowhere_cannot_be_sent() -> None:
-    """VALUE-5: such as one of a system without a node."""
+    """[VALUE-5] A reference from a system without a node is an example of one that no other node
+    could reach.
+    """
     here = Ref("n1", "a")
     codec = ValueCodec(TypeRegistry(), ref_parts=lambda value: here.parts if value is here else None)
     assert codec.encode([here])
@@ -307,7 +309,7 @@ def test_a_ref_that_leads_nowhere_cannot_be_sent() -> None:
 
 
 def test_a_copy_is_what_another_node_would_get() -> None:
-    """VALUE-1: equal, and shared in no part; what it refuses, a remote actor could not be sent either."""
+    """[VALUE-1] A copy is equal but shares nothing, and copying refuses whatever could not be sent."""
     order = Order(1, [Item("tea", 2.5)])
     copy = copy_value(order)
     assert copy == order
@@ -318,7 +320,7 @@ def test_a_copy_is_what_another_node_would_get() -> None:
 
 
 def test_a_copy_keeps_what_it_is_told_to() -> None:
-    """VALUE-5: a ref in a copied message is the same ref."""
+    """[VALUE-5] A reference inside a copied message remains the same object."""
     ref = Ref("n1", "a")
     copy = copy_value([ref, {"again": ref}], keep=Ref)
     assert copy[0] is copy[1]["again"] is ref
@@ -329,7 +331,7 @@ def test_a_copy_keeps_what_it_is_told_to() -> None:
 
 
 def test_peer_data_is_truncated_in_error_messages() -> None:
-    """ERROR-1: an error about a megabyte is a line."""
+    """[ERROR-1] An error about a megabyte of data still fits in one line."""
     for value in ("x" * 10**6, list(range(10**4)), {"k": "v" * 10**6}, b"b" * 10**6, 10**400, None, 1.5, Get()):
         data = msgpack.packb(msgpack.ExtType(p.EXT_DATE, value_codec().encode(value)))
         with pytest.raises(SerializationError) as caught:

@@ -11,7 +11,7 @@ from casty.wire.messages import MessageCodec
 
 
 class Ref:
-    """Stands for an ActorRef."""
+    """A minimal stand-in for `ActorRef`."""
 
     def __init__(self, node_id: str, address: str) -> None:
         self.parts = (node_id, address)
@@ -35,7 +35,7 @@ def value_codec(registry: TypeRegistry | None = None) -> ValueCodec:
 
 
 class Node(NamedTuple):
-    """One node's codecs over one registry."""
+    """The codecs of one node, which share a type registry."""
 
     registry: TypeRegistry
     values: ValueCodec
@@ -49,7 +49,7 @@ def new_node(registry: TypeRegistry | None = None) -> Node:
 
 
 def frames_in(data: bytes) -> list[Frame]:
-    """The frames of a stream that ends with one."""
+    """Split a byte stream into frames, and assert that it ends on a frame boundary."""
     decoder = FrameDecoder()
     decoder.receive_data(data)
     frames: list[Frame] = []

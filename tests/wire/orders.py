@@ -47,7 +47,7 @@ class Access(Flag):
 
 
 def orders_registry() -> TypeRegistry:
-    """Admits these types by the names of the vectors, and nothing else."""
+    """Return a registry that accepts only this module's types, under the names that the vectors use."""
     registry = TypeRegistry(trusted_modules=())
     for cls in (Add, Get, Item, Order, Color, Access):
         registry.register(cls, f"shop.orders:{cls.__name__}")

@@ -1,4 +1,4 @@
-"""Frames: layout, pieces, limits, ends (spec FRAME-*)."""
+"""Tests of the frame layout, partial reads, size limits and the end of a stream (spec FRAME-*)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ STREAM = b"".join(encode_frame(*frame) for frame in FRAMES)
 
 
 def decoder_after(*pieces: bytes, frame_bytes_max: int = 1 << 24) -> tuple[FrameDecoder, list[Frame]]:
-    """A decoder that was given the pieces one after the other, and the frames that it gave back meanwhile."""
+    """Feed the pieces to a new decoder in order, and return the decoder and the frames that it produced."""
     decoder = FrameDecoder(frame_bytes_max)
     frames: list[Frame] = []
     for piece in pieces:
@@ -31,12 +31,12 @@ def decoder_after(*pieces: bytes, frame_bytes_max: int = 1 << 24) -> tuple[Frame
 
 
 def test_a_frame_is_type_name_length_name_payload_length_payload() -> None:
-    """FRAME-1: in network byte order, with nothing around it."""
+    """[FRAME-1] The fields are in network byte order, with no delimiter or padding."""
     assert encode_frame(5, "é", b"\x01\x02\x03").hex(" ") == "05 00 02 c3 a9 00 00 00 03 01 02 03"
 
 
 def test_a_stream_means_the_same_however_it_is_cut_in_three() -> None:
-    """FRAME-2: TCP may cut anywhere."""
+    """[FRAME-2] TCP may split a stream at any byte."""
     for first in range(len(STREAM) + 1):
         for second in range(first, len(STREAM) + 1, 13):
             decoder, frames = decoder_after(STREAM[:first], STREAM[first:second], STREAM[second:])
@@ -45,14 +45,14 @@ def test_a_stream_means_the_same_however_it_is_cut_in_three() -> None:
 
 
 def test_a_byte_at_a_time_is_enough() -> None:
-    """FRAME-2: nothing is lost between reads, and nothing but frames comes out."""
+    """[FRAME-2] A stream that arrives one byte at a time produces the same frames."""
     _, frames = decoder_after(*(STREAM[at : at + 1] for at in range(len(STREAM))))
     assert frames == FRAMES
 
 
 @pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
 def test_any_buffer_can_be_received_and_reused(kind: type[bytes | bytearray | memoryview]) -> None:
-    """FRAME-2: transports hand over bytes, and some a buffer of their own that they write to again."""
+    """[FRAME-2] Some transports pass a buffer of their own, and overwrite it after the call."""
     buffer = bytearray(ASK)
     decoder = FrameDecoder()
     decoder.receive_data(kind(buffer))
@@ -64,13 +64,13 @@ def test_any_buffer_can_be_received_and_reused(kind: type[bytes | bytearray | me
 
 
 def test_the_payload_of_an_assembled_frame_is_bytes_too() -> None:
-    """FRAME-2: what came in pieces is no bytearray that could change."""
+    """[FRAME-2] A payload that arrived in pieces is not exposed as a mutable `bytearray`."""
     _, frames = decoder_after(ASK[:5], ASK[5:])
     assert [type(frame.payload) for frame in frames] == [bytes]
 
 
 def test_a_good_frame_ahead_of_a_bad_one_is_delivered() -> None:
-    """FRAME-3: the error comes in its turn, and then every time."""
+    """[FRAME-3] The error is raised only after the earlier frames were delivered, and then on every call."""
     decoder = FrameDecoder()
     decoder.receive_data(ASK + encode_frame(2, "a", b"").replace(b"a", b"\xff") + ASK)
     assert decoder.next_frame() == Frame(5, "echo", b"\xc0")
@@ -84,7 +84,7 @@ def test_a_good_frame_ahead_of_a_bad_one_is_delivered() -> None:
 
 @pytest.mark.parametrize("pieces", [1, 2, 18])
 def test_the_limit_counts_the_whole_frame(pieces: int) -> None:
-    """FRAME-4: a frame of exactly the limit is accepted, one of a byte more is not, however they come."""
+    """[FRAME-4] A frame of exactly the limit is accepted and one a byte longer is not, however it is split."""
     frame = encode_frame(17, "", b"p" * 11)
     step = -(-len(frame) // pieces)
     parts = [frame[at : at + step] for at in range(0, len(frame), step)]
@@ -95,7 +95,7 @@ def test_the_limit_counts_the_whole_frame(pieces: int) -> None:
 
 
 def test_a_frame_too_large_is_known_by_its_header() -> None:
-    """FRAME-4: seven bytes are enough to refuse four gigabytes; three, if the name alone is too long."""
+    """[FRAME-4] Seven bytes suffice to refuse a 4 GB frame, and three suffice if the name alone is too long."""
     with pytest.raises(ProtocolError, match=r"frame of 4,294,967,302 bytes; the limit is 16,777,216"):
         decoder_after(b"\x01\x00\x00\xff\xff\xff\xff")
     with pytest.raises(ProtocolError, match=r"frame of at least 65,542 bytes; the limit is 4,096"):
@@ -103,7 +103,7 @@ def test_a_frame_too_large_is_known_by_its_header() -> None:
 
 
 def test_no_memory_is_used_for_what_has_not_arrived() -> None:
-    """FRAME-4: a header that announces 16 MiB costs nothing."""
+    """[FRAME-4] A header that announces 16 MiB does not allocate that much."""
     tracemalloc.start()
     decoder, frames = decoder_after(b"\x01\x00\x00\x00\xff\xff\xf0", b"some of it")
     used = tracemalloc.get_traced_memory()[1]
@@ -114,7 +114,7 @@ def test_no_memory_is_used_for_what_has_not_arrived() -> None:
 
 
 def test_a_large_frame_in_small_reads_is_copied_a_few_times_only() -> None:
-    """FRAME-2: memory for a frame stays near its size, so no read copies all that came before it."""
+    """[FRAME-2] Peak memory stays within a small multiple of the frame size, even with thousands of reads."""
     frame = encode_frame(1, "a", b"x" * 1_000_000)
     tracemalloc.start()
     _, frames = decoder_after(*(frame[at : at + 100] for at in range(0, len(frame), 100)))
@@ -125,7 +125,7 @@ def test_a_large_frame_in_small_reads_is_copied_a_few_times_only() -> None:
 
 
 def test_the_limit_can_change_between_two_frames_of_one_read() -> None:
-    """HELLO-3: 4096 bytes for the hello, and more as soon as it is accepted."""
+    """[HELLO-3] The limit is 4096 bytes for the hello, and rises as soon as the hello is accepted."""
     decoder = FrameDecoder(4096)
     decoder.receive_data(ASK + encode_frame(1, "a", b"x" * 5000))
     assert decoder.next_frame() is not None
@@ -134,7 +134,7 @@ def test_the_limit_can_change_between_two_frames_of_one_read() -> None:
 
 
 def test_a_bad_name_is_reported_before_its_payload_comes() -> None:
-    """FRAME-3: nothing is kept of a frame that cannot be good any more."""
+    """[FRAME-3] The decoder does not buffer the payload of a frame that is already invalid."""
     with pytest.raises(ProtocolError, match="BAD_NAME"):
         decoder_after(b"\x01\x00\x01\xff\x00\x01\x00\x00")
 
@@ -151,13 +151,13 @@ def test_a_bad_name_is_reported_before_its_payload_comes() -> None:
     ],
 )
 def test_truncated_stream_reports_what_was_cut_off(arrived: int, text: str | None) -> None:
-    """FRAME-8: an end inside a frame is an end, and what arrived of the frame has no effect."""
+    """[FRAME-8] A stream may end inside a frame, and the partial frame has no effect."""
     decoder, _ = decoder_after(ASK[:arrived])
     assert decoder.receive_eof() == text
 
 
 def test_frame_that_overflows_its_length_fields_is_not_encoded() -> None:
-    """FRAME-1: the name length has two bytes."""
+    """[FRAME-1] The length of the name must fit in two bytes."""
     assert len(encode_frame(1, "n" * 65_535, b"")) == 65_542
     with pytest.raises(MessageTooLargeError, match=r"the frame name is 65,536 bytes"):
         encode_frame(1, "n" * 65_536, b"")

@@ -1,8 +1,8 @@
-"""Seeded mutations of the golden frames: only documented exceptions escape, and what decodes is sound (X-11).
+"""Fuzzing with mutated golden frames: only documented errors escape, and what decodes round-trips (X-11).
+
+To replay a failing seed and print its bytes, run:
 
     python -m tests.wire.test_fuzz SEED
-
-replays what one failing seed did, with the bytes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ FRAMES = [wire for wire in map(wire_of, VALID * 4 + INVALID) if len(wire) < 2000
 
 
 def mutant(rng: random.Random) -> bytes:
-    """One or two golden frames with a few bytes changed, added, removed, doubled or swapped."""
+    """Return one or more golden frames with a few bytes changed, inserted, deleted or duplicated."""
     data = bytearray(rng.choice(FRAMES))
     for _ in range(rng.choice((1, 1, 1, 2, 3, 8))):
         at = rng.randrange(len(data) + 1)
@@ -52,7 +52,7 @@ def mutant(rng: random.Random) -> bytes:
 
 
 def with_fixed_length(rng: random.Random, data: bytearray) -> bytes:
-    """Mostly with a payload length that fits again, so that more than the frame is tried."""
+    """Usually repair the frame's payload length, so that the mutation reaches the payload decoder."""
     if rng.random() < 0.8 and len(data) >= 7:
         payload_start = 7 + int.from_bytes(data[1:3])
         if payload_start <= len(data):
@@ -61,7 +61,7 @@ def with_fixed_length(rng: random.Random, data: bytearray) -> bytes:
 
 
 def try_out(node: Node, data: bytes, rng: random.Random) -> int:
-    """Reads the stream as a node would. Returns how many frames could be decoded."""
+    """Decode a stream as a node would, and return the number of frames that were valid."""
     decoder = FrameDecoder(100_000)
     decoded = 0
     for piece in (data[: (cut := rng.randrange(len(data) + 1))], data[cut:]):
@@ -80,7 +80,10 @@ def next_frame(decoder: FrameDecoder) -> Frame | None:
 
 
 def try_frame(node: Node, frame: Frame) -> bool:
-    """Decodes the frame as a first one and as any other. What comes out goes in again and means the same."""
+    """Decode a frame both as a hello and as a later frame, and return whether either succeeded.
+
+    Assert that each decoded message survives another round trip.
+    """
     decoded = False
     for decode in (node.messages.decode_hello, node.messages.decode):
         message = decode_or_fault(decode, frame)
@@ -91,7 +94,7 @@ def try_frame(node: Node, frame: Frame) -> bool:
         if undecodable(message) is None and not isinstance(message, Heartbeat | Peers):
             other = frame_of(encode(node, message, frame.name))
             twin = decode(other)
-            # NaN equals nothing, but it is the same bytes.
+            # NaN is not equal to itself, so fall back to comparing the bytes.
             assert twin == message or frame_of(encode(node, twin, frame.name)) == other
     return decoded
 
@@ -106,7 +109,9 @@ def decode_or_fault(decode: Callable[[Frame], WireMessage], frame: Frame) -> Wir
 @pytest.mark.extended
 @seeds(2, "block")
 def test_mutated_frames_raise_what_is_documented_and_nothing_else(block: int) -> None:
-    """ERROR-3, PAYLOAD-*, VALUE-*: whatever a peer sends, the node knows what to do about it."""
+    """[ERROR-3] [PAYLOAD-*] [VALUE-*] Whatever a peer sends, the decoder returns a message or raises a
+    documented error.
+    """
     node = new_node(orders_registry())
     decoded = 0
     for seed in range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK):
@@ -117,11 +122,13 @@ def test_mutated_frames_raise_what_is_documented_and_nothing_else(block: int) ->
         except Exception as error:
             command = f"python -m tests.wire.test_fuzz {seed}"
             pytest.fail(f"{type(error).__name__}: {error}\nreplay it with: {command}\nbytes: {data.hex()}")
-    assert decoded > SEEDS_PER_BLOCK // 20  # else the mutants were too wild to try anything
+    assert decoded > SEEDS_PER_BLOCK // 20  # Otherwise the mutations were too destructive to test much.
 
 
 def test_random_bytes_are_values_or_errors() -> None:
-    """VALUE-1, VALUE-4: also without any frame around them."""
+    """[VALUE-1] [VALUE-4] Random bytes without a frame either decode to a value or raise
+    `SerializationError`.
+    """
     codec = new_node(orders_registry()).values
     decoded = 0
     for seed in range(3000):

@@ -38,7 +38,7 @@ BOMBS = {
 
 
 def peak_of(work: Callable[[], object]) -> int:
-    """How many bytes were in use at once, beyond those from before."""
+    """Run `work` and return its peak memory allocation in bytes."""
     tracemalloc.start()
     try:
         work()
@@ -49,7 +49,9 @@ def peak_of(work: Callable[[], object]) -> int:
 
 @pytest.mark.parametrize("bomb", BOMBS.values(), ids=BOMBS.keys())
 def test_payload_cannot_allocate_more_than_it_contains(bomb: bytes) -> None:
-    """PAYLOAD-6: refused, for every type of frame, at the price of a few times its own bytes."""
+    """[PAYLOAD-6] Every frame type refuses a decoding bomb, using memory proportional to the size of the
+    payload.
+    """
     node = new_node()
 
     def refuse() -> None:
@@ -64,7 +66,7 @@ def test_payload_cannot_allocate_more_than_it_contains(bomb: bytes) -> None:
 
 @pytest.mark.parametrize("bomb", BOMBS.values(), ids=BOMBS.keys())
 def test_no_body_of_an_extension_value_does(bomb: bytes) -> None:
-    """PAYLOAD-6, VALUE-4: nor can it hide in one."""
+    """[PAYLOAD-6] [VALUE-4] A decoding bomb inside an extension value is refused just as cheaply."""
     codec = value_codec()
     data = msgpack.packb(msgpack.ExtType(p.EXT_TUPLE, bomb))
 
@@ -77,7 +79,7 @@ def test_no_body_of_an_extension_value_does(bomb: bytes) -> None:
 
 @pytest.mark.parametrize("levels", [128, 129, 5_000])
 def test_nested_extension_values_do_not_exhaust_the_stack(levels: int) -> None:
-    """PAYLOAD-6: a tuple is two levels, so 128 of them are the end."""
+    """[PAYLOAD-6] A tuple counts as two levels, so at most 128 tuples can be nested."""
     data = b"\xc0"
     for _ in range(levels):
         body = b"\x91" + data
@@ -105,7 +107,7 @@ def test_nested_extension_values_do_not_exhaust_the_stack(levels: int) -> None:
     "around", [b"%b", b"\x91%b", b"\x93\xff\xff%b", b"\xdc\x00\x15" + b"\xff" * 20 + b"%b"]
 )
 def test_a_timestamp_is_found_wherever_it_hides(timestamp: bytes, around: bytes) -> None:
-    """VALUE-4, X-04: code -1 is not in the table, in none of its formats."""
+    """[VALUE-4] [X-04] The msgpack timestamp extension (code -1) is refused in each of its formats."""
     with pytest.raises(TimestampError):
         check_value(around % timestamp)
     with pytest.raises(SerializationError):
@@ -113,7 +115,7 @@ def test_a_timestamp_is_found_wherever_it_hides(timestamp: bytes, around: bytes)
 
 
 def test_bytes_that_look_like_a_timestamp_stay_bytes() -> None:
-    """VALUE-4: what stands in a bin or str is content."""
+    """[VALUE-4] The content of a bin or str is never interpreted as msgpack."""
     for value in (
         b"\xd6\xff\x00\x00\x00\x00",
         [b"\xff" * 100, -1],
@@ -124,7 +126,9 @@ def test_bytes_that_look_like_a_timestamp_stay_bytes() -> None:
 
 
 def test_the_walk_through_the_bytes_counts_levels_as_the_specification_does() -> None:
-    """PAYLOAD-6: arrays, maps and extension values, each one; bins of any content, none."""
+    """[PAYLOAD-6] Arrays, maps and extension values count as one level each, and the content of a bin counts as
+    none.
+    """
     blob = b"\x91" * 1000
     values: list[object] = [
         blob,
@@ -151,7 +155,7 @@ def test_the_walk_through_the_bytes_counts_levels_as_the_specification_does() ->
 
 
 def test_truncated_payload_is_left_to_the_decoder() -> None:
-    """PAYLOAD-6: the walk raises nothing of its own."""
+    """[PAYLOAD-6] On truncated input, the nesting check raises nothing but `ValueError`."""
     for data in (b"\x91" * 200 + b"\x92" * 200, b"\x90" * 300, b"\xd6\xff" * 200 + b"\xdc"):
         try:
             check_value(data[:-1])
@@ -161,7 +165,7 @@ def test_truncated_payload_is_left_to_the_decoder() -> None:
 
 @pytest.mark.extended
 def test_an_unknown_type_costs_no_more_than_its_bytes() -> None:
-    """VALUE-2: names from the network are not remembered."""
+    """[VALUE-2] Unknown type names from the network are not cached."""
     codec = value_codec(orders_registry())
 
     def refuse() -> None:
@@ -173,20 +177,20 @@ def test_an_unknown_type_costs_no_more_than_its_bytes() -> None:
     refuse()
     tracemalloc.start()
     refuse()
-    gc.collect()  # errors and their tracebacks refer to each other
+    gc.collect()  # Exceptions and their tracebacks form reference cycles.
     kept = tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
     assert kept < 50_000
 
 
 def same_hash(count: int) -> list[int]:
-    """Integers beyond msgpack's own, which Python all hashes to 0."""
+    """Return `count` integers that are too large for msgpack, all of which Python hashes to 0."""
     return [number * (2**61 - 1) for number in range(10, 10 + count)]
 
 
 @pytest.mark.parametrize("code", [p.EXT_BIGINT, p.EXT_UUID], ids=["bigint", "uuid"])
 def test_keys_chosen_to_collide_do_not_hang_the_decoder(code: int) -> None:
-    """MSG-6: ten thousand keys of one hash would be compared with each other, fifty million times."""
+    """[MSG-6] Ten thousand keys with one hash would take fifty million comparisons."""
     numbers = same_hash(10_000)
     lengths = [16 if code == p.EXT_UUID else number.bit_length() // 8 + 1 for number in numbers]
     keys = [
@@ -204,7 +208,7 @@ def test_keys_chosen_to_collide_do_not_hang_the_decoder(code: int) -> None:
 
 
 def test_large_maps_and_sets_of_ordinary_keys_are_read() -> None:
-    """VALUE-1: the guard against collisions sees none."""
+    """[VALUE-1] The guard against hash collisions has no false positives on ordinary keys."""
     for value in (
         dict.fromkeys(range(-5_000, 20_000)),
         {number * 2.5: [str(number)] for number in range(5_000)},
@@ -216,11 +220,11 @@ def test_large_maps_and_sets_of_ordinary_keys_are_read() -> None:
 
 
 def test_large_payloads_are_read_in_time_that_grows_with_them() -> None:
-    """MSG-6: nothing is quadratic: ten times the bytes take about ten times the steps, not a hundred."""
+    """[MSG-6] Decoding is linear: ten times the bytes take about ten times the steps, not a hundred times."""
     codec = value_codec()
 
     def steps(value: object) -> int:
-        """Lines run and functions called to decode it."""
+        """Return the number of lines and function calls executed while decoding `value`."""
         data = codec.encode(value)
         count = 0
 
@@ -242,7 +246,7 @@ def test_large_payloads_are_read_in_time_that_grows_with_them() -> None:
 
 
 def test_a_payload_of_a_thousand_faults_is_one_error() -> None:
-    """ERROR-1: the first is named, in a line."""
+    """[ERROR-1] The error names only the first problem, and fits in one line."""
     rows = [{"term": -1, "kind": "x" * 1000, "data": "y" * 1000}] * 1000
     fields = {"term": 5, "seq": 1, "prev_log_index": 0, "prev_log_term": 0, "entries": rows, "leader_commit": 0}
     with pytest.raises(ProtocolError, match=r"entries\[0\]\.term is -1") as caught:
@@ -251,7 +255,9 @@ def test_a_payload_of_a_thousand_faults_is_one_error() -> None:
 
 
 def test_an_ask_that_hides_a_bomb_is_refused_as_a_frame_or_answered() -> None:
-    """MSG-3, PAYLOAD-6: its id is known as long as the frame is one value."""
+    """[MSG-3] [PAYLOAD-6] An ask can be answered as long as its payload is one valid msgpack value, which
+    reveals its id.
+    """
     node = new_node()
     for bomb in BOMBS.values():
         with pytest.raises(ProtocolError):

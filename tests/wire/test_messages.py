@@ -62,7 +62,7 @@ def frame(kind: int, payload: object, name: str = "n1") -> Frame:
 
 
 def fault(kind: int, payload: object, name: str = "n1") -> ProtocolError:
-    """What is wrong with a frame that is not a connection's first."""
+    """Return the error from decoding a frame that is not the first on its connection."""
     with pytest.raises(ProtocolError) as caught:
         new_node().messages.decode(frame(kind, payload, name))
     return caught.value
@@ -81,7 +81,7 @@ def hello_fields(**changes: object) -> dict[str, Any]:
 
 @pytest.mark.parametrize("message", MESSAGES, ids=repr)
 def test_a_message_round_trips_through_a_frame(message: NodeMessage) -> None:
-    """PAYLOAD-7: nothing is lost on the way."""
+    """[PAYLOAD-7]"""
     codec = new_node().messages
     assert codec.decode(frame_of(codec.encode(message))) == message
 
@@ -105,7 +105,7 @@ def test_a_message_round_trips_through_a_frame(message: NodeMessage) -> None:
     ids=["member", "client"],
 )
 def test_a_hello_round_trips_through_a_frame(hello: Hello) -> None:
-    """HELLO-1, HELLO-5: the frame's name is the node id."""
+    """[HELLO-1] [HELLO-5] The name of a hello frame is the sender's node id."""
     codec = new_node().messages
     sent = frame_of(codec.encode(hello))
     assert sent.name == hello.node_id
@@ -117,7 +117,7 @@ def test_a_hello_round_trips_through_a_frame(hello: Hello) -> None:
 
 
 def test_only_a_hello_may_come_first() -> None:
-    """HELLO-1: whatever else it is."""
+    """[HELLO-1] Any other first frame is refused, even one of an unknown type."""
     codec = new_node().messages
     for message in MESSAGES[3:]:
         with pytest.raises(ProtocolError, match="came before a hello") as caught:
@@ -128,7 +128,7 @@ def test_only_a_hello_may_come_first() -> None:
 
 
 def test_version_mismatch_is_reported_whatever_else_the_hello_holds() -> None:
-    """HELLO-4: another version may have other fields."""
+    """[HELLO-4] The version is checked first, because another version may have other fields."""
     for payload in ({"version": 3}, hello_fields(version=1), {"version": 0, "store_id": None}):
         assert hello_fault(payload).code == "VERSION_MISMATCH"
     others: list[Any] = [{}, {"version": True}, {"version": 2}, {"version": "1"}, [2], None]
@@ -138,19 +138,19 @@ def test_version_mismatch_is_reported_whatever_else_the_hello_holds() -> None:
 
 @pytest.mark.parametrize("name", ["", "n" * 65, "n 1", "n/1", "../n1", "n1\n", "\0", "é"])
 def test_a_hello_needs_a_node_id(name: str) -> None:
-    """HELLO-5: 1 to 64 of the characters that are safe everywhere."""
+    """[HELLO-5] A node id has 1 to 64 characters, from a set that is safe in paths and logs."""
     error = hello_fault(hello_fields(), name)
     assert (error.code, error.rule) == ("BAD_PAYLOAD", "HELLO-5")
 
 
 def test_a_leader_that_is_not_a_node_id_is_not_known() -> None:
-    """PEER-15, PEER-5: it is ignored, as invalid peers are."""
+    """[PEER-15] [PEER-5] An invalid leader id is ignored, just like an invalid peer."""
     payload = msgpack.packb({"peers": [], "leader": "../n2"})
     assert new_node().messages.decode(Frame(p.PEER_LIST, "n1", payload)) == Peers(NodeId("n1"), ())
 
 
 def test_a_second_hello_is_not_a_peer_list() -> None:
-    """PEER-1: after the hello, a PEER_LIST holds peers."""
+    """[PEER-1] After the hello, a PEER_LIST frame must contain peers."""
     error = fault(p.PEER_LIST, hello_fields())
     assert (error.code, str(error)) == (
         "BAD_PAYLOAD",
@@ -159,7 +159,7 @@ def test_a_second_hello_is_not_a_peer_list() -> None:
 
 
 def test_no_more_peers_are_taken_tha_limit() -> None:
-    """PEER-5: a list of 10,000 does not make a node remember them."""
+    """[PEER-5] Only the first 1,024 entries of a list of 10,000 peers are kept."""
     codec = new_node().messages
     many = [[f"n{number}", f"h:{number}"] for number in range(10_000)]
     peers = codec.decode(frame(p.PEER_LIST, {"peers": many}))
@@ -169,7 +169,7 @@ def test_no_more_peers_are_taken_tha_limit() -> None:
 
 U64 = "an integer 0 … 18446744073709551615"
 
-# Faults say where, what and what instead.
+# Errors give the field, its value and what was expected.
 
 
 @pytest.mark.parametrize(
@@ -212,7 +212,9 @@ U64 = "an integer 0 … 18446744073709551615"
     ],
 )
 def test_a_fault_names_the_field_its_value_and_what_was_expected(kind: int, payload: object, text: str) -> None:
-    """PAYLOAD-1 … PAYLOAD-4, FRAME-6: the text is for the person who wrote the other node."""
+    """[PAYLOAD-1] … [PAYLOAD-4] [FRAME-6] The message is written for the author of the implementation that sent
+    the frame.
+    """
     assert str(fault(kind, payload)) == text
 
 
@@ -234,13 +236,13 @@ def test_a_fault_names_the_field_its_value_and_what_was_expected(kind: int, payl
     ],
 )
 def test_invalid_payload_is_rejected_with_a_reason(data: bytes, rule: str, text: str) -> None:
-    """FRAME-5, PAYLOAD-4, PAYLOAD-6: each with the rule that they break."""
+    """[FRAME-5] [PAYLOAD-4] [PAYLOAD-6] Each error cites the rule that the payload breaks."""
     with pytest.raises(ProtocolError) as caught:
         new_node().messages.decode(Frame(p.PING, "", data))
     assert (caught.value.rule, caught.value.text) == (rule, text)
 
 
-# Asks whose message cannot be decoded are asks all the same.
+# An ask whose message cannot be decoded can still be answered.
 
 
 def ask_of(data: bytes) -> AskRequest:
@@ -254,7 +256,7 @@ def unknown(name: str = "shop:Refund") -> Any:
 
 
 def test_an_ask_of_an_unknown_type_can_be_answered() -> None:
-    """VALUE-2, MSG-3: its id and timeout are known, and why its message is not."""
+    """[VALUE-2] [MSG-3] The id and timeout are still decoded, along with the reason why the message is not."""
     request = ask_of(msgpack.packb({"id": 7, "timeout_ms": 9, "message": [1, unknown()]}))
     assert (request.actor, request.id, request.timeout_ms) == ("counter", 7, 9)
     assert isinstance(request.message, Undecodable)
@@ -272,7 +274,9 @@ def test_an_ask_of_an_unknown_type_can_be_answered() -> None:
     ],
 )
 def test_an_ask_of_nonsense_can_be_answered(message: bytes) -> None:
-    """VALUE-4, MSG-3: unknown codes, timestamps, impossible keys, bad strs, bad bodies."""
+    """[VALUE-4] [MSG-3] This covers unknown extension codes, timestamps, impossible keys, invalid strings and
+    bad bodies.
+    """
     request = ask_of(b"\x82\xa2id\x07\xa7message" + message)
     assert request.id == 7
     assert isinstance(request.message, Undecodable)
@@ -280,12 +284,12 @@ def test_an_ask_of_nonsense_can_be_answered(message: bytes) -> None:
 
 
 def test_an_unknown_field_of_an_unknown_type_does_not_spoil_an_ask() -> None:
-    """PAYLOAD-1: the message is decoded as if the field were not there."""
+    """[PAYLOAD-1] The message is decoded as if the unknown field were absent."""
     assert ask_of(msgpack.packb({"id": 7, "trace": unknown(), "message": [1]})).message == [1]
 
 
 def test_fields_around_an_undecodable_message_are_still_checked() -> None:
-    """PAYLOAD-1, PAYLOAD-2: an ask without an id cannot be answered."""
+    """[PAYLOAD-1] [PAYLOAD-2] An ask without a valid id cannot be answered, so it is a protocol error."""
     assert fault(p.ASK_REQ, {"id": -1, "message": unknown()}).rule == "PAYLOAD-3"
     assert fault(p.ASK_REQ, {"id": unknown(), "message": 1}).rule == "PAYLOAD-3"
     assert fault(p.ASK_REQ, {"message": unknown()}).rule == "PAYLOAD-2"
@@ -294,7 +298,7 @@ def test_fields_around_an_undecodable_message_are_still_checked() -> None:
 
 
 def test_a_reply_that_cannot_be_decoded_is_still_a_reply() -> None:
-    """MSG-3: the asker learns of it at once."""
+    """[MSG-3] The caller learns of the failure immediately instead of timing out."""
     response = new_node().messages.decode(frame(p.ASK_RES, {"id": 7, "value": unknown()}, ""))
     assert isinstance(response, AskResponse)
     assert response.id == 7
@@ -302,7 +306,7 @@ def test_a_reply_that_cannot_be_decoded_is_still_a_reply() -> None:
 
 
 def test_a_message_that_cannot_be_decoded_says_why() -> None:
-    """VALUE-4: the caller turns it into a dead letter."""
+    """[VALUE-4] The decoder returns `Undecodable`, which its caller turns into a dead letter."""
     message = new_node().messages.decode(frame(p.ACTOR_MSG, unknown(), "counter"))
     assert isinstance(message, ActorMessage)
     assert isinstance(message.message, Undecodable)
@@ -311,7 +315,7 @@ def test_a_message_that_cannot_be_decoded_says_why() -> None:
 
 
 def test_excessive_nesting_anywhere_is_a_frame_error() -> None:
-    """PAYLOAD-6: in a message, in an ask, in an unknown field."""
+    """[PAYLOAD-6] The nesting limit applies to messages, asks and unknown fields alike."""
     deep: Any = []
     for _ in range(255):
         deep = [deep]
@@ -325,7 +329,7 @@ def test_excessive_nesting_anywhere_is_a_frame_error() -> None:
         assert fault(kind, payload).rule == "PAYLOAD-6"
 
 
-# What cannot be sent.
+# Values that cannot be sent.
 
 
 @dataclass
@@ -334,7 +338,7 @@ class Box:
 
 
 def test_unsendable_value_is_identified_by_its_path_in_the_message() -> None:
-    """VALUE-1: not by that within the frame."""
+    """[VALUE-1] The path starts at the user's message, not at the frame that wraps it."""
     codec = new_node().messages
     for message in (
         ActorMessage("a", Box([object()])),
@@ -348,7 +352,7 @@ def test_unsendable_value_is_identified_by_its_path_in_the_message() -> None:
 
 
 def test_value_too_deep_only_inside_an_ask_is_refused() -> None:
-    """PAYLOAD-6: the ask's own map is a level, too."""
+    """[PAYLOAD-6] The map that wraps an ask counts as one level."""
     deep: Any = []
     for _ in range(255):
         deep = [deep]
@@ -359,7 +363,7 @@ def test_value_too_deep_only_inside_an_ask_is_refused() -> None:
 
 
 def test_a_frame_over_the_limit_is_refused_before_it_is_sent() -> None:
-    """FRAME-4, MSG-8: one byte decides."""
+    """[FRAME-4] [MSG-8] A frame of exactly the limit is sent, and one a byte longer is not."""
     codec = MessageCodec(value_codec(), frame_bytes_max=1000)
     assert len(codec.encode(ActorMessage("a", b"x" * 989))) == 1000
     with pytest.raises(
@@ -369,21 +373,21 @@ def test_a_frame_over_the_limit_is_refused_before_it_is_sent() -> None:
 
 
 def test_a_fault_becomes_the_error_frame_that_answers_it() -> None:
-    """ERROR-2: code, rule and text."""
+    """[ERROR-2] The ERROR frame carries the code, the rule and the text of the error."""
     codec = new_node().messages
     sent = codec.encode_error(fault(p.PING, {"id": 1}))
     assert codec.decode(frame_of(sent)) == ErrorFrame("BAD_PAYLOAD", "PAYLOAD-2", "PING.pong is missing")
 
 
 def test_an_error_with_an_invalid_text_is_still_sent() -> None:
-    """MSG-3: an exception may say anything, even half a surrogate pair."""
+    """[MSG-3] An exception message may contain anything, even a lone surrogate."""
     codec = new_node().messages
     for message in (AskResponse(1, code="ACTOR_FAILED", text="\ud800!"), ErrorFrame("X", "X-1", "\ud800!")):
         assert getattr(codec.decode(frame_of(codec.encode(message))), "text", None) == "\\ud800!"
 
 
 def test_two_systems_of_one_process_share_nothing() -> None:
-    """VALUE-2: what one admits, the other may not."""
+    """[VALUE-2] A type that one registry accepts is still unknown to another."""
     registry = TypeRegistry(())
     registry.register(Add)
     one, other = new_node(registry), new_node(TypeRegistry(()))

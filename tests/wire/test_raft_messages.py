@@ -98,7 +98,7 @@ MESSAGES: list[Message] = [
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
 def test_a_message_round_trips_through_a_frame(message: Message) -> None:
-    """PAYLOAD-7: equal, with the same types in it, and with the sender for a name."""
+    """[PAYLOAD-7] The decoded message is equal and has the same types, and the frame's name is the sender."""
     codec = new_node().messages
     frame = frame_of(codec.encode_raft("n1", message))
     assert frame.name == "n1"
@@ -113,7 +113,7 @@ def fields_of(message: Message, **changes: object) -> tuple[int, dict[str, Any]]
 
 
 def fault(message: Message, **changes: object) -> str:
-    """What is wrong with the message if some of its fields are others."""
+    """Change some fields of a valid message, and return the rule and text of the decoding error."""
     kind, fields = fields_of(message, **changes)
     with pytest.raises(ProtocolError) as caught:
         new_node().messages.decode(Frame(kind, "n1", msgpack.packb(fields)))
@@ -155,12 +155,14 @@ GOOD = {"term": 5, "kind": "command", "data": b""}
     ],
 )
 def test_an_invalid_entry_is_named(entries: object, text: str) -> None:
-    """PAYLOAD-2 … PAYLOAD-4: index, field, value, expectation."""
+    """[PAYLOAD-2] … [PAYLOAD-4] The error gives the entry's index, the field, its value and what
+    was expected.
+    """
     assert fault(append(), entries=entries).startswith(text)
 
 
 def test_unknown_fields_of_an_entry_are_ignored_unless_too_deep() -> None:
-    """PAYLOAD-1, PAYLOAD-6: an entry is a map of fields like any other."""
+    """[PAYLOAD-1] [PAYLOAD-6] An entry follows the same rules for unknown fields as any other map."""
     kind, fields = fields_of(append(command(5)))
     fields["entries"][0]["trace"] = {"a": [1]}
     assert new_node().messages.decode(Frame(kind, "n1", msgpack.packb(fields))) == append(command(5))
@@ -179,7 +181,7 @@ def test_unknown_fields_of_an_entry_are_ignored_unless_too_deep() -> None:
     ],
 )
 def test_terms_do_not_fall(terms: list[int], prev_term: int, text: str) -> None:
-    """APPEND-9: nor do they exceed the request's, in any log."""
+    """[APPEND-9] The terms of entries never decrease, and never exceed the term of the request."""
     entries = [{**GOOD, "term": term} for term in terms]
     expected = f"APPEND-9: APPEND_ENTRIES_REQ.entries: {text}"
     assert fault(append(prev_term=prev_term), entries=entries) == expected
@@ -187,7 +189,7 @@ def test_terms_do_not_fall(terms: list[int], prev_term: int, text: str) -> None:
 
 @pytest.mark.parametrize("kinds", [["command"], ["noop", "members"]])
 def test_the_first_entry_names_the_members(kinds: list[str]) -> None:
-    """FORM-8: "an entry 1 that is not of kind members"."""
+    """[FORM-8] Entry 1 must be of the kind `members`."""
     entries = [{**GOOD, "kind": kind} for kind in kinds]
     expected = (
         f"FORM-8: APPEND_ENTRIES_REQ.entries[0].kind is {kinds[0]}; expected a 'members' entry at index 1"
@@ -197,7 +199,7 @@ def test_the_first_entry_names_the_members(kinds: list[str]) -> None:
 
 @pytest.mark.parametrize("others", [(MEMBERS, (), ()), ((), MEMBERS, ()), ((), (), MEMBERS)])
 def test_the_first_members_are_all_voters(others: tuple[Members, Members, Members]) -> None:
-    """FORM-8: an entry 1 that "has other lists than voters", even if they name the same servers."""
+    """[FORM-8] Entry 1 may list only voters, even if its other lists would name the same servers."""
     entry = members_entry(5, Configuration(ID, MEMBERS, *others))
     rows = [entry._asdict()]
     assert fault(append(prev=0, prev_term=0), entries=rows).startswith(
@@ -228,7 +230,7 @@ WITHOUT_VOTERS = Configuration(ID, ())
     ids=["empty", "two-values", "fields", "no-voters", "unsorted", "node-id"],
 )
 def test_an_invalid_configuration_is_refused_in_entries_and_snapshots(data: bytes, text: str) -> None:
-    """FORM-8, MEMBERS-1: at every index."""
+    """[FORM-8] [MEMBERS-1] A configuration is validated at every log index, not only in entry 1."""
     entries = [GOOD, {**GOOD, "kind": "members", "data": data}]
     assert fault(append(), entries=entries).startswith(text.format(place="APPEND_ENTRIES_REQ.entries[1].data"))
     place = "INSTALL_SNAPSHOT_REQ.configuration"
@@ -276,7 +278,7 @@ def test_an_invalid_configuration_is_refused_in_entries_and_snapshots(data: byte
     ],
 )
 def test_an_invalid_member_list_is_named(members: object, text: str) -> None:
-    """FORM-4, FORM-6: sorted by the bytes of distinct node ids, 1 to 64 of them."""
+    """[FORM-4] [FORM-6] A member list has 1 to 64 distinct node ids, sorted by their bytes."""
     assert fault(MESSAGES[0], members=members).startswith(text)
 
 
@@ -284,13 +286,13 @@ def test_an_invalid_member_list_is_named(members: object, text: str) -> None:
 
 
 def test_a_chunk_has_a_largest_size() -> None:
-    """SNAP-2: chunk_bytes_max, and not a byte more."""
+    """[SNAP-2] A chunk that is one byte longer than `chunk_bytes_max` is refused."""
     text = fault(chunk(b""), data=b"x" * (p.CHUNK_BYTES_MAX + 1))
     assert text == "SNAP-11: INSTALL_SNAPSHOT_REQ.data is 1,048,577 bytes; the limit is 1,048,576"
 
 
 def test_a_frame_over_the_limit_is_refused_before_it_is_sent() -> None:
-    """FRAME-4: so that a command is refused before it is in the log."""
+    """[FRAME-4] Encoding enforces the limit, so an oversized command is refused before it enters the log."""
     codec = MessageCodec(value_codec(), frame_bytes_max=1000)
     with pytest.raises(MessageTooLargeError, match="APPEND_ENTRIES_REQ frame of"):
         codec.encode_raft("n1", append(command(5, b"x" * 1000)))

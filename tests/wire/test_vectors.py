@@ -26,7 +26,7 @@ from tests.wire.orders import orders_registry
 from tests.wire.vectors import INVALID, VALID, Vector, id_of, plain, unpacked, wire_of
 
 ME = Identity(NodeId("me"), StoreId(bytes(16)), bytes(16), "casty", 3, member=True)
-"""The receiver of the hellos."""
+"""The identity of the node that receives the hellos."""
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +49,7 @@ def encode(node: Node, message: Any, sender: str) -> bytes:
 
 
 def undecodable(message: WireMessage) -> SerializationError | None:
-    """Why the user's value in a message could not be decoded; None if it could."""
+    """Return the error that prevented decoding the user's value in a message, or None."""
     match message:
         case ActorMessage(message=Undecodable(error)) | AskRequest(message=Undecodable(error)):
             return error
@@ -61,7 +61,7 @@ def undecodable(message: WireMessage) -> SerializationError | None:
 
 @for_each("vector", VALID, ids=id_of)
 def test_a_valid_vector_is_read_as_its_json_says(vector: Vector, node: Node) -> None:
-    """FRAME-1, FRAME-2, FRAME-4: the frame comes out whole, in however many pieces it went in."""
+    """[FRAME-1] [FRAME-2] [FRAME-4] The frame is decoded whole, however many pieces it arrives in."""
     decoder = decoder_for(vector)
     for chunk in vector.get("chunks", [vector["wire"]]):
         assert decoder.next_frame() is None
@@ -80,7 +80,9 @@ def test_a_valid_vector_is_read_as_its_json_says(vector: Vector, node: Node) -> 
 
 @for_each("vector", [vector for vector in VALID if vector["canonical"]], ids=id_of)
 def test_a_canonical_vector_is_written_byte_for_byte(vector: Vector, node: Node) -> None:
-    """PAYLOAD-7: the shortest formats, fields in the order of the tables."""
+    """[PAYLOAD-7] The encoder uses the shortest formats, and writes fields in the order of the
+    specification.
+    """
     frame = whole_frame(vector)
     message = decode(node, vector, frame)
     assert encode(node, message, frame.name).hex() == vector["wire"]
@@ -88,12 +90,14 @@ def test_a_canonical_vector_is_written_byte_for_byte(vector: Vector, node: Node)
 
 @for_each(
     "vector",
-    # What a heartbeat holds means nothing: it has no other form.
+    # A heartbeat's payload is ignored, so it has no canonical form.
     [each for each in VALID if not each["canonical"] and each["frame"]["type"] != p.HEARTBEAT],
     ids=id_of,
 )
 def test_a_vector_that_is_not_canonical_means_what_its_canonical_form_means(vector: Vector, node: Node) -> None:
-    """PAYLOAD-1, PAYLOAD-3, PAYLOAD-7: formats and order carry no meaning."""
+    """[PAYLOAD-1] [PAYLOAD-3] [PAYLOAD-7] The choice of msgpack formats and the order of fields do not affect
+    the meaning.
+    """
     frame = whole_frame(vector)
     message = decode(node, vector, frame)
     again = encode(node, message, frame.name)
@@ -103,7 +107,9 @@ def test_a_vector_that_is_not_canonical_means_what_its_canonical_form_means(vect
 
 @for_each("vector", INVALID, ids=id_of)
 def test_an_invalid_vector_fails_at_its_stage_with_one_of_its_codes(vector: Vector, node: Node) -> None:
-    """FRAME-3 … FRAME-8, PAYLOAD-1 … PAYLOAD-6, VALUE-2 … VALUE-4: refused, and for the right reason."""
+    """[FRAME-3] … [FRAME-8] [PAYLOAD-1] … [PAYLOAD-6] [VALUE-2] … [VALUE-4] Each invalid vector is refused, and
+    for the reason that it specifies.
+    """
     decoder = decoder_for(vector)
     decoder.receive_data(wire_of(vector))
     if vector["stage"] == "frame" and "UNKNOWN_FRAME_TYPE" not in vector["error"]:
@@ -111,13 +117,13 @@ def test_an_invalid_vector_fails_at_its_stage_with_one_of_its_codes(vector: Vect
         return
     code = what_is_wrong(node, vector, whole_frame(vector))
     assert code is not None
-    assert not vector["error"] or code in vector["error"]  # none where nothing is answered
+    assert not vector["error"] or code in vector["error"]  # The list is empty if no error is sent.
     closes = p.ERROR_CLOSES.get(code, False) or vector.get("form") == "hello"
     assert closes == (vector["connection"] == "close")
 
 
 def what_is_wrong(node: Node, vector: Vector, frame: Frame) -> str | None:
-    """The code of what is said about the frame, or about the value in it."""
+    """Return the error code for a frame or for the user's value in it, or None if both are valid."""
     try:
         message = decode(node, vector, frame)
         error = undecodable(message)

@@ -14,7 +14,7 @@ type Vector = dict[str, Any]
 
 
 def load(folder: str) -> list[Vector]:
-    """The vectors below `spec/vectors/<folder>`, in the order of their files."""
+    """Load the vectors in `spec/vectors/<folder>`, in the order of their file names."""
     paths = sorted((SPEC / "vectors" / folder).glob("*.json"))
     assert paths, f"no vectors in {SPEC / 'vectors' / folder}"
     return [vector for path in paths for vector in json.loads(path.read_text())["vectors"]]
@@ -33,7 +33,7 @@ def wire_of(vector: Vector) -> bytes:
 
 
 def plain(value: Any) -> Any:
-    """What a msgpack library makes of a payload that the JSON stands for, extension values left as they are."""
+    """Convert a vector's JSON payload to Python values, with each extension value as `(code, body)`."""
     if isinstance(value, list):
         return [plain(item) for item in value]
     if not isinstance(value, dict):
@@ -56,7 +56,7 @@ def plain(value: Any) -> Any:
 
 
 def unpacked(data: bytes) -> Any:
-    """The payload in the form of `plain`."""
+    """Unpack a msgpack payload into the same representation that `plain` returns."""
 
     def extension(code: int, body: bytes) -> tuple[int, Any]:
         return code, body if code in (12, 13, 99) else unpacked(body)
@@ -68,5 +68,5 @@ def unpacked(data: bytes) -> Any:
 
 
 def _key(key: Any) -> Any:
-    """A key that Python's maps accept, and that tells true from 1."""
+    """Return a dict key for a msgpack key, keeping `True` distinct from 1."""
     return repr(key) if isinstance(key, bool | tuple) else key
