@@ -10,11 +10,11 @@ from typing import NamedTuple
 from casty.cli.main import main
 
 PAUSE_SECONDS = 0.1
-"""Between two reports: one takes a good part of that from the nodes."""
+"""The delay between status polls, each of which costs the nodes a noticeable amount of time."""
 
 
 class Done(NamedTuple):
-    """What a command has left."""
+    """The exit status and output of a command."""
 
     status: int
     out: str
@@ -22,14 +22,14 @@ class Done(NamedTuple):
 
 
 async def casty(*arguments: str) -> Done:
-    """Runs a command in a thread, because it has an event loop of its own."""
+    """Run a `casty` command and capture its output. It runs in a thread because it has its own event loop."""
     with redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()) as err:
         status = await asyncio.to_thread(_main, arguments)
     return Done(status, out.getvalue(), err.getvalue())
 
 
 async def casty_until(status: int, *arguments: str) -> Done:
-    """Repeats a command until it ends like this."""
+    """Run a `casty` command repeatedly until it exits with `status`."""
     while (done := await casty(*arguments)).status != status:
         await asyncio.sleep(PAUSE_SECONDS)
     return done
@@ -38,5 +38,5 @@ async def casty_until(status: int, *arguments: str) -> Done:
 def _main(arguments: tuple[str, ...]) -> int:
     try:
         return main(arguments)
-    except SystemExit as end:  # of the parser
+    except SystemExit as end:  # argparse exits on usage errors and on --help.
         return int(end.code or 0)

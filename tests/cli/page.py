@@ -49,18 +49,18 @@ class Cart(ReplicatedActor[str]):
 def setup(system):
     system.replicate("cart", Cart)
 """
-"""The module of `shop:setup`. `new_shop` has another name for the attribute."""
+"""The source of `shop:setup`. The module `new_shop` is the same, but renames the attribute."""
 
 EVENTS = {"kill": signal.SIGKILL, "stop": signal.SIGTERM, "fill": signal.SIGTERM}
-"""Before the last one, a client stores two carts."""
+"""The signal that each event on a page sends to its nodes. For `fill`, a client first stores two carts."""
 SECONDS = 240.0
-"""Many times what all commands take."""
+"""A generous timeout for running all the pages."""
 NEW_SECONDS = 6.0
-"""How long a new report on the page has to become as it shall be. An old one is compared."""
+"""How long to poll a status report that has no expected output on the page yet."""
 
 
 async def with_output() -> dict[Path, str]:
-    """The pages with the output that their commands have now."""
+    """Run the commands on all pages, and return each page's text with their current output."""
     with tempfile.TemporaryDirectory() as folder, chdir(folder), patch.dict(os.environ):
         async with AsyncExitStack() as started:
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
@@ -85,7 +85,7 @@ async def _run_page(page: str, machines: Machines) -> str:
 
 
 class Machines:
-    """The machines of the page. The address 10.0.0.3:8001 is a free port of this one."""
+    """The machines that the pages describe. An address such as 10.0.0.3:8001 maps to a free local port."""
 
     def __init__(self, folder: Path, started: AsyncExitStack) -> None:
         (folder / "shop.py").write_text(APPLICATION)
@@ -107,12 +107,12 @@ class Machines:
                 await client.ref(f"cart/{key}").ask("create", timeout=BOUND)
 
     async def signal(self, machine: str, number: signal.Signals) -> None:
-        """Ends the node on that machine."""
+        """Send a signal to the node on `machine`, and wait for it to exit."""
         self._nodes[machine].signal(number)
         await self._nodes[machine].ended()
 
     async def run(self, machine: str, line: str, expected: str) -> str:
-        """Runs a command on a machine. Returns its output in the words of the page."""
+        """Run a command line on a machine, and return its output with the page's addresses and paths."""
         names = {**self._names, "data": str(self._folder / machine / "data")}
         words = [_replaced(word, names) for word in shlex.split(line)]
         match words:
@@ -148,14 +148,14 @@ class Machines:
         await self._nodes[machine].ready()
 
     async def _ask(self, arguments: list[str], expected: str, names: dict[str, str]) -> str:
-        """Runs a command for the cluster. Repeats its report until it is the expected one."""
+        """Run an administration command, polling the status until its report matches `expected`."""
         end = time.monotonic() + (BOUND if expected else NEW_SECONDS)
         asked = ""
         while True:
             typed = "n1\n" if arguments[0] == "recover" else "yes\n"
             with patch("sys.stdin", io.StringIO(typed)):
                 done = await casty(*arguments)
-            assert not done.err or "--restarted" in arguments, done  # it tells of a long wait
+            assert not done.err or "--restarted" in arguments, done  # That option reports long waits.
             output = asked + QUESTION.sub(rf"\1{typed}", _replaced(done.out, names))
             if settled(output) == settled(expected) or arguments[0] not in ("members", "status"):
                 return output
@@ -163,11 +163,11 @@ class Machines:
                 return output
             await asyncio.sleep(PAUSE_SECONDS)
             asked = output[: question.end()] if (question := QUESTION.search(output)) else ""
-            arguments = ["status"]  # a change is not repeated; it has printed a report, too
+            arguments = ["status"]  # Poll the status rather than repeat a change, which prints the same report.
 
 
 def _replaced(text: str, names: dict[str, str]) -> str:
-    """The text with other names. Only whole words are replaced."""
+    """Replace each key of `names` in `text` with its value, matching only whole words."""
     for old, new in names.items():
         text = re.sub(rf"(?<![\w./-]){re.escape(old)}(?![\w/-])", new, text)
     return text

@@ -38,7 +38,7 @@ pytestmark = pytest.mark.extended
 
 EVIL = "\x1b[2J\x9b\x7f\r\u202e"
 VARYING = re.compile(r"\S+Z|\d+ s|\d+\.\d+")
-"""Times and stamps."""
+"""Matches the times and revisions that differ between runs."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ type Message = Hold | Expire | Pay | str | float
 
 
 class Event(ReplicatedActor[Message]):
-    """A str makes it fail, and a float starts a timer that repeats such a str."""
+    """An event that sells seats. A str message makes it fail, and a float starts a timer that keeps failing."""
 
     def __init__(self) -> None:
         self.free = 100
@@ -103,14 +103,14 @@ class Wallet(ReplicatedActor[Charge]):
 
 
 class NewWallet(Wallet):
-    """It cannot read the state of a `Wallet`, so its messages wait."""
+    """A later version of `Wallet` that cannot read its stored state, so its messages wait."""
 
     def __init__(self) -> None:
         self.balance = 0
 
 
 async def casty(system: DistributedActorSystem, line: str) -> str:
-    """The output of a command."""
+    """Run a `casty actors` command line, assert that it succeeds, and return its output."""
     arguments = parse(shlex.split(line)[1:])
     arguments.options = ""
     with redirect_stdout(io.StringIO()) as out:
@@ -129,7 +129,7 @@ async def tell(system: DistributedActorSystem, name: str, *messages: Message) ->
 
 
 async def start_events(cluster: Cluster) -> DistributedActorSystem:
-    """Starts three members with events, and with one wallet that they cannot read."""
+    """Start three members with the event and wallet actors, and leave one wallet with unreadable state."""
     wallet = Wallet
 
     def setup(system: DistributedActorSystem) -> None:
@@ -249,7 +249,7 @@ async def test_a_change_without_an_answer_is_not_called_refused(
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_the_status_says_when_the_outbox_needs_attention(system: DistributedActorSystem) -> None:
-    """Its exit status stays 0, because a deploy that waits for it may be the remedy."""
+    """The exit status stays 0, because the fix may be a deploy that waits for a healthy status."""
 
     async def status() -> str:
         report = await fetch_report(system)

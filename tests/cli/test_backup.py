@@ -29,7 +29,7 @@ SNAPSHOT = with_data(Snapshot(Index(7), Term(3), OLD, Configuration(ClusterId(by
 
 
 def in_store(place: Path) -> tuple[Snapshot, bytes]:
-    """The snapshot in the directory, and its data."""
+    """Return the snapshot in a data directory, and its data."""
     with closing(FileStorage.open(place, None)) as store:
         snapshot = store.load().snapshot
         assert snapshot is not None
@@ -49,7 +49,7 @@ def files(place: Path) -> dict[Path, bytes]:
 
 
 def test_a_backup_begins_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """RESTORE-1: its id and its only voter are new, so that no node of the old cluster takes part."""
+    """[RESTORE-1] The cluster id and the only voter are new, so no node of the old cluster can take part."""
     began = time.time()
     backup_of(tmp_path / "backup", None, b"state")
     assert main(["restore", str(tmp_path / "backup"), str(tmp_path / "new"), "--node-id", "m1"]) == 0
@@ -83,7 +83,7 @@ def test_a_restore_that_cannot_work_writes_nothing(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """PERSIST-5: one line says why."""
+    """[PERSIST-5] A failed restore prints one line with the reason, and changes no file."""
     backup_of(tmp_path / "backup", None, b"state")
     (tmp_path / "damaged").write_bytes((tmp_path / "backup").read_bytes()[:-1] + b"E")
     (tmp_path / "text").write_text("no backup")
@@ -102,7 +102,7 @@ def test_a_restore_that_cannot_work_writes_nothing(
 def test_a_recovery_needs_the_id_of_the_node(
     answer: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may lose commands, so a habit must not confirm it."""
+    """Recovery may lose commands, so a habitual "yes" is not enough to confirm it."""
     place = tmp_path / "n1"
     begin_new_cluster(place, NodeId("n1"), Term(3), SNAPSHOT, [b"state"], ())
     first = in_store(place)
@@ -124,7 +124,9 @@ def test_a_recovery_needs_the_id_of_the_node(
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
 async def test_after_a_recovery_the_callback_sees_the_old_indexes(has_snapshot: bool, tmp_path: Path) -> None:
-    """RESTORE-2: also after a second one. The store keeps its state, and new indexes are higher."""
+    """[RESTORE-2] Old indexes survive repeated recoveries, the actors keep their state, and new indexes are
+    higher.
+    """
     place, members = tmp_path / "n1", Members()
     indexes: list[int] = []
     for number in range(3):
@@ -145,7 +147,7 @@ async def test_after_a_recovery_the_callback_sees_the_old_indexes(has_snapshot: 
 
 
 def test_only_the_directory_of_a_node_is_recovered(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Another one is not even locked."""
+    """`casty recover` does not even create a lock file in a directory that belongs to no node."""
     (tmp_path / "file").touch()
     assert main(["recover", str(tmp_path), "--new-cluster", "--yes"]) == 78
     assert main(["recover", str(tmp_path / "none"), "--new-cluster", "--yes"]) == 78
@@ -156,7 +158,7 @@ def test_only_the_directory_of_a_node_is_recovered(tmp_path: Path, capsys: pytes
 def test_a_recovery_follows_a_link_and_refuses_a_mount_point(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The new directory is on the same disk as the old one. A mount point could not be renamed at the end."""
+    """The new directory is created on the same disk as the old one, which must then be renamed."""
     place = tmp_path / "disk" / "n1"
     place.parent.mkdir()
     begin_new_cluster(place, NodeId("n1"), Term(3), SNAPSHOT, [b"state"], ())
@@ -178,7 +180,7 @@ def test_a_new_file_system_counts_as_empty(tmp_path: Path) -> None:
 
 
 def test_the_new_files_belong_to_the_owner_of_the_directory(tmp_path: Path) -> None:
-    """Root runs the commands, and another user runs the node. Others than root can only check the mode."""
+    """Root may run the commands for a node that runs as another user. Without root, only the mode is tested."""
     owner = (4711, 4712) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
     backup_of(tmp_path / "backup", None, b"state")
     place = tmp_path / "disk" / "n1"

@@ -21,7 +21,7 @@ def make(folder: Path, words: str) -> int:
 
 
 def meet(folder: Path, dialler: str, listener: str) -> None:
-    """A strict handshake that checks the host."""
+    """Complete a TLS handshake between two certificates, with strict verification and host name checks."""
     one, other = (
         TLS(folder / f"{name}.pem", folder / f"{name}.key", folder / "ca.pem", check_hostname=True)
         for name in (dialler, listener)
@@ -33,7 +33,7 @@ def meet(folder: Path, dialler: str, listener: str) -> None:
 
 
 def test_renewal_and_a_new_authority_keep_all_keys(tmp_path: Path) -> None:
-    """The steps of security.md. Old and new certificates work together until the last one."""
+    """During the rotation in security.md, old and new certificates work together until the last step."""
     hosts = "--host 127.0.0.1 {name}.casty.svc"
     assert make(tmp_path, f"--member n1 n2 --client web {hosts}") == 0
     keys = {path: path.read_bytes() for path in tmp_path.rglob("*.key")}
@@ -79,7 +79,9 @@ def test_usage_errors_are_explained(
 @pytest.mark.extended
 @pytest.mark.processes
 async def test_the_commands_obey_the_roles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """HELLO-9, HELLO-15: they need no node id. The status shows a short-lived certificate only near its end."""
+    """[HELLO-9] [HELLO-15] Commands need no node id, and the status warns of a short-lived certificate only
+    near its expiry.
+    """
     folder, file = tmp_path / "tls", str(tmp_path / "backup")
     assert make(folder, "--member n1 --client web --administrator ops --days 7") == 0
 

@@ -18,7 +18,7 @@ from casty.cli.demo.view import LiveView, PlainView, Row, open_view
 
 
 class Terminal(io.StringIO):
-    """A stream that says it is a terminal."""
+    """An in-memory stream that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -36,7 +36,7 @@ class Terminal(io.StringIO):
 def test_the_demonstration_draws_as_the_terminal_can(
     variables: dict[str, str], live: bool, coloured: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Colours and a live view are two questions."""
+    """Color and the live view are enabled independently of each other."""
     monkeypatch.delenv("NO_COLOR", raising=False)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -55,7 +55,7 @@ def test_the_demonstration_draws_as_the_terminal_can(
 
 
 def test_characters_that_a_stream_lacks_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    """By an equivalent, by the byte of a file name, or by their number."""
+    """A character becomes an ASCII equivalent, the raw byte of a file name, or an escape sequence."""
     raw = io.BytesIO()
     monkeypatch.setattr(sys, "stderr", io.TextIOWrapper(raw, "ascii", errors="casty.plain"))
     complain("a → b… \udcff ☃")

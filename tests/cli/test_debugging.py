@@ -33,7 +33,9 @@ def application(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_pdb_steps_through_receive(capfd: pytest.CaptureFixture[str]) -> None:
-    """[ACTOR-85]: a pause beyond the default time limit is neither interrupted nor logged."""
+    """[ACTOR-85] A pause in the debugger that exceeds the default time limit is neither interrupted
+    nor logged.
+    """
     with dev("--nodes=1", *OPTIONS, "--run=sleep 600") as run:
         run.expect("receive()", "(Pdb)")
         if sys.version_info >= (3, 13):  # pdb stops on the breakpoint itself
@@ -50,7 +52,7 @@ def test_pdb_steps_through_receive(capfd: pytest.CaptureFixture[str]) -> None:
 
 @pytest.mark.slow
 def test_exiting_at_a_breakpoint_neither_commits_nor_quarantines(capfd: pytest.CaptureFixture[str]) -> None:
-    """[ACTOR-86]: with a time limit, two exits during the same message would quarantine it."""
+    """[ACTOR-86] With a time limit in force, two exits during the same message would quarantine it."""
     with dev("--nodes=1", *OPTIONS) as run:
         run.say("next\nquit", "(Pdb)")
         assert run.process.wait(60) == 130

@@ -136,12 +136,12 @@ class Dev:
     screen: IO[str]
 
     def say(self, line: str, *expected: str) -> None:
-        """Types the line, and reads until each of the texts has come."""
+        """Type a line, and read the output until each of the expected texts has appeared."""
         print(line, file=self.keys, flush=True)
         self.expect(*expected)
 
     def expect(self, *expected: str) -> None:
-        """Reads the output until each of the texts has appeared."""
+        """Read the output until each of the expected texts has appeared."""
         seen = ""
         while not all(text in seen for text in expected):
             seen += (got := self.screen.read(1))
@@ -150,7 +150,7 @@ class Dev:
 
 @contextmanager
 def dev(*options: str) -> Generator[Dev]:
-    """Kills it at the end, and expects that no process and no data stays."""
+    """Run `casty dev`, kill it when the block exits, and check that it leaves no process or data behind."""
     pipe = subprocess.PIPE
     with marked() as mark:
         environment = {**mark.environment, "TMPDIR": os.getcwd()}
@@ -271,7 +271,7 @@ def test_an_aborted_run_fails_and_leaves_nothing(number: signal.Signals, shop: P
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_node_that_hangs_at_import_is_killed_after_dev(shop: Path) -> None:
-    """It ignores SIGTERM, and holds the interpreter's lock, so it cannot see the end of its input."""
+    """The node ignores SIGTERM and holds the GIL, so it cannot notice that its standard input has closed."""
     shop.write_text(
         "import ctypes, signal\nsignal.signal(15, signal.SIG_IGN)\n"
         "ctypes.PyDLL(None).system(b'echo working; sleep 600; sleep 600')"

@@ -15,7 +15,7 @@ from tests.cluster.harness import Recorder, append, cluster, durable, leader_of,
 
 
 def loop_with(choice: str) -> str:
-    """The name of the loop that runs."""
+    """Run the event loop selected by `choice`, and return the name of its implementation."""
     names: list[str] = []
 
     async def look() -> None:
@@ -33,7 +33,7 @@ def test_a_node_runs_on_uvloop_unless_it_is_told_otherwise() -> None:
 
 
 def test_without_uvloop_a_node_runs_on_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
-    """LAUNCH-1: and says so if it was told to use uvloop."""
+    """[LAUNCH-1] Without uvloop, `auto` falls back to asyncio, and asking for uvloop explicitly is an error."""
     monkeypatch.setattr(event_loop, "_uvloop", lambda: None)
     assert loop_with("auto") == "asyncio"
     with pytest.raises(ValueError, match=r"^--event-loop: uvloop is not installed: pip install uvloop$"):
@@ -43,7 +43,9 @@ def test_without_uvloop_a_node_runs_on_asyncio(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.extended
 @pytest.mark.event_loops
 async def test_a_cluster_elects_commits_and_answers_on_each_loop(tmp_path: Path) -> None:
-    """ELECT-1, COMMIT-1, MSG-3: also after the leader has ended."""
+    """[ELECT-1] [COMMIT-1] [MSG-3] The cluster works on each event loop, including after its leader
+    shuts down.
+    """
     async with cluster(each=durable(tmp_path)) as nodes:
         recorders = [Recorder(node) for node in nodes]
         leader = await append(nodes, "first")

@@ -40,7 +40,7 @@ pytestmark = pytest.mark.extended
 
 @dataclass(frozen=True)
 class Charge(Job[None]):
-    """Its actor takes `Failed`."""
+    """A job whose actor handles `Failed`."""
 
     cents: int
     retry_delay: ClassVar[float] = 60
@@ -48,7 +48,7 @@ class Charge(Job[None]):
 
 @dataclass(frozen=True)
 class Mail(Job[None]):
-    """It becomes a dead letter."""
+    """A job whose failure becomes a dead letter."""
 
     to: str
     max_attempts: ClassVar[int | None] = 1
@@ -154,7 +154,7 @@ async def reasons(system: DistributedActorSystem, name: str) -> list[str | None]
 
 
 async def findings(system: DistributedActorSystem) -> list[str]:
-    """What `casty status` says about jobs. They never change its exit status, so a deploy can go on."""
+    """Return the warnings about jobs in `casty status`, and assert that they leave its exit status at 0."""
     report = await fetch_report(system)
     found = [line for line in format_report(report, "").splitlines() if "shop:" in line and "casty" not in line]
     assert report.exit_status == 0
@@ -165,7 +165,7 @@ async def findings(system: DistributedActorSystem) -> list[str]:
 @pytest.mark.usefixtures("failing_actors")
 async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
     def settled(text: str) -> str:
-        """Without ids, times, and what depends on the random pauses."""
+        """Remove ids, times and anything that depends on the random backoff."""
         return re.sub(r"[-0-9a-f]{36}|\S+Z|\d+\.\d+|\d+ attempts|(?<=min)  +\d+| ", "", text)
 
     system = await cluster.start(1, setup)
@@ -369,7 +369,7 @@ async def test_a_failed_job_is_sent_again_with_its_id_or_dropped(cluster: Cluste
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_a_job_without_a_report_ends_at_its_deadline(cluster: Cluster) -> None:
-    """No command takes its timer away. Then its row waits for a late report, but the job is not open."""
+    """No command can drop the job's deadline. After it, the job awaits a late report but is not in flight."""
 
     async def work(member: DistributedActorSystem) -> None:
         member.worker(Mail, lambda job, ctx: asyncio.sleep(3600))

@@ -13,7 +13,7 @@ from tests.wire.vectors import SPEC, Vector, id_of, plain
 
 
 def test_only_the_fields_of_an_op_are_kept() -> None:
-    """KV-1: other fields of a request are not replicated."""
+    """[KV-1] Unknown fields of a request are not replicated."""
     request: dict[str, Any] = {"op": "get", "key": "k", "value": 1, "more": []}
     assert checked(request) == {"op": "get", "key": "k"}
     for value in (None, True, -(1 << 63), (1 << 64) - 1, 1.5, "", b"x"):
@@ -65,7 +65,7 @@ def _apply(state: KeyValue, op: str, key: str = "k", **fields: Any) -> Any:
     ],
 )
 def test_a_refused_command_changes_nothing(before: Any, op: str, value: Any, words: str) -> None:
-    """KV-2: every node refuses it."""
+    """[KV-2] A command that fails leaves the state unchanged, so every node refuses it alike."""
     state = KeyValue()
     _apply(state, "put", value=before)
     digest = state.digest()
@@ -76,7 +76,7 @@ def test_a_refused_command_changes_nothing(before: Any, op: str, value: Any, wor
 
 
 def test_snapshot_and_digest_depend_on_the_state_alone() -> None:
-    """KV-3: not on the order of the commands."""
+    """[KV-3] The order of the commands that produced a state does not affect its snapshot or digest."""
     one, two = KeyValue(), KeyValue()
     for key in ("a", "b"):
         _apply(one, "put", key, value=key)
@@ -93,7 +93,7 @@ def test_snapshot_and_digest_depend_on_the_state_alone() -> None:
 
 
 def test_an_unknown_op_in_the_log_is_refused() -> None:
-    """KV-2: a later version may have more ops."""
+    """[KV-2] A later version may write operations that this one does not know."""
     with pytest.raises(BadRequestError, match="unknown op 'fly'"):
         _apply(KeyValue(), "fly")
 
@@ -103,7 +103,9 @@ VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "kv.json").read_text())["
 
 @pytest.mark.parametrize("vector", VECTORS, ids=id_of)
 def test_every_command_of_the_vectors_gives_its_result(vector: Vector) -> None:
-    """KV-4, KV-5, KV-6: read as from the log, with a snapshot restored between any two."""
+    """[KV-4] [KV-5] [KV-6] Each command is decoded as it would be from the log, with a snapshot restored before
+    it.
+    """
     state = KeyValue()
     for step in vector["commands"]:
         data = bytes.fromhex(step["data"])
@@ -112,7 +114,7 @@ def test_every_command_of_the_vectors_gives_its_result(vector: Vector) -> None:
         state.restore(before)
         result = _result(state, value_codec().decode(data))
         expected = ("value", plain(step["value"])) if "value" in step else ("error", step["error"])
-        assert repr(result) == repr(expected), step["command"]  # 1 is not True, and -0.0 not 0.0
+        assert repr(result) == repr(expected), step["command"]  # `repr` tells 1 from True, and -0.0 from 0.0.
         if "error" in step:
             assert state.snapshot() == before, step["command"]
     assert (state.snapshot().hex(), state.digest()) == (vector["snapshot"], vector["sha256"])
@@ -146,7 +148,9 @@ def _result(state: KeyValue, command: object) -> tuple[str, Any]:
     ],
 )
 def test_invalid_snapshots_are_refused(data: bytes) -> None:
-    """KV-4, KV-5: this ends Raft on the node; the old state is kept."""
+    """[KV-4] [KV-5] An invalid snapshot raises an error, which stops Raft on the node, and the old state is
+    kept.
+    """
     state = KeyValue()
     _apply(state, "put", value=1)
     with pytest.raises(ValueError, match=f"{len(data)} bytes are not a snapshot"):

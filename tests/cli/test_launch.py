@@ -32,14 +32,14 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 def started(
     folder: Path, *arguments: str, log: str = "node", stdin: str = "", **environment: str
 ) -> AbstractAsyncContextManager[NodeProcess]:
-    """`casty node` with only these arguments, and with these variables. It reads the file `stdin`, if any."""
+    """Start `casty node` with exactly these arguments and variables, optionally reading the file `stdin`."""
     shell = ("sh", "-c", f'exec "$@" < {stdin}', "sh") if stdin else ()
     under = (*shell, "env", *map("=".join, environment.items()))
     return node(folder, "node", *arguments, node_id=log, under=under, module="casty.__main__")
 
 
 async def ready(process: NodeProcess) -> Any:
-    """What its READY line says."""
+    """Read the node's READY line, and return its JSON payload."""
     word, _, rest = (await process.line()).partition(" ")
     assert word == "READY", process.log
     said = json.loads(rest)
@@ -49,7 +49,9 @@ async def ready(process: NodeProcess) -> Any:
 
 @pytest.mark.extended
 async def test_a_node_prints_ready_ends_on_sigterm_and_keeps_its_id(tmp_path: Path) -> None:
-    """LAUNCH-2, LAUNCH-3, LAUNCH-4, LAUNCH-6, KV-1: one line on standard output, and status 0."""
+    """[LAUNCH-2] [LAUNCH-3] [LAUNCH-4] [LAUNCH-6] [KV-1] The node prints exactly one line to standard output,
+    and exits with status 0.
+    """
     options = "--persistence-dir", str(tmp_path / "d"), *ALONE
     async with started(tmp_path, "--node-id", "n1", *options) as n1:
         assert await ready(n1) == {
@@ -99,7 +101,9 @@ async def test_the_end_of_standard_input_ends_a_node_only_with_the_option(tmp_pa
 
 @pytest.mark.slow
 async def test_the_exit_status_tells_the_kind_of_error(tmp_path: Path) -> None:
-    """LAUNCH-5, PERSIST-5: 0, 64, 78 and 127, and only the description on standard output."""
+    """[LAUNCH-5] [PERSIST-5] The node exits with 0, 64, 78 or 127, and prints nothing but its description to
+    standard output.
+    """
     (tmp_path / "file").write_text("not a directory")
 
     async def check(expected: int, *arguments: str, **environment: str) -> None:
@@ -121,13 +125,15 @@ def _started_with(*arguments: str, **environment: str) -> Settings:
 
 
 def test_a_node_takes_snapshots_unless_it_is_told_not_to() -> None:
-    """Otherwise its log would grow for ever."""
+    """Without snapshots, the node's log would grow forever."""
     assert _started_with().snapshot_every == 100_000
     assert _started_with(CF_SNAPSHOT_EVERY="0").snapshot_every == 0
 
 
 def test_settings_come_from_the_command_line_the_environment_and_the_file(tmp_path: Path) -> None:
-    """LAUNCH-1: in this order of priority; an empty value counts as not given."""
+    """[LAUNCH-1] The command line overrides the environment, which overrides the file. Empty values are
+    ignored.
+    """
     file = tmp_path / "config.json"
     file.write_text(
         json.dumps({"n": 5, "cluster": "f", "seeds": ["a:1", "b:2"], "unknown": 1, "heartbeat_ms": 20})
@@ -164,7 +170,7 @@ def test_settings_come_from_the_command_line_the_environment_and_the_file(tmp_pa
 def test_exit_status_reflects_why_the_node_stopped(
     error: Exception, status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """PERSIST-4, PERSIST-5: in one line on standard error."""
+    """[PERSIST-4] [PERSIST-5] The node prints the reason to standard error."""
 
     async def prepare(system: object) -> None:
         raise error
@@ -177,7 +183,7 @@ def test_exit_status_reflects_why_the_node_stopped(
 
 
 def test_the_help_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
-    """spec/launch.md."""
+    """`--describe`, `--version` and usage errors behave as `spec/launch.md` specifies."""
     assert cli.main(["node", "--describe"]) == 0
     assert json.loads(capsys.readouterr().out)["impl"] == IMPLEMENTATION
     for arguments, status in ((["--version"], 0), ([], 64), (["fly"], 64), (["node", "--bogus"], 64)):
@@ -187,7 +193,7 @@ def test_the_help_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
 
 
 async def test_a_node_of_this_library_joins_one_in_another_process(tmp_path: Path) -> None:
-    """LAUNCH-1: seeds on the command line."""
+    """[LAUNCH-1] The other process finds this node through the seeds on its command line."""
     async with (
         client(node_id="here", cluster="casty") as here,
         started(tmp_path, "--node-id", "there", "--seeds", str(here.listen), *ALONE) as there,
@@ -200,7 +206,9 @@ async def test_a_node_of_this_library_joins_one_in_another_process(tmp_path: Pat
 
 
 async def test_a_node_uses_tls_with_the_given_certificate(tmp_path: Path) -> None:
-    """LAUNCH-7, HELLO-9: with the option, it refuses certificates with another node id."""
+    """[LAUNCH-7] [HELLO-9] With `--tls-check-node-id`, the node refuses a peer whose certificate names another
+    node id.
+    """
     ca = authority(tmp_path)
     theirs = ca.issue("there")
     files = ("--tls-cert", str(theirs.cert), "--tls-key", str(theirs.key), "--tls-check-node-id")

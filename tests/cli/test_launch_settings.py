@@ -127,7 +127,10 @@ BAD_FILES: dict[str, tuple[bytes | object, str]] = {
 def outcome(
     arguments: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> tuple[int, str]:
-    """The exit status and the one line on standard error; a variable among the arguments is set instead."""
+    """Run `casty node`, and return its exit status and its one line of standard error.
+
+    Arguments of the form `CF_NAME=value` or `CASTY_NAME=value` are set as environment variables instead.
+    """
     for argument in arguments:
         name, equals, value = argument.partition("=")
         if name.startswith(("CF_", "CASTY_")) and equals:
@@ -148,7 +151,7 @@ def test_an_invalid_value_is_named_with_its_source(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """LAUNCH-1: exit status 64, one line, no traceback."""
+    """[LAUNCH-1] The node exits with status 64, and prints one line without a traceback."""
     place = str(tmp_path)
     status, line = outcome([each.replace("{}", place) for each in arguments], monkeypatch, capsys)
     assert status == EXIT_USAGE
@@ -163,7 +166,7 @@ def test_an_invalid_file_is_named_with_the_position_in_it(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """LAUNCH-1: the error does not only repeat Python's."""
+    """[LAUNCH-1] The error names the file and the position, rather than just repeating Python's message."""
     file = tmp_path / "config.json"
     file.write_bytes(content if isinstance(content, bytes) else json.dumps(content).encode())
     status, line = outcome(["--config", str(file)], monkeypatch, capsys)
@@ -189,7 +192,7 @@ def test_an_unusable_directory_is_named(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """PERSIST-5: exit status 78."""
+    """[PERSIST-5] The node exits with status 78."""
     (tmp_path / "file").write_text("not a directory")
     place = str(tmp_path)
     status, line = outcome(["--persistence-dir", data_dir.replace("{}", place)], monkeypatch, capsys)
@@ -200,7 +203,7 @@ def test_an_unusable_directory_is_named(
 def test_a_directory_of_another_user_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """PERSIST-5: exit status 78. A superuser runs the test as another user."""
+    """[PERSIST-5] The node exits with status 78. Under root, the test switches to another user."""
     tmp_path.chmod(0o555)
     is_super = os.geteuid() == 0
     if is_super:
@@ -228,19 +231,19 @@ def test_a_directory_of_another_user_is_named(
     ids=["size", "no name", "a long name", "a name of two lines"],
 )
 def test_impossible_cluster_options_are_refused(options: dict[str, Any], words: str) -> None:
-    """HELLO-3, FORM-6: no hello could hold such a name, and no list has so many members."""
+    """[HELLO-3] [FORM-6] A cluster name must fit in a hello, and the cluster size must fit in a member list."""
     with pytest.raises(ValueError, match=re.escape(words)):
         node(**options)
 
 
 def test_the_core_and_the_wire_have_the_same_members_max() -> None:
-    """The limit members_max is defined twice, because the core imports nothing."""
+    """`MEMBERS_MAX` is defined twice, because the Raft core imports nothing, so the copies must agree."""
     assert configuration.MEMBERS_MAX == MEMBERS_MAX
     assert node_of(node(size=MEMBERS_MAX, cluster="é" * 127 + "c")).options.raft.expected_size == MEMBERS_MAX
 
 
 def test_valid_values_of_every_kind(tmp_path: Path) -> None:
-    """LAUNCH-1: numbers and lists may be text, and an empty value counts as not given."""
+    """[LAUNCH-1] Numbers and lists may be given as strings, and empty values are ignored."""
     file = tmp_path / "config.json"
     given = {
         "n": "5",
@@ -349,16 +352,16 @@ def test_a_setting_has_the_name_and_the_unit_of_its_keyword(
 
 def test_a_setting_has_the_default_of_its_keyword() -> None:
     keywords = inspect.signature(DistributedActorSystem).parameters
-    names = KEYWORDS.keys() - {"host", "port"}  # Python demands them
+    names = KEYWORDS.keys() - {"host", "port"}  # These two are required arguments in Python.
     assert {name: SETTINGS[name].default for name in names} == {name: keywords[name].default for name in names}
 
 
 def test_a_node_under_test_ignores_the_seeds_of_a_real_cluster() -> None:
-    """The suite passes on the variables of its user."""
+    """The conformance suite passes its user's environment to the node, which may include `CASTY_SEEDS`."""
     assert settings_from(parse(["node"]), {"CASTY_SEEDS": "real:8001", "CF_SEEDS": ""}).seeds == ()
 
 
 def test_a_command_reads_only_its_own_variables() -> None:
-    """Kubernetes sets such a CASTY_PORT in all pods if a service is named casty."""
+    """Kubernetes sets `CASTY_PORT` to a URL in every pod if a service is named `casty`."""
     environment = {"CASTY_SEEDS": "a:1", "CASTY_PORT": "tcp://10.0.0.1:8001", "CASTY_HOST": "0.0.0.0"}
     assert settings_from(parse(["status"]), environment) == Settings(seeds=("a:1",))

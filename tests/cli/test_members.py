@@ -20,7 +20,7 @@ from tests.cli.test_report import cluster
     ("running", "away", "leaving", "afterwards"),
     [
         ("n1 n2 n3", "", "n3", "2 of 2 voters and needs 2: none may fail"),
-        ("n1 n2", "n3", "n3", "2 of 2 voters and needs 2: none may fail"),  # n3 could have come back
+        ("n1 n2", "n3", "n3", "2 of 2 voters and needs 2: none may fail"),  # n3 might have come back.
         ("n1 n2", "n3", "n2", "1 of 2 voters and needs 2: it cannot accept writes"),
         ("n1 n2 n3 n4 n5", "n6", "n4 n5", "3 of 4 voters and needs 3: none may fail"),
         ("n1 n2 n3 n4", "", "n4", None),

@@ -22,7 +22,9 @@ WORDS = "has format 4, and this version of Casty reads formats 5 to 6. Keep it: 
 
 
 def state_of(folder: Path) -> dict[Path, object]:
-    """The times also show a file that was made and removed, or written again with the same bytes."""
+    """Return the content and modification time of each path, which also reveals rewrites and
+    temporary files.
+    """
     return {
         path: (path.read_bytes() if path.is_file() else None, path.stat().st_mtime_ns)
         for path in (folder, *folder.rglob("*"))
@@ -31,7 +33,7 @@ def state_of(folder: Path) -> dict[Path, object]:
 
 @pytest.fixture
 def old(tmp_path: Path) -> Iterator[Path]:
-    """A folder with `data` and `backup`. The test fails if anything in it changes."""
+    """Provide a folder with `data` and `backup` from Casty 0.2, and fail the test if anything in it changes."""
     folder = tmp_path / "old"
     with tarfile.open(Path(__file__).with_name("written_by_0_2.tar.gz")) as archive:
         archive.extractall(folder, filter="data")
@@ -65,7 +67,7 @@ def test_check_backup_refuses_the_backup(old: Path) -> None:
 @pytest.mark.extended
 @pytest.mark.processes
 async def test_a_new_backup_does_not_replace_the_old_one(old: Path, tmp_path: Path) -> None:
-    """It may be the only way back to the older version."""
+    """The old backup may be the only way to roll back to the older version."""
     async with node(tmp_path, *ALONE) as n1:
         await n1.ready()
         await casty_until(0, "status", n1.listen)

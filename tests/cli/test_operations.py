@@ -42,7 +42,8 @@ async def test_invalid_operation_is_reported_and_changes_nothing(tmp_path: Path)
             (("transfer-leadership", "n9"), 1, "n9 is not a member"),
             (("transfer-leadership", "--timeout", "-1"), 64, "timeout"),
             (("backup", str(tmp_path / "none" / "file")), 74, "No such file or directory"),
-            (("backup", str(tmp_path / "pipe")), 64, "expected a new file"),  # nor does it replace /dev/null
+            # The same check protects /dev/null.
+            (("backup", str(tmp_path / "pipe")), 64, "expected a new file"),
             (("backup", str(tmp_path / "notes")), 64, "expected a new file or an older backup"),
             (("members", "add", "--learner", "n1"), 1, "n1 is a voter"),
             (("members", "add", "n1", "--cluster", "other"), 69, "belongs to cluster 'other'"),
@@ -67,7 +68,9 @@ async def test_invalid_operation_is_reported_and_changes_nothing(tmp_path: Path)
 
 @pytest.mark.extended
 async def test_a_node_without_operations_can_take_over(tmp_path: Path) -> None:
-    """TRANSFER-2: the capability `members` is not needed for that. The command asks the others who leads."""
+    """[TRANSFER-2] A transfer's target does not need the capability `members`. The command asks other nodes who
+    leads.
+    """
     async with node(tmp_path, "--expected-cluster-size", "2", *STABLE) as n1:
         await n1.ready()
         settings = ("CF_NODE_ID=n2", "CF_N=2", "CF_ELECTION_MS=60000", f"CF_SEEDS={n1.listen}")
@@ -82,7 +85,7 @@ async def test_a_node_without_operations_can_take_over(tmp_path: Path) -> None:
 
 @pytest.mark.extended
 async def test_a_learner_gets_a_vote_and_loses_it(tmp_path: Path) -> None:
-    """MEMBERS-7: each command prints the members as they are afterwards."""
+    """[MEMBERS-7] Each command prints the resulting membership."""
     async with node(tmp_path, "--expected-cluster-size", "1", *STABLE) as n1:
         await n1.ready()
         seeds = ("--seeds", n1.listen)
@@ -93,13 +96,13 @@ async def test_a_learner_gets_a_vote_and_loses_it(tmp_path: Path) -> None:
                 done = await casty("members", *change.split(), "n2", *seeds)
                 assert (done.status, done.err) == (0, ""), done
                 assert f"\nn2    {role} " in done.out
-            done = await casty("members", "replace", "n2", "n1", *seeds)  # that would take the vote of n1
+            done = await casty("members", "replace", "n2", "n1", *seeds)  # This would remove n1's vote.
             assert (done.status, "n1 is already a member" in done.err) == (1, True)
 
 
 @pytest.mark.extended
 async def test_no_command_acts_on_one_of_two_clusters(tmp_path: Path) -> None:
-    """One wrong seed is enough for that. A backup would have the state of either."""
+    """One wrong seed can mix two clusters, and a backup could then come from either of them."""
     async with node(tmp_path, *ALONE) as n1, node(tmp_path, *ALONE, node_id="x1") as x1:
         for each in (n1, x1):
             await each.ready()
@@ -120,7 +123,7 @@ async def test_no_command_acts_on_one_of_two_clusters(tmp_path: Path) -> None:
 
 @pytest.mark.extended
 async def test_a_command_without_a_cluster_says_why() -> None:
-    """Nothing listens there; no address is given; the line is wrong."""
+    """The command explains an unreachable address, a missing address and an invalid command line."""
     address = f"127.0.0.1:{free_port()}"
     done = await casty("status", address)
     assert (done.status, f"{address} cannot be reached: Connection refused" in done.err) == (69, True)
@@ -131,7 +134,9 @@ async def test_a_command_without_a_cluster_says_why() -> None:
 
 @pytest.mark.extended
 async def test_the_commands_use_tls(tmp_path: Path) -> None:
-    """LAUNCH-7, HELLO-9: with the options of a node. Its certificate may have to name the command."""
+    """[LAUNCH-7] [HELLO-9] Commands take the same TLS options as a node, which may check their certificate's
+    name.
+    """
     ca = authority(tmp_path / "ca")
 
     def options(*names: str) -> tuple[str, ...]:
@@ -154,7 +159,7 @@ async def test_the_commands_use_tls(tmp_path: Path) -> None:
 
 @pytest.mark.extended
 async def test_watch_stops_on_interrupt(tmp_path: Path) -> None:
-    """It prints reports until then, and no traceback."""
+    """`--watch` prints reports until it is interrupted, and then exits without a traceback."""
     async with node(tmp_path, *ALONE) as n1:
         await n1.ready()
         watching = await asyncio.create_subprocess_exec(
@@ -172,12 +177,12 @@ async def test_watch_stops_on_interrupt(tmp_path: Path) -> None:
 
 @pytest.mark.extended
 async def test_a_restored_cluster_has_the_state_of_the_backup(tmp_path: Path) -> None:
-    """KV-5: also what was committed just before."""
+    """[KV-5] The backup includes a write that was committed just before it was taken."""
     file, place = str(tmp_path / "backup"), tmp_path / "new"
     async with node(tmp_path, *ALONE) as n1:
         await n1.ready()
         assert (await _asked(n1, op="put", key="a", value=42))["ok"]
-        for _ in range(2):  # the second one replaces the first
+        for _ in range(2):  # The second backup replaces the first.
             assert (await casty("backup", file, "--seeds", n1.listen)).status == 0
     assert (await casty("restore", file, str(place / "m1"), "--node-id", "m1")).status == 0
     async with node(place, *ALONE, node_id="m1") as m1:
@@ -186,7 +191,7 @@ async def test_a_restored_cluster_has_the_state_of_the_backup(tmp_path: Path) ->
 
 
 async def _asked(started: NodeProcess, **request: Any) -> dict[str, Any]:
-    """The answer of a node's `$kv`."""
+    """Send a request to a node's `$kv` service, and return the response."""
     peer = await started.connect()
     try:
         await peer.greet()

@@ -112,7 +112,7 @@ def _fill(self: Scripted, ctx: ReplicatedContext[Any]) -> None:
 async def test_delete_and_stop_leave_the_same_data_behind(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-89], REPAIR-1: observers and readers of changes see it, too."""
+    """[ACTOR-89] [REPAIR-1] Observers and change feeds also see the deletion."""
     for address in ("it/stopped", "it/deleted", "it/deleted-not"):
         await ask(system, address, do(_fill))
     await ask(system, "it/stopped", STOP)
@@ -179,7 +179,7 @@ async def test_a_wrong_request_is_refused(cluster: Cluster, fields: dict[str, ob
 async def test_a_state_that_cannot_be_read_is_repaired(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-89], REPAIR-4: the message that waits for it then runs."""
+    """[ACTOR-89] [REPAIR-4] Once the state is repaired, the message that was waiting for it runs."""
     system = await start_events(cluster)
     await tell(system, "event/a", Hold("ann"), Pay(1))
     assert "cents was -1, and is now 5000" in await casty(system, "casty actors set wallet/ann cents 5000")
@@ -228,7 +228,9 @@ async def test_set_refuses_a_wrong_value(cluster: Cluster, system: DistributedAc
 async def test_a_pause_holds_timers_and_messages_through_a_failover(
     cluster: Cluster, system: DistributedActorSystem, name: str
 ) -> None:
-    """[ACTOR-90], REPAIR-2: a client's message runs, and does not run the due timers of its actor."""
+    """[ACTOR-90] [REPAIR-2] A client's message still runs during a pause, without triggering its actor's
+    overdue timers.
+    """
     addresses = ("it", "it/a", "it-2/a")
 
     async def start(self: Scripted, ctx: ReplicatedContext[Any]) -> None:
@@ -263,7 +265,7 @@ async def test_a_pause_holds_timers_and_messages_through_a_failover(
 async def test_held_timers_are_skipped_once_and_in_bulk(
     cluster: Cluster, system: DistributedActorSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-90]: a timer of another name between them is on time."""
+    """[ACTOR-90] A timer of another actor type fires on time, even among thousands of paused ones."""
     await casty(system, "casty actors pause it")
     await ask(
         system, "it/a", do(lambda self, ctx: len([ctx.send_after(1 + at / 500, ADD) for at in range(2000)]))
@@ -286,7 +288,9 @@ async def test_held_timers_are_skipped_once_and_in_bulk(
 
 @pytest.mark.parametrize("name", ["a", ""])
 async def test_no_worker_takes_a_held_job(cluster: Cluster, system: DistributedActorSystem, name: str) -> None:
-    """[ACTOR-90], REPAIR-2: the worker waits without requests, and the result of a running job waits, too."""
+    """[ACTOR-90] [REPAIR-2] During a pause the worker sends no requests, and the result of a running job is not
+    delivered.
+    """
     sent: list[str] = []
 
     async def send(job: Mail, ctx: object) -> None:
@@ -320,7 +324,7 @@ async def test_no_worker_takes_a_held_job(cluster: Cluster, system: DistributedA
 async def test_dead_letters_are_sent_again_and_dropped_in_bulk(
     cluster: Cluster, system: DistributedActorSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """REPAIR-1: a letter that fails again is sent only once."""
+    """[REPAIR-1] A dead letter that fails again is retried only once per command."""
     monkeypatch.setattr(repairs, "STEP_KEYS", 2)
     monkeypatch.setattr(repairs, "REQUEST_STEPS", 2)
 
@@ -365,7 +369,7 @@ async def test_failed_jobs_are_sent_again_in_bulk(system: DistributedActorSystem
 async def test_the_next_holder_of_a_broken_lease_has_a_higher_token(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-89], REPAIR-5: the old holder hears of it at its next renewal."""
+    """[ACTOR-89] [REPAIR-5] The previous holder learns of the broken lease at its next renewal."""
     tokens: list[int] = []
 
     async def hold() -> None:

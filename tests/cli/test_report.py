@@ -12,7 +12,7 @@ NUMBERS = {"term": 3, "commit": 9, "applied": 9, "snapshot": 0}
 
 
 def rows(*voters: str, learner: str = "", lost: str = "", away: str = "") -> list[list[Any]]:
-    """The members as a node lists them. Each one's store is its own name."""
+    """Return a member list as a node reports it. Each member's storage id equals its node id."""
     roles = {**dict.fromkeys(voters, "voter"), **({learner: "learner"} if learner else {})}
     return [
         [name, role, f"{name}-old" if name == lost else name, f"{name}:1", name not in (lost, away)]
@@ -39,7 +39,7 @@ def answer(node_id: str, members: list[list[Any]], leader: str | None = "n1", **
 
 
 def cluster(*names: str, members: list[list[Any]] | None = None, **away: None) -> dict[str, Any]:
-    """The answers of these nodes, of which n1 leads."""
+    """Return the status responses of a cluster led by n1. Keyword arguments name unreachable members."""
     listed = members if members is not None else rows(*names, *away)
     return dict(sorted({**{name: answer(name, listed) for name in names}, **away}.items()))
 
@@ -55,7 +55,7 @@ def test_a_cluster_that_works_says_how_many_voters_may_fail() -> None:
 
 
 def test_a_lost_node_is_named_with_the_command_that_replaces_it() -> None:
-    """The command is complete. It names a node that waits, if there is one."""
+    """The suggested command is ready to run, and names a waiting node as the replacement if there is one."""
     report = Report(cluster("n1", "n2", n3=None))
     assert report.exit_status == 1
     assert text(report) == (
@@ -68,14 +68,14 @@ def test_a_lost_node_is_named_with_the_command_that_replaces_it() -> None:
 
 
 def test_a_failed_disk_is_described() -> None:
-    """An embedded node still answers after its Raft has ended."""
+    """An embedded node still answers status requests after its Raft server has stopped."""
     nodes = cluster("n1", "n2", "n3")
     nodes["n3"] |= {"failure": "/data: no space left", "members": []}
     assert "n3 has failed. /data: no space left. Start it again, or" in text(Report(nodes))
 
 
 def test_no_command_is_proposed_that_needs_a_leader() -> None:
-    """Replacing a member is a command of the log."""
+    """Replacing a member requires a log entry, so it is impossible without a leader."""
     nodes = {**cluster("n1", n2=None, n3=None), "n4": answer("n4", [], None)}
     report = Report(nodes | {"n1": answer("n1", rows("n1", "n2", "n3"), None)})
     assert report.exit_status == 2
@@ -93,7 +93,7 @@ def test_an_election_is_not_a_loss() -> None:
 
 @pytest.mark.parametrize("replaces", [True, False])
 def test_a_lost_disk_is_not_a_working_voter(replaces: bool) -> None:
-    """Its node answers, but another directory voted. Some clusters repair that by themselves (MEMBERS-12)."""
+    """The node answers, but its vote belonged to the lost disk. Some clusters replace it (MEMBERS-12)."""
     nodes = cluster("n1", "n2", "n3", members=rows("n1", "n2", "n3", lost="n2"))
     for status in nodes.values():
         status["replaces"] = replaces
@@ -103,7 +103,7 @@ def test_a_lost_disk_is_not_a_working_voter(replaces: bool) -> None:
 
 
 def test_a_second_process_with_the_id_of_a_member_is_not_taken_for_it() -> None:
-    """The others are connected to the member, so it lives. The answer is that of the other process."""
+    """The response came from the impostor, while the other nodes are still connected to the real member."""
     nodes = cluster("n1", "n2", "n3")
     nodes["n2"] |= {"store": "another", "members": [], "address": "n2:2"}
     report = Report(nodes)
@@ -112,7 +112,7 @@ def test_a_second_process_with_the_id_of_a_member_is_not_taken_for_it() -> None:
 
 
 def test_a_node_that_catches_up_is_not_safe_yet() -> None:
-    """Otherwise a rolling restart would stop the next node too early."""
+    """If a lagging node counted as healthy, a rolling restart would stop the next node too early."""
     nodes = cluster("n1", "n2", "n3")
     nodes["n3"] |= {"applied": 2}
     report = Report(nodes, committed=9)
@@ -120,7 +120,7 @@ def test_a_node_that_catches_up_is_not_safe_yet() -> None:
 
 
 def test_the_newest_answer_counts() -> None:
-    """A node that was cut off knows an old leader and old members."""
+    """A partitioned node reports a stale leader and stale members, so the highest term wins."""
     old = answer("n3", rows("n1", "n2", "n3"), "n3", term=2)
     report = Report({**cluster("n1", "n2", "n4"), "n3": old})
     assert (report.leader, [*report.members]) == ("n1", ["n1", "n2", "n4"])
@@ -128,7 +128,7 @@ def test_the_newest_answer_counts() -> None:
 
 
 def test_a_member_whose_place_is_being_taken_is_listed_once() -> None:
-    """During a change, both servers of a node id are in the configuration (MEMBERS-3)."""
+    """During a replacement, the old and the new server of a node id are both members (MEMBERS-3)."""
     members = rows("n1", "n2")
     members += [["n3", "incoming", "n3", None, True], ["n3", "outgoing", "n3-old", None, False]]
     report = Report(cluster("n1", "n2", "n3", members=members))
@@ -137,7 +137,7 @@ def test_a_member_whose_place_is_being_taken_is_listed_once() -> None:
 
 
 def test_a_joint_change_needs_the_old_voters_too() -> None:
-    """MEMBERS-3: four of the five new voters work, but only two of the three old ones."""
+    """[MEMBERS-3] Four of the five new voters are up, but only two of the three old ones."""
     members = rows("n1", "n2", "n3", away="n3") + [[n, "incoming", n, None, True] for n in ("n4", "n5")]
     report = Report(cluster("n1", "n2", "n4", "n5", members=members, n3=None))
     assert text(report).splitlines()[:2] == [
@@ -147,7 +147,7 @@ def test_a_joint_change_needs_the_old_voters_too() -> None:
 
 
 def test_a_cluster_that_has_not_formed_says_what_is_missing() -> None:
-    """Each reason has its own line, once."""
+    """Each reason appears once, on its own line."""
     report = Report({name: answer(name, [], None) for name in ("n1", "n3")})
     assert report.exit_status == 2
     assert text(report) == "It knows no leader.\n  n2 cannot be reached"
@@ -164,7 +164,9 @@ def test_the_table_shows_a_member_without_answer_in_red() -> None:
 
 
 def test_a_member_that_the_leader_refuses_is_not_said_to_catch_up() -> None:
-    """HELLO-11: it would never do so. It knows the reason itself."""
+    """[HELLO-11] A refused member would never catch up, so the report shows the reason that the
+    member gives.
+    """
     nodes = cluster("n1", "n2", "n3", members=rows("n1", "n2", "n3", away="n3"))
     nodes["n3"] |= {
         "applied": 2,
@@ -191,19 +193,19 @@ def test_a_member_that_the_leader_refuses_is_not_said_to_catch_up() -> None:
     ],
 )
 def test_voters_that_store_the_log_count_for_a_majority(more: dict[str, Any], state: State, words: str) -> None:
-    """The cluster accepts commands although something is wrong with two of three."""
+    """The cluster still accepts commands, although two of its three voters have a problem."""
     nodes = cluster("n1", "n2", "n3")
     nodes["n2"] |= more
     nodes["n3"] |= more
     report = Report(nodes, committed=9)
     assert (report.exit_status, report.problems_of(report.members["n3"])) == (1, [state])
-    spare = "none" if state in (State.APPLY_BLOCKED, State.STUCK) else 1  # only n1 could apply commands
+    spare = "none" if state in (State.APPLY_BLOCKED, State.STUCK) else 1  # Only n1 can apply commands.
     assert text(report).startswith(f"The cluster has 3 of 3 voters and needs 2: {spare} may fail.")
     assert f"n3 {state}. {words}" in text(report)
 
 
 def test_a_voter_without_the_committed_entries_does_not_count() -> None:
-    """No disk is lost, so a recovery would be wrong."""
+    """The report does not suggest `casty recover`, because no disk was lost."""
     nodes = cluster("n1", "n2", n3=None)
     nodes["n2"] |= {"last": 2, "applied": 2}
     report = Report(nodes, committed=9)
@@ -223,7 +225,7 @@ def test_every_problem_of_a_member_is_reported() -> None:
 
 
 def test_a_log_that_is_ahead_of_the_clocks_is_only_mentioned() -> None:
-    """That ends by itself."""
+    """Log time that is ahead of the clocks corrects itself, so it does not change the exit status."""
     nodes = cluster("n1", "n2", "n3")
     nodes["n1"] |= {"log_ahead": 2.0, "skew": 2.0}
     assert (Report(nodes).exit_status, "ahead" in text(Report(nodes))) == (0, False)
@@ -240,7 +242,7 @@ def test_stopped_leader_is_not_reported_as_leading_although_peers_name_it() -> N
 
 
 def test_the_table_leaves_out_the_digits_that_all_long_indexes_share() -> None:
-    """The log of a restored cluster begins at the time in microseconds."""
+    """Indexes are long because the log of a restored cluster starts at the current time in microseconds."""
     start = 1_798_271_061_000_123
     nodes = cluster("n1", "n2")
     nodes["n1"] |= {"commit": start + 4, "applied": start + 4, "snapshot": start}

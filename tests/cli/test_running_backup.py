@@ -33,9 +33,9 @@ class Large(Values):
 
 
 async def states_in_backup(system: DistributedActorSystem, path: Path) -> tuple[bytes, object]:
-    """Makes a backup. Returns the keys and values of its store, and the values of its callback.
+    """Take a backup, and return the actor store's keys and values and the apply callback's state.
 
-    It omits the name collisions, which depend on the modules that other tests have loaded.
+    Name collisions are omitted, because they depend on the modules that other tests have loaded.
     """
     assert await back_up(system, Namespace(file=str(path))) == 0
     store, state = states_in(b"".join(snapshots.read_file(path)[1]))
@@ -46,7 +46,7 @@ async def states_in_backup(system: DistributedActorSystem, path: Path) -> tuple[
 
 
 async def test_several_backups_run_at_once(cluster: Cluster, tmp_path: Path) -> None:
-    """Also to one file. Each keeps its snapshot while newer ones are taken, but not for ever."""
+    """Concurrent backups may even share a file. Each one pins its snapshot, but only for a limited time."""
     system = await cluster.start(1, Members(Large))
     await commit(cluster, "old")
     slow, _abandoned = [await ask_with_retry(node_parts(system), "n1", NEW, 5) for _ in range(2)]
@@ -65,7 +65,7 @@ async def test_several_backups_run_at_once(cluster: Cluster, tmp_path: Path) -> 
 
 
 async def test_a_cluster_without_an_application_is_backed_up(cluster: Cluster, tmp_path: Path) -> None:
-    """With its leases, if it has any."""
+    """The backup contains the cluster's leases, if it has any."""
     system = await cluster.start(3)
     assert await states_in_backup(system, tmp_path / "empty") == (b"", None)
 
@@ -78,7 +78,7 @@ async def test_a_cluster_without_an_application_is_backed_up(cluster: Cluster, t
 
 @pytest.mark.extended
 async def test_a_leader_that_lacks_the_callback_gives_no_backup(cluster: Cluster, tmp_path: Path) -> None:
-    """Its state ends before the first value. Another member gives the backup."""
+    """A leader without the apply callback has an incomplete state, so another member provides the backup."""
 
     def setup(node: DistributedActorSystem) -> None:
         if node.node_id != "n3":
@@ -95,7 +95,7 @@ async def test_a_leader_that_lacks_the_callback_gives_no_backup(cluster: Cluster
 async def test_a_damaged_snapshot_replaces_no_backup(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The damage would otherwise be found on the day of the restore."""
+    """Without a check during the backup, the damage would be discovered only at the restore."""
     read, file = SnapshotFiles.read, tmp_path / "backup"
 
     def damaged(*arguments: Any) -> bytes:
@@ -114,7 +114,7 @@ async def test_a_damaged_snapshot_replaces_no_backup(
 async def test_a_backup_does_not_take_an_older_snapshot_that_is_being_made(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """The store goes on while the callback makes its state, so that snapshot lacks committed writes."""
+    """Writes continue while the callback serializes its state, so a snapshot in progress may lack some."""
 
     class Slow(Values):
         async def create(self) -> bytes:

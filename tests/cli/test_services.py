@@ -25,13 +25,13 @@ from tests.support.peers import Peer, peer_of
 
 @pytest.fixture(autouse=True)
 def no_name_collisions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These tests count entries. Other tests load errors with equal names, which a leader stores (VALUE-11)."""
+    """Prevent name collisions from other tests, which a leader would store as extra entries (VALUE-11)."""
     monkeypatch.setattr(Relocations, "local_collisions", lambda self: {})
 
 
 @contextlib.asynccontextmanager
 async def served(count: int = 1) -> AsyncIterator[tuple[DistributedActorSystem, Peer]]:
-    """A leader that offers all services, and a peer connected with it."""
+    """Start a cluster that offers all services, and yield its leader and a peer connected to it."""
     async with cluster(count) as nodes:
         for system in nodes:
             await offer(system)
@@ -61,7 +61,9 @@ async def test_several_requests_are_in_the_log_at_the_same_time() -> None:
 
 
 async def test_an_invalid_request_is_definitely_without_effect() -> None:
-    """KV-2: with the reason; refused before the log, or by every node."""
+    """[KV-2] The request is refused with a reason, either before it is logged or by every node that
+    applies it.
+    """
     async with served() as (leader, peer):
         await kv(peer, op="put", key="s", value="text")
         before = leader.commit_index
@@ -89,7 +91,7 @@ async def test_an_invalid_request_is_definitely_without_effect() -> None:
 
 
 async def test_the_outcome_of_an_uncertain_request_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
-    """KV-2: uncertain and stopped are not definite."""
+    """[KV-2] The codes `uncertain` and `stopped` are reported with `definite` set to false."""
     async with served() as (leader, peer):
         for error, code in ((CommitUncertainError("lost"), "uncertain"), (StorageError("gone"), "stopped")):
 
@@ -104,7 +106,7 @@ async def test_the_outcome_of_an_uncertain_request_is_unknown(monkeypatch: pytes
 
 
 async def test_echo_and_sleep() -> None:
-    """KV-1, MSG-6: several sleeps run at the same time, and invalid ones get an error."""
+    """[KV-1] [MSG-6] Sleeps run concurrently, and an invalid duration gets an error."""
     async with served() as (_, peer):
         for value in (None, 42, {"a": [b"x"]}, 1.5):
             assert (await peer.ask("$echo", value))["value"] == value
@@ -126,7 +128,7 @@ async def raft(peer: Peer, **request: object) -> Any:
 
 
 async def test_raft_reports_the_state_of_the_node() -> None:
-    """KV-3: status, log, digest and snapshot."""
+    """[KV-3] `$raft` answers requests for the status, the log, the digest and a snapshot."""
     async with served() as (leader, peer):
         await kv(peer, op="put", key="b", value=1)
         await kv(peer, op="put", key="a", value=b"x")

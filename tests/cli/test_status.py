@@ -23,7 +23,7 @@ pytestmark = pytest.mark.extended
 
 
 class Faulty(Values):
-    """Its commands make it fail in the ways that they name."""
+    """A state machine that hangs or fails to take snapshots when a command tells it to."""
 
     async def apply(self, command: Any, at: LogPosition) -> None:
         self.is_held = command == "hang"
@@ -37,7 +37,7 @@ class Faulty(Values):
 
 @pytest.fixture
 async def system(cluster: Cluster) -> DistributedActorSystem:
-    """The test's own node, beside three members of which n1 leads."""
+    """Provide a non-member node that is connected to three members, with n1 as the leader."""
     system = await cluster.start(3, Members(Faulty))
     await system.transfer_leadership("n1")
     assert (await fetch_report(system)).exit_status == 0
@@ -46,7 +46,9 @@ async def system(cluster: Cluster) -> DistributedActorSystem:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_seeds_with_other_addresses_tha_nodes_do_not_disturb(seed: int) -> None:
-    """PEER-7: as with DNS names, the second connection to a node replaces the one with the question."""
+    """[PEER-7] With seeds such as DNS names, a second connection to a node replaces the one that carried the
+    request.
+    """
 
     async def main() -> None:
         cluster = Cluster()
@@ -66,10 +68,10 @@ def test_seeds_with_other_addresses_tha_nodes_do_not_disturb(seed: int) -> None:
 async def test_nodes_that_only_the_command_cannot_reach_are_asked_through_another(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """The leader and a majority are among them."""
+    """The status is complete even if the command cannot reach the leader or a majority directly."""
     for node in ("n1", "n2"):
         cluster.computers.network.cut(ADDRESS, host_of(cluster, node).address)
-    for _ in range(3):  # also when the command has given up its connections
+    for _ in range(3):  # Repeat until the command's connections have timed out.
         report = await fetch_report(system)
         assert (report.exit_status, report.leader, report.relays) == (0, "n1", {"n1": "n3", "n2": "n3"})
         await asyncio.sleep(3)
@@ -84,9 +86,9 @@ async def test_nodes_that_only_the_command_cannot_reach_are_asked_through_anothe
 async def test_members_that_cannot_reach_each_other_are_cut_off(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """They elect no leader, and no disk is lost."""
+    """The report blames the partition, and does not suggest a recovery because no disk is lost."""
     cluster.partition(["n1", "n2"], ["n3"])
-    await asyncio.sleep(2.5)  # the connections have not ended yet
+    await asyncio.sleep(2.5)  # The connections have not timed out yet.
     report = await fetch_report(system)
     assert (report.exit_status, report.problems) == (1, {"n3": State.CUT_OFF})
     cluster.partition(["n1"], ["n2"])
@@ -98,7 +100,7 @@ async def test_members_that_cannot_reach_each_other_are_cut_off(
 
 
 async def test_a_disk_that_hangs_is_named(cluster: Cluster, system: DistributedActorSystem) -> None:
-    """Also if the write has only just begun. Its member does not count for a majority."""
+    """The hang is reported even if the write has just begun, and the member does not count for a majority."""
     host_of(cluster, "n3").disk.stalled_until = cluster.computers.clock.now + 20
     await commit(cluster, "a")
     report = await fetch_report(system)
@@ -160,7 +162,9 @@ async def test_a_callback_that_hangs_does_not_catch_up(
 async def test_a_second_process_with_the_id_of_a_member_is_reported_while_it_runs(
     cluster: Cluster, system: DistributedActorSystem, duplicate_of: str, seed: str
 ) -> None:
-    """HELLO-6, HELLO-7: the command has no address of it. The members that refuse it have."""
+    """[HELLO-6] [HELLO-7] The command learns the duplicate's address from the members that refuse its
+    connections.
+    """
     seeds = [f"{host_of(cluster, seed).address}:{PORT}"]
     async with DistributedActorSystem(ADDRESS, 5000, seeds, node_id=duplicate_of):
         for _ in range(10):

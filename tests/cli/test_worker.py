@@ -1,4 +1,4 @@
-"""`casty worker` as a real process. This module is its application, too."""
+"""Tests of `casty worker` as a real process. This module also serves as its application."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from tests.processes.nodes import ALONE, BOUND, NodeProcess, node
 TENANT = ContextVar("tenant", default="none")
 
 casty_options: dict[str, Any] = {"context": [TENANT], "max_frame_size": 1 << 20}
-"""The second one is only for nodes."""
+"""The options that Casty reads from this module. `max_frame_size` applies only to nodes."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ def setup(system: DistributedActorSystem) -> None:
 
 
 def print_and_read(job: Print, ctx: JobContext) -> str:
-    """It ends when the test writes a line."""
+    """Print the job's text, and block until the test writes a line to standard input."""
     print(job.text, flush=True)
     return f"{sys.stdin.readline().strip()} for {TENANT.get()} in attempt {ctx.attempt}"
 
@@ -117,7 +117,7 @@ def worker(folder: Path, function: str, *options: str) -> AbstractAsyncContextMa
 async def test_worker_waits_for_the_cluster_and_ends_its_attempt_on_a_signal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Under TLS, with the seeds in the environment and the options of its module."""
+    """The worker uses TLS, takes its seeds from the environment, and takes its options from its module."""
     assert main(["certificates", str(tmp_path), "--member", "n1", "--worker", "printer"]) == 0
     port = free_port()
     monkeypatch.setenv("CASTY_SEEDS", seed := f"127.0.0.1:{port}")
@@ -196,7 +196,7 @@ async def test_usage_errors_are_explained(tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.fixture
 def systemd() -> Iterator[socket.socket]:
-    """A notification socket. Its path must be shorter than `tmp_path` may be."""
+    """Provide a socket for systemd notifications. `tmp_path` may be too long for a Unix socket address."""
     with TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind(f"{folder}/notify")
         receiver.setblocking(False)

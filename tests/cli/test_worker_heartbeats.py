@@ -29,7 +29,7 @@ class Export(casty.Job[str]):
 
 @dataclass(frozen=True)
 class Status(casty.Query[str | None]):
-    """Return the export's outcome, or its progress while it runs."""
+    """A query for the export's outcome, or for its progress while it runs."""
 
 
 type Message = str | Status | casty.Done[Export] | casty.Failed[Export]

@@ -1,4 +1,4 @@
-"""The pages of the examples. `python -m tests.examples.pages` copies the files into them."""
+"""Helpers that read the example pages. `python -m tests.examples.pages` copies the source files into them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support import DOCS
 EXAMPLES = DOCS / "examples"
 PAGES = sorted(EXAMPLES.glob("*.md"))
 FILE = re.compile(r"^(### (\w+\.\w+)\n\n```\w+\n).*?^```$", re.DOTALL | re.MULTILINE)
-"""A heading with the name of a file, and the block below it."""
+"""Matches a heading that names a file, and the code block below it."""
 
 
 def with_files(page: str) -> str:
@@ -26,13 +26,13 @@ def blocks_of(name: str, language: str) -> list[str]:
 
 
 def block_of(name: str, language: str) -> str:
-    """The only block in this language."""
+    """Return the only code block in `language` on the page of the example `name`."""
     (block,) = blocks_of(name, language)
     return block
 
 
 def commands_of(name: str) -> list[list[str]]:
-    """The commands that start the example, with free ports for its web servers."""
+    """Return the commands that start the example, changed to use ephemeral ports."""
     blocks = (re.sub(r"\b8[01]00\b", "0", block) for block in blocks_of(name, "sh"))
     return [shlex.split(block.replace("\\\n", "")) for block in blocks]
 

@@ -17,10 +17,10 @@ from tests.examples.pages import EXAMPLES, commands_of, files_of
 from tests.processes.nodes import BOUND
 
 KILLED = r"^dev \| (n\d) was killed"
-"""What `casty dev` says after `kill`."""
+"""Matches the line that `casty dev` prints after the `kill` command."""
 
 FREE_PORTS = "--port=0", "--http=0"
-"""For `casty dev`."""
+"""The options that make `casty dev` use ephemeral ports."""
 
 
 class Terminal:
@@ -33,7 +33,7 @@ class Terminal:
         os.write(self._keyboard, f"{line}\n".encode())
 
     async def shows(self, pattern: str) -> re.Match[str]:
-        """Reads on until a line matches."""
+        """Read the output until a line matches `pattern`, and return the match."""
         assert self.process.stdout is not None
         async with asyncio.timeout(2 * BOUND):
             while line := (await self.process.stdout.readline()).decode():
@@ -43,7 +43,9 @@ class Terminal:
         raise AssertionError(f"the program ended without {pattern!r}")
 
     async def ends(self, status: int = 0) -> None:
-        """Reads the rest, and expects an end without errors."""
+        """Read the remaining output, and assert that the process exits with `status` and without a
+        traceback.
+        """
         assert self.process.stdout is not None
         async with asyncio.timeout(2 * BOUND):
             self.output += (await self.process.stdout.read()).decode()
@@ -57,7 +59,7 @@ def _environment() -> dict[str, str]:
 
 
 async def output_of(script: str, folder: Path) -> str:
-    """Runs lines of a shell in another terminal."""
+    """Run a shell script in `folder`, assert that it succeeds, and return its output."""
     shell = await asyncio.create_subprocess_shell(
         script, cwd=folder, env=_environment(), stdout=PIPE, stderr=STDOUT
     )
@@ -68,7 +70,7 @@ async def output_of(script: str, folder: Path) -> str:
 
 @asynccontextmanager
 async def started(name: str, folder: Path, command: list[str] | None = None) -> AsyncGenerator[Terminal]:
-    """The default is the command of the page, with free ports."""
+    """Copy an example's files into `folder` and run `command`, by default the one on the example's page."""
     for file in files_of(name):
         shutil.copy(EXAMPLES / file, folder)
     if command is None:
@@ -90,7 +92,7 @@ async def running(command: list[str], folder: Path) -> AsyncGenerator[Terminal]:
         yield terminal
     finally:
         with suppress(ProcessLookupError):
-            process.send_signal(signal.SIGINT)  # `casty dev` then ends its children
+            process.send_signal(signal.SIGINT)  # `casty dev` then stops its children.
         rest, _ = await process.communicate()
         os.close(keyboard)
         print(terminal.output + rest.decode())  # pytest shows it after a failure

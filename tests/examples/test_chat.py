@@ -16,7 +16,7 @@ LINES = sorted(block_of("chat", "text").splitlines())
 
 
 def printed(output: str) -> list[str]:
-    """Without the log."""
+    """Return the sorted lines that the chat example printed, without its log messages."""
     return sorted(line for line in output.splitlines() if line.startswith(("Room", "[")) or " sees " in line)
 
 
@@ -27,7 +27,7 @@ async def test_the_command_prints_what_the_page_says(tmp_path: Path) -> None:
 
 
 async def test_two_processes_of_one_script_chat(tmp_path: Path) -> None:
-    """VALUE-2: what both call `__main__` is the same script, and needs no registration."""
+    """[VALUE-2] Both processes run the same script as `__main__`, so its types need no registration."""
     command = ["python", "-u", "chat.py", f"--port={free_port()}"]
     async with started("chat", tmp_path, [*command, "host"]) as host:
         await host.shows("started")

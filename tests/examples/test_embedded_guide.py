@@ -1,4 +1,4 @@
-"""Follows the guide to embedded mode with real processes, using the code and commands on the page."""
+"""Tests that follow the guide to embedded mode with real processes, using the page's code and commands."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ENABLE_LOG = "\nimport logging\nlogging.basicConfig(level=logging.INFO)\n"
 
 
 class Reader:
-    """Runs the commands of the page, replacing its fixed ports with ephemeral ones."""
+    """A reader of the guide, who runs its commands with ephemeral ports instead of the fixed ones."""
 
     def __init__(self, folder: Path, stack: AsyncExitStack) -> None:
         self._folder = folder

@@ -1,4 +1,4 @@
-"""Runs the three programs of the README as scripts, the way a reader would."""
+"""Tests that run the README's three programs as scripts, the way a reader would."""
 
 from __future__ import annotations
 

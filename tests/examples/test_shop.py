@@ -1,4 +1,4 @@
-"""The shop: with the commands of its page, and in virtual time. `tools/stress checkouts` puts it under load."""
+"""Tests of the shop example, with real processes and in virtual time. `tools/stress checkouts` adds load."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def test_the_commands_of_the_page_print_what_it_shows_although_the_leader_
 
 
 class Shop:
-    """The members of the shop, with providers that act once for each id. An early undo has no effect."""
+    """A shop cluster with fake providers that are idempotent by job id. Undoing too early has no effect."""
 
     client: Client
     order: ReplicatedRef[OrderMessage]
@@ -117,7 +117,9 @@ class Shop:
         raise AssertionError("observe has ended")
 
     async def books(self) -> dict[str, int]:
-        """All amounts, after each running attempt has ended."""
+        """Wait for the running jobs to finish, and return the stock, credit, charges, parcels and
+        open orders.
+        """
         await asyncio.sleep(5)
         return {
             "tea": await self.client.ref("stock/tea", Stock).ask(Amount()),
@@ -267,6 +269,6 @@ async def test_the_copy_continues_at_its_cursor_or_begins_again(cluster: Cluster
         await store.order.ask(Delivered())
         assert await copied() == [("1", "delivered"), ("2", "stale")]
 
-        store = await opened(Cluster())  # it does not know the cursor
+        store = await opened(Cluster())  # A new cluster does not know the cursor.
         await store.order.ask(CART)
         assert await copied() == [("1", "shipped")]

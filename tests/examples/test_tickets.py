@@ -21,7 +21,7 @@ from tickets import Booking, Charge, Event, Hold, Pay, Seats
 @pytest.mark.processes
 @pytest.mark.needs("chromium")
 async def test_each_seat_is_sold_once_while_the_leader_is_killed(tmp_path: Path) -> None:
-    """[ACTOR-64] The page is not loaded again, and no request fails."""
+    """[ACTOR-64] The browser never reloads the page, and no request fails."""
     async with started("tickets", tmp_path) as dev:
         url = (await dev.shows(r"Uvicorn running on (\S+)"))[1]
         async with page_at(url) as page:
@@ -41,7 +41,7 @@ async def test_each_seat_is_sold_once_while_the_leader_is_killed(tmp_path: Path)
             log = await page.locator("#log li").all_inner_texts()
             owners: list[str] = await seats.evaluate_all("seats => seats.map(seat => seat.title)")
             dev.type("quit")
-            await dev.shows("Application shutdown complete")  # although the page is open
+            await dev.shows("Application shutdown complete")  # The open page does not block the shutdown.
             await dev.ends(130)
     assert owners[40] == "you"
     assert sorted(line for line in log if "too late" not in line) == sorted(
@@ -51,7 +51,9 @@ async def test_each_seat_is_sold_once_while_the_leader_is_killed(tmp_path: Path)
 
 @pytest.mark.extended
 def test_a_leader_that_dies_during_a_payment_loses_nothing() -> None:
-    """ACTOR-58, ACTOR-60, ACTOR-80, ACTOR-82: the charge is repeated with its key, and the hold expires."""
+    """[ACTOR-58] [ACTOR-60] [ACTOR-80] [ACTOR-82] The charge is retried with the same job id, and the unpaid
+    hold expires.
+    """
     keys: list[str] = []
 
     async def slow_charge(job: Charge, ctx: JobContext) -> None:

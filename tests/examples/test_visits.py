@@ -17,7 +17,7 @@ WORKERS = 3
 
 
 class Load:
-    """Visits a page without a pause. Each visit has a new connection, so that all workers get some."""
+    """A load generator that opens a new connection for each request, so that every web worker gets some."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -32,8 +32,8 @@ class Load:
                     self.answers.append(await response.json())
 
     async def served_by_all(self) -> set[int]:
-        """Waits for 100 more visits, and until each worker has served one of them. Returns the workers."""
-        start = len(self.answers) + 16  # those before may have begun earlier
+        """Wait for 100 more visits and until every web worker has served one, and return the workers."""
+        start = len(self.answers) + 16  # Skip the requests that may already be in flight.
         async with asyncio.timeout(2 * BOUND):
             while (
                 len(workers := {each["worker"] for each in self.answers[start:]}) < WORKERS
@@ -44,7 +44,9 @@ class Load:
 
 
 async def test_each_visit_counts_once_while_the_leader_is_killed(tmp_path: Path) -> None:
-    """[ACTOR-64] [ACTOR-69] No request fails, no worker is replaced, and the server ends in order."""
+    """[ACTOR-64] [ACTOR-69] No request fails, no web worker is replaced, and the server shuts down
+    gracefully.
+    """
     async with started("visits", tmp_path) as dev:
         load = Load((await dev.shows(r"Listening at: (\S+)"))[1] + "/visits/home")
         async with asyncio.TaskGroup() as group:

@@ -1,4 +1,4 @@
-"""`Cluster.advance` and `Cluster.worker`."""
+"""Tests of `Cluster.advance` and `Cluster.worker`."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ async def test_days_pass_in_order_and_in_few_virtual_seconds(cluster: Cluster) -
 
 @pytest.mark.extended
 async def test_a_timer_follows_the_calendar(cluster: Cluster) -> None:
-    """[ACTOR-84]: never early, and a time in the past means now."""
+    """[ACTOR-84] A timer never fires early, and one set for a time in the past fires immediately."""
     cluster.worker(Call, lambda job, ctx: "fake")
     diary = (await cluster.start(3, setup)).ref("diary", Diary)
     noon = datetime(2031, 3, 30, 12, tzinfo=ZoneInfo("Europe/Berlin"))

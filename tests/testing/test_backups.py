@@ -1,4 +1,4 @@
-"""`check_backup` reads a backup as the next version would, and that version may retire a name."""
+"""`check_backup` reads a backup as the next application version would, which may retire an actor type."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.replicated.inside import store_of
 
 
 class Fair(ReplicatedActor[Any]):
-    """The first version has no class that reads this state, so its messages wait."""
+    """An actor whose state the first application version cannot read, so its messages wait."""
 
     def __init__(self) -> None:
         self.stands = 0
@@ -41,13 +41,16 @@ class Fair(ReplicatedActor[Any]):
 
 
 def keep_notes(system: DistributedActorSystem) -> None:
-    """An apply callback with a state."""
+    """Install an apply callback that has snapshot state."""
     system.set_apply_callback(lambda note: None)
     system.set_snapshot_callbacks(lambda: b"notes", lambda data: None)
 
 
 def version(attributes: str = "free holds me", rows: str = "who", notes: str = "text", **more: Any) -> Setup:
-    """A program with these attributes and fields. Only the first version, which has `is_first`, may run."""
+    """Return the setup function of an application version with these attributes and fields.
+
+    Only the version created with `is_first=True` may process messages.
+    """
     row, note = make_dataclass("Row", rows.split()), make_dataclass("Note", notes.split())
 
     async def receive(self: Any, msg: Any, ctx: ReplicatedContext[Any]) -> None:
@@ -77,7 +80,9 @@ def version(attributes: str = "free holds me", rows: str = "who", notes: str = "
 
 
 def make_backup(file: Path) -> Path:
-    """Five events. Each has a timer, a dead letter, an idempotency key, and a message that waits."""
+    """Write a backup of five event actors, each with a timer, dead letter, idempotency key and
+    queued message.
+    """
 
     async def main() -> None:
         cluster, versions = Cluster(), [version(is_first=True), version()]
@@ -116,7 +121,7 @@ def unsavable(stored: dict[str, Any]) -> dict[str, Any]:
     [
         version(),
         version("free holds me more"),
-        version("free me", rows="name"),  # the table is kept, but never read
+        version("free me", rows="name"),  # The table is kept, but never read.
         version("left holds me", migrate=renaming("free", "left")),
     ],
 )
@@ -168,7 +173,7 @@ def test_each_stored_name_must_be_declared_or_retired(backup: Path) -> None:
 
 
 def shop(fields: str = "cents", *, is_job: bool = True, takes_done: bool = True) -> tuple[Setup, Any]:
-    """A program whose orders enqueue their message, and its class of jobs."""
+    """Return the setup function of a shop whose orders enqueue each message as a job, and the job class."""
     charge: Any = make_dataclass("Charge", fields.split(), bases=(Job,) * is_job)
     messages: Any = charge | Done[charge] if takes_done else charge
 
@@ -184,7 +189,9 @@ def shop(fields: str = "cents", *, is_job: bool = True, takes_done: bool = True)
 
 
 async def start_shop(cluster: Cluster, versions: list[Setup]) -> DistributedActorSystem:
-    """One job is a dead letter, and two are repeated. Each restart takes the first of the `versions`."""
+    """Start a shop with one dead-lettered job and two retrying jobs. Each restart uses the next of
+    `versions`.
+    """
 
     async def refuse(job: Any, ctx: JobContext) -> None:
         raise OSError if job.cents else ApplicationError
@@ -232,7 +239,7 @@ def test_jobs_and_idempotency_keys_are_counted(
         (shop("amount")[0], "(?s)has no field 'cents'.*'order': 3 of 3 idempotency keys cannot be read"),
         (shop(is_job=False)[0], "order/1: Charge is not a Job"),
         (shop(takes_done=False)[0], r"Order does not accept Done\[Charge\]"),
-        (lambda system: system.retire("order"), "order/1: .*Charge"),  # its jobs still run
+        (lambda system: system.retire("order"), "order/1: .*Charge"),  # Its jobs still run.
     ],
     ids=["field", "base", "result", "class"],
 )
@@ -257,7 +264,7 @@ async def test_a_retired_name_leaves_only_its_jobs(cluster: Cluster) -> None:
 
 
 async def test_an_idempotency_key_lasts_its_time_after_its_name_was_retired(cluster: Cluster) -> None:
-    """The same key of the retired actor would have expired sooner."""
+    """A key that is reused after its actor type was retired does not expire with the earlier use."""
 
     class Tickets(ReplicatedActor[str]):
         def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""`Cluster`: a user's test kills, restarts and separates real nodes in virtual time."""
+"""Tests of `Cluster`, with which a user's test kills, restarts and partitions nodes in virtual time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ request = ContextVar("request", default=0)
 
 
 class Total(ReplicatedActor[int]):
-    """The sum of all messages."""
+    """An actor that replies with the sum of all the numbers it has received."""
 
     def __init__(self) -> None:
         self.value = 0
@@ -52,7 +52,7 @@ async def prepare(system: DistributedActorSystem) -> None:
 
 @pytest.mark.extended
 async def test_a_leader_is_killed_and_comes_back(cluster: Cluster) -> None:
-    """The fixture comes from the entry point."""
+    """The `cluster` fixture is provided by Casty's pytest plugin."""
     system = await cluster.start(3, prepare)
     assert await system.ref("total").ask(1) == 1
     first = await cluster.leader()
@@ -91,7 +91,7 @@ async def test_the_test_can_use_actors_on_all_nodes(cluster: Cluster) -> None:
 
 
 async def test_a_client_follows_the_leader(cluster: Cluster) -> None:
-    """It has the name of the cluster by default. The test need not close it."""
+    """A client uses the cluster's name by default, and the test does not have to close it."""
     await cluster.start(3, prepare, cluster="shop")
     async with cluster.connect(cluster="another") as stranger:
         with pytest.raises(HandshakeError):
@@ -124,7 +124,7 @@ async def test_a_call_on_a_node_has_its_result_or_its_error(cluster: Cluster) ->
 
 
 async def test_calls_on_a_node_do_not_share_context_variables(cluster: Cluster) -> None:
-    """Each is like a request of its own."""
+    """Each `run_on` call has its own context, like a separate web request."""
     await cluster.start(1)
 
     async def handle_1(node: DistributedActorSystem) -> tuple[int, int]:
@@ -177,7 +177,7 @@ def test_a_node_that_cannot_start_fails_the_test() -> None:
 
 
 def test_a_wrong_option_fails_the_test() -> None:
-    """At once, and not by a timeout."""
+    """A bad option fails the test immediately, rather than through a timeout."""
 
     async def main() -> None:
         await Cluster().start(3, heartbeat=1.0)
@@ -221,7 +221,7 @@ run(main, seed=7)
 
 @pytest.mark.slow
 def test_same_seed_gives_the_same_history() -> None:
-    """In two processes whose hashes, and places in memory, differ."""
+    """The history is the same in two processes with different hash seeds and memory addresses."""
     first, second = (
         subprocess.run(
             [sys.executable, "-c", HISTORY],
@@ -236,7 +236,7 @@ def test_same_seed_gives_the_same_history() -> None:
 
 
 async def test_a_kill_ends_the_code_in_an_async_generator_at_once(cluster: Cluster) -> None:
-    """Otherwise it would end when the garbage is collected, which no seed replays."""
+    """Otherwise the generator would be closed by the garbage collector, at a time that no seed reproduces."""
     ended: list[str] = []
 
     async def wait() -> None:

@@ -19,7 +19,7 @@ WINDOW = 1000
 
 
 class Reader(asyncio.Protocol):
-    """Keeps what it gets."""
+    """A protocol that records the data, flow control calls and connection losses that it sees."""
 
     def __init__(self) -> None:
         self.got = b""
@@ -43,7 +43,7 @@ class Reader(asyncio.Protocol):
 
 
 class Pair:
-    """Two computers with a connection between them."""
+    """Two simulated computers with a connection between them."""
 
     def __init__(self) -> None:
         self.clock = Clock()
@@ -77,7 +77,7 @@ running: list[Host] = []
 
 @pytest.fixture(autouse=True)
 def _end() -> Iterator[None]:
-    """No test leaves a process behind."""
+    """Stop the simulated processes that a test leaves running."""
     yield
     for host in running:
         if host.process is not None:
@@ -86,7 +86,7 @@ def _end() -> Iterator[None]:
 
 
 def run(main: Callable[[Process], Coroutine[Any, Any, object]]) -> Host:
-    """Runs the program on a computer for ten seconds."""
+    """Run `main` on a new simulated computer for ten virtual seconds, and return the computer."""
     clock = Clock()
     host = Host(clock, Network(clock, 1, Quality()), "a", 1, (0.01, 0.01))
     running.append(host)

@@ -52,7 +52,7 @@ class Account(ReplicatedActor[int | Sum]):
 
 
 class Agent(Actor[float | Sum]):
-    """Makes calls on a member: a query, or a command with this timeout."""
+    """An actor that runs on a member and forwards a query, or appends a command with the given timeout."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         self._system = system
@@ -115,7 +115,7 @@ def test_replicated_actors_and_a_callback_survive(seed: int) -> None:
 
 @pytest.mark.extended
 def test_members_with_different_states_are_found() -> None:
-    """This callback counts in a variable that all members of this process share."""
+    """The faulty callback uses a counter that all members in this process share, so their states diverge."""
     counter = itertools.count()
 
     async def prepare_wrong(system: DistributedActorSystem) -> None:
@@ -138,7 +138,7 @@ def answer_at_once(
     key: object = None,
 ) -> Call:
     done(Response(OK, NIL))
-    return Call(0, address, message, None, None, 0.0, 0.0, None)  # its task may be cancelled
+    return Call(0, address, message, None, None, 0.0, 0.0, None)  # The caller may cancel its task.
 
 
 def forget_last(sessions: Sessions, session: Session, serial: int, status: str, data: bytes) -> None:
@@ -202,7 +202,7 @@ def test_a_failed_check_names_its_seed() -> None:
 
 
 class Stuck(Actor[str]):
-    """Delays a graceful shutdown until its timeout."""
+    """An actor that never finishes a message, and so delays a graceful shutdown until its timeout."""
 
     async def receive(self, msg: str, ctx: Context[str]) -> None:
         await asyncio.Event().wait()

@@ -1,4 +1,4 @@
-"""`Faults`: each kind of fault happens, and ends by itself."""
+"""Tests that `Faults` injects each kind of fault, and that each fault heals by itself."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Probe`, the actor for users' tests."""
+"""Tests of `Probe`, the actor that records messages for users' tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from casty.testing import Probe
 
 
 async def test_a_probe_compares_what_it_is_sent(virtual_time: None) -> None:
-    """The helper for users' tests, not a rule."""
+    """`Probe.expect` returns the context of a matching message, and fails on a mismatch or a timeout."""
     async with ActorSystem() as system:
         probe = Probe[str]()
         ref = await system.spawn(lambda: probe)

@@ -94,12 +94,12 @@ def pytest_collection_modifyitems(items):
         if item.name == "test_an_hour":
             item.__class__ = AsyncFunction
 """
-"""Does what pytest-asyncio does in its mode `auto`."""
+"""A pytest plugin that runs async tests the way pytest-asyncio does in its `auto` mode."""
 
 
 @pytest.mark.extended
 def test_async_tests_run_in_virtual_time(tmp_path: Path) -> None:
-    """With and without another plugin for async tests."""
+    """Async tests use virtual time whether or not another plugin would also run them."""
     (tmp_path / "conftest.py").write_text(OTHER_PLUGIN)
     (tmp_path / "test_it.py").write_text(TESTS)
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""`are_equal`: snapshots of equal states may have their items in another order."""
+"""Tests of `are_equal`, which must accept snapshots of equal states whose items are ordered differently."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ class Silent(Actor[str]):
 
 @pytest.mark.usefixtures("failing_actors")
 def test_an_hour_takes_no_time() -> None:
-    """Timers, timeouts of asks, and the pauses of a strategy."""
+    """Timers, ask timeouts and supervision backoff all run in virtual time."""
 
     class Failing(Actor[str]):
         supervision = Restart(times=5, within=1e6)
@@ -102,7 +102,7 @@ async def test_real_io_is_refused_with_advice(virtual_time: None) -> None:
 
 
 def test_another_thread_is_refused() -> None:
-    """It would call at a moment that no seed repeats."""
+    """A real thread would call into the loop at a moment that no seed can reproduce."""
     errors: list[str] = []
 
     async def main() -> None:
@@ -206,7 +206,7 @@ async def test_a_probe_watches(virtual_time: None) -> None:
 
 @pytest.mark.parametrize("is_kept", [False, True])
 def test_async_generators_are_closed_as_by_asyncio(is_kept: bool) -> None:
-    """One that is dropped at once, and one that is kept at the end."""
+    """An async generator is closed whether it is dropped early or is still referenced when the run ends."""
     events, kept = list[str](), list[object]()
 
     async def rows() -> AsyncGenerator[int]:

@@ -80,7 +80,8 @@ async def spawning(system: ActorSystem) -> None:
     assert_type(await system.spawn(Counter, start=3), ActorRef[Increment | GetCount])
     assert_type(await system.spawn(Counter, supervision=Stop()), ActorRef[Increment | GetCount])
     assert_type(await spawned(system, Counter), ActorRef[Increment | GetCount])
-    unchecked = await system.spawn(Counter, name="unchecked", strat=3)  # beside a name, nothing is checked
+    # With `name`, arguments are not checked.
+    unchecked = await system.spawn(Counter, name="unchecked", strat=3)
     assert_type(unchecked, ActorRef[Increment | GetCount])
 
 

@@ -66,7 +66,7 @@ class Counter(Actor[Increment | GetCount]):
 
 
 class AliasCounter(Actor[CounterMessage]):
-    """The same through a `type` statement, with every hook overridden."""
+    """A counter whose message type is a `type` alias, and which overrides every hook."""
 
     async def on_start(self) -> None: ...
 
