@@ -1,6 +1,7 @@
-"""Writes `conformance/certificates/*.pem` with the code of `casty certificates`, but with other dates.
+"""Generates `conformance/certificates/*.pem` with the code of `casty certificates`, but with fixed dates.
 
-Run it only to change them, because keys and signatures are new each time. The authorities' keys are not kept.
+Run this only to change the certificates, because every run produces new keys and signatures. The private
+keys of the authorities are not kept.
 """
 
 from __future__ import annotations

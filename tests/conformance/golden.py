@@ -1,4 +1,4 @@
-"""The golden vectors, and an exact form in which values of any origin can be compared."""
+"""The golden vectors, and helpers that compare decoded values strictly by type and content."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def wire_of(vector: Vector) -> bytes:
 
 
 def frame_of(vector: Vector) -> Frame | None:
-    """The vector's frame, read in the pieces it arrives in; None where the stream ends within it."""
+    """Feed a vector's chunks to a reader and return the frame, or None if the stream ends inside it."""
     reader = FrameReader(vector["limit"]) if "limit" in vector else FrameReader()
     for chunk in vector.get("chunks", [vector["wire"]]):
         assert reader.next_frame() is None
@@ -45,7 +45,7 @@ def frame_of(vector: Vector) -> Frame | None:
 
 
 def from_json(json: Any) -> Any:
-    """The value that a vector's JSON stands for, with `Ext` for extension values and `Pairs` for maps."""
+    """Convert a vector's JSON to the value that it denotes, using `Ext` for extensions and `Pairs` for maps."""
     match json:
         case {"$bin": str(hex)}:
             return bytes.fromhex(hex)
@@ -67,7 +67,7 @@ def from_json(json: Any) -> Any:
 
 
 def exact(value: Any) -> Any:
-    """A form in which values are equal if they are of the same kinds and say the same: 1 is not true or 1.0."""
+    """Convert a value to a form that compares by type and content, so that 1, True and 1.0 all differ."""
     match value:
         case None | bool() | str() | bytes():
             return type(value).__name__, value
@@ -94,7 +94,7 @@ def exact(value: Any) -> Any:
 
 
 def known_fields(message: Message, payload: dict[str, Any]) -> dict[str, Any]:
-    """Of a vector's payload what a receiver does not ignore."""
+    """Return a vector's payload without the unknown fields that a receiver ignores."""
     known = {field.name for field in SHAPES[message.kind]}
     fields = {name: value for name, value in payload.items() if name in known}
     if "entries" in fields:
@@ -104,7 +104,7 @@ def known_fields(message: Message, payload: dict[str, Any]) -> dict[str, Any]:
 
 
 def exact_fields(message: Message) -> dict[str, Any]:
-    """A message's fields, each in its exact form; lists of structs are arrays on the wire."""
+    """Return a message's fields converted with `exact`, treating tuples of structs as arrays."""
     values = {field.name for field in SHAPES[message.kind] if field.kind == "value"}
     return {
         name: exact(list(value) if isinstance(value, tuple) and name not in values else value)

@@ -23,22 +23,22 @@ from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
 
 VARIABLE = "CONFORMANCE_TEST"
-"""The variable by which a test knows the processes that exist because of it."""
+"""The environment variable that tags every process started by a test, so that leaks can be found."""
 
 
 def fake_node(name: str) -> list[str]:
-    """The command of one of `conformance.fake_nodes`."""
+    """Return the command line of the fake node `name` from `conformance.fake_nodes`."""
     return [sys.executable, "-m", "conformance.fake_nodes", name]
 
 
 def casty() -> list[str]:
-    """The command of the reference node."""
+    """Return the command line of Casty's own node."""
     return [sys.executable, "-m", "casty", "node"]
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """How a run ended."""
+    """The exit status and output of a run of the suite."""
 
     status: int
     out: str
@@ -46,31 +46,33 @@ class Ended:
 
 
 class Mark(NamedTuple):
-    """What is in the environment of all that a test starts."""
+    """A unique tag for the processes that a test starts, and a copy of the environment that carries it."""
 
     value: str
     environment: dict[str, str]
 
 
 def suite(*arguments: str) -> list[str]:
-    """The command line of the suite."""
+    """Return the command line that runs the conformance suite with these arguments."""
     return [sys.executable, "-m", "conformance", *arguments]
 
 
 def settings_for(command: Sequence[str], out: Path, **changed: Any) -> Settings:
-    """The settings of a run without a baseline."""
+    """Return the suite's settings for testing `command` with no expected failures, with `changed` applied."""
     return replace(Settings(command=tuple(command), out=out, expected_failures={}), **changed)
 
 
 def play(
     run: Callable[[CaseEnv], Awaitable[None]], out: Path, case: Case | None = None, **changed: Any
 ) -> Outcome:
-    """The outcome of `run` in the place of a case, by default E-01. It starts no node."""
+    """Run the function `run` as the body of a case (E-01 by default), without a node, and return
+    the outcome.
+    """
     return run_case(replace(case or load()["E-01"], run=run), settings_for(["true"], out, **changed))
 
 
 def case_runner(command: Sequence[str], out: Path) -> Callable[[str], str]:
-    """Returns a function that runs one case against a node. It returns PASS, or the state with the reason."""
+    """Return a function that runs one case against `command`, and returns "PASS" or the state and reason."""
     about = subprocess.run([*command, "--describe"], capture_output=True, text=True, timeout=30, check=True)
     caps = frozenset(json.loads(about.stdout)["caps"])
     settings = settings_for(command, out, caps=caps)
@@ -85,7 +87,9 @@ def case_runner(command: Sequence[str], out: Path) -> Callable[[str], str]:
 def conformance_run(
     out: Path, cases: Sequence[str], node: Sequence[str], *options: str, **variables: str
 ) -> Ended:
-    """`conformance run`, one case at a time, with these variables in its environment; nothing may be left."""
+    """Run `conformance run` with one worker and extra environment variables, and assert that no
+    process leaks.
+    """
     with marked() as mark:
         done = subprocess.run(
             suite("run", *cases, "--workers", "1", "--scale", "1", f"--out={out}", *options, "--", *node),
@@ -101,7 +105,10 @@ def conformance_run(
 
 @contextmanager
 def marked(monkeypatch: pytest.MonkeyPatch | None = None) -> Iterator[Mark]:
-    """A mark of its own, which with `monkeypatch` this process has, too."""
+    """Yield a new process tag, and kill every process that still carries it when the block exits.
+
+    With `monkeypatch`, the tag is also set in this process's environment, so all children inherit it.
+    """
     value = uuid4().hex
     mark = Mark(value, {**os.environ, VARIABLE: value})
     if monkeypatch is not None:
@@ -115,7 +122,7 @@ def marked(monkeypatch: pytest.MonkeyPatch | None = None) -> Iterator[Mark]:
 
 
 def strays_of(mark: Mark) -> list[str]:
-    """The commands of all processes that were started under the mark and run."""
+    """Return the command lines of the running processes that carry `mark`."""
     return [command for _, command in _marked(mark)]
 
 
@@ -133,12 +140,12 @@ def _marked(mark: Mark) -> list[tuple[int, str]]:
 
 
 def ignore_lag(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Turns off stall detection, so that a case that must fail is never INCONCLUSIVE on a busy machine."""
+    """Turn off stall detection, so that a case that must fail is never INCONCLUSIVE on a busy machine."""
     monkeypatch.setattr("conformance.harness.lag.monotonic", lambda: 0.0)
 
 
 def until(condition: Callable[[], object], what: str, seconds: float = 100.0) -> None:
-    """Returns when the condition holds."""
+    """Poll until `condition` is true. After `seconds`, fail with a message that includes `what`."""
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, f"not within {seconds} s: {what}"

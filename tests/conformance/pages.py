@@ -1,4 +1,4 @@
-"""Reads the web pages that the suite writes."""
+"""A parser for the HTML reports that the suite writes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from html.parser import HTMLParser
 
 
 class Outline(HTMLParser):
-    """What a page holds. Its elements must be closed in order, and its ids must be unique."""
+    """The links, ids, classes and text of an HTML page. Parsing asserts proper nesting and unique ids."""
 
     def __init__(self, page: str) -> None:
         super().__init__()

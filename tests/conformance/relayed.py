@@ -1,4 +1,4 @@
-"""A dialer and a node on plain sockets, and a relay between them."""
+"""Fixtures for testing the suite's proxy: a client and a server on plain sockets, with the proxy in between."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from conformance.wire.frame import Frame
 from tests.conformance.valid_messages import built
 
 BOUND = 60.0
-"""Seconds after which something that was expected is not coming."""
+"""The timeout in seconds for anything that a test expects to happen."""
 VOTES = frozenset({7})
 
 
@@ -28,7 +28,7 @@ def stream(*parts: Frame | bytes) -> bytes:
 
 
 class Socket:
-    """One end of a connection, read to the byte."""
+    """One end of a TCP connection, with helpers that check the exact bytes received."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -42,18 +42,18 @@ class Socket:
             await self._writer.drain()
 
     async def take(self, *parts: Frame | bytes) -> None:
-        """Reads exactly these bytes next."""
+        """Read from the connection, and assert that exactly these frames or bytes come next."""
         wanted = stream(*parts)
         async with asyncio.timeout(BOUND):
             assert await self._reader.readexactly(len(wanted)) == wanted
 
     async def read(self, size: int) -> bytes:
-        """What has arrived, at least one byte."""
+        """Wait for data, and return up to `size` bytes."""
         async with asyncio.timeout(BOUND):
             return await self._reader.read(size)
 
     async def rest(self) -> tuple[bytes, Literal["fin", "reset"]]:
-        """Everything up to the end, and which end that is."""
+        """Read until the connection ends, and return the data and whether it ended with a FIN or a reset."""
         got = b""
         try:
             async with asyncio.timeout(BOUND):
@@ -70,7 +70,7 @@ class Socket:
         self._writer.close()
 
     async def abandon(self) -> None:
-        """Leaves nothing open."""
+        """Abort the connection, and wait until its socket is closed."""
         self._writer.transport.abort()
         with contextlib.suppress(OSError):
             await self._writer.wait_closed()
@@ -82,7 +82,7 @@ class Socket:
 
 
 class Server:
-    """A node's listener, which accepts when the test asks."""
+    """A listener that stands in for a node, and queues its connections until the test accepts them."""
 
     def __init__(self) -> None:
         self.address = ""
@@ -115,7 +115,7 @@ class Server:
 
 @dataclass(slots=True)
 class Pair:
-    """The network before n2, which `server` plays."""
+    """A proxy network that listens on `address` and forwards to the node n2, which `server` plays."""
 
     trace: Trace
     network: Network
@@ -128,7 +128,7 @@ class Pair:
         return self.dialled[-1]
 
     async def connect(self, name: str = "n1", lane: str = "all") -> tuple[Socket, Socket]:
-        """A connection whose hello has been read: the dialler's end and the node's."""
+        """Connect through the proxy and deliver a hello. Return the client's socket and the node's socket."""
         near = await self.dial()
         near.write(hello(name, lane))
         far = await self.server.accept()
@@ -137,7 +137,7 @@ class Pair:
 
     @property
     def fates(self) -> list[tuple[str | None, str | None, str, str]]:
-        """From whom, to whom, of what type and how each frame went."""
+        """The source, target, frame type and fate (such as passed or dropped) of each frame in the trace."""
         sent = (record for record in self.trace if isinstance(record, Sent))
         return [(record.source, record.target, record.frame.kind, record.fate) for record in sent]
 
@@ -146,7 +146,7 @@ class Pair:
         return [(record.source, record.how) for record in self.trace if isinstance(record, Closed)]
 
     async def seen(self, fate: str, kind: str = "VOTE_REQUEST") -> Record:
-        """Waits until a frame has met this fate."""
+        """Wait until the trace has a frame of type `kind` with this fate, and return its record."""
 
         def fits(record: Record) -> bool:
             return isinstance(record, Sent) and (record.fate, record.frame.kind) == (fate, kind)
@@ -154,17 +154,17 @@ class Pair:
         return await self.trace.wait(fits, seconds=BOUND)
 
     async def recorded(self, frame: Frame) -> None:
-        """Waits until this frame is in the trace, whatever its fate is."""
+        """Wait until `frame` is in the trace, whatever happened to it."""
         await self.trace.wait(lambda record: isinstance(record, Sent) and record.frame == frame, seconds=BOUND)
 
     async def ended(self, how: str) -> None:
-        """Waits until a side has ended in this way."""
+        """Wait until the trace shows that one side closed a connection in the way `how`."""
         await self.trace.wait(lambda record: isinstance(record, Closed) and record.how == how, seconds=BOUND)
 
 
 @contextlib.asynccontextmanager
 async def pair(seed: int = 1) -> AsyncIterator[Pair]:
-    """n2 behind a network."""
+    """Start a stand-in for node n2 behind a proxy, and close all connections when the block exits."""
     trace = Trace()
     network = Network(trace, random.Random(seed))
     server = Server()

@@ -15,7 +15,7 @@ _SAID_ONLY: Final = {"$schema", "$defs", "title", "description"}
 def mistakes(
     value: Any, schema: dict[str, Any], root: dict[str, Any] | None = None, at: str = "$"
 ) -> list[str]:
-    """Where the value is not as the schema says; empty if it is."""
+    """Validate `value` against a JSON schema, and return a message for each violation."""
     return list(_mistakes(value, schema, schema if root is None else root, at))
 
 

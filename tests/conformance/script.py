@@ -1,4 +1,6 @@
-"""Builds traces by hand, with one line for each message; hellos and numbers are filled in."""
+"""A builder for handwritten traces that takes one call per message, and fills in hellos and
+sequence numbers.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ CLUSTER_ID = b"a cluster's name"
 
 @dataclass(slots=True)
 class Node:
-    """A node id with its present disk and process."""
+    """A node in a trace, with its current storage id and boot count."""
 
     server: Server
     boot: int = 1
@@ -29,7 +31,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A request that can be answered."""
+    """A request that was added to the trace, with the connection on which to answer it."""
 
     connection: int
     source: str
@@ -43,9 +45,9 @@ class Asked:
 
 
 class Script:
-    """A trace under construction. Positions in logs are (index, term), as in the specification.
+    """A trace under construction. Log positions are (index, term) pairs, as in the specification.
 
-    Node ids are n1, n2 …; the member list is all of them, as they were at the beginning.
+    The nodes are called n1, n2 and so on. `members` lists all of them, with their initial storage ids.
     """
 
     def __init__(self, size: int = 3, *, scripted: Sequence[str] = ()) -> None:
@@ -53,9 +55,9 @@ class Script:
         self.nodes = {f"n{n}": Node(Server(f"n{n}", bytes([n]) * 16)) for n in range(1, size + 1)}
         self.members = tuple(node.server for node in self.nodes.values())
         self.changes: dict[int, bytes] = {}
-        """Configurations after entry 1, by index."""
+        """The encoded configurations after entry 1, by log index."""
         self.fate: Fate = "passed"
-        """Of the frames that follow."""
+        """What the proxy does with the frames that are added from now on, such as passing or holding them."""
         self._lines: dict[tuple[str, str], int] = {}
         self._connections = 0
         self._seq = 0
@@ -63,24 +65,24 @@ class Script:
             self.mark(node, "scripted")
 
     def found(self, *, complete: bool = True) -> list[str]:
-        """The broken invariants, each once, in the order in which they were found."""
+        """Check the trace, and return the distinct ids of the violated invariants in order of detection."""
         return list(dict.fromkeys(violation.invariant for violation in self.violations(complete=complete)))
 
     def violations(self, *, complete: bool = True) -> list[Violation]:
         return check(self.records, complete=complete)
 
-    # --------------------------------------------------------------------------- nodes and wires
+    # --------------------------------------------------------------------- nodes and connections
 
     def mark(self, node: str | None, event: str, text: str = "") -> None:
         self.records.append(Marked(self._now(), node, event, text))
 
     def restart(self, node: str) -> None:
-        """The node is killed and starts again on its disk."""
+        """Kill a node and restart it with the same disk, which resets its connections."""
         self.nodes[node].boot += 1
         self._hang_up(node)
 
     def wipe(self, node: str) -> None:
-        """The node is killed and starts again with another disk."""
+        """Kill a node and restart it with an empty disk, which gives it a new storage id."""
         self.nodes[node].server = Server(node, bytes([self.nodes[node].server.store_id[0] + 100]) * 16)
         self.restart(node)
 
@@ -89,7 +91,7 @@ class Script:
             self.records.append(Closed(self._now(), self._lines.pop(pair), node, "reset"))
 
     def new_line(self, source: str, target: str) -> int:
-        """Opens another connection between these nodes, with both hellos. Later messages use it."""
+        """Open a new connection with both hellos, and return its id. Later requests from `source` use it."""
         self._connections += 1
         self._lines[source, target] = self._connections
         for who, other in ((source, target), (target, source)):
@@ -106,14 +108,16 @@ class Script:
         self.records.append(Raw(self._now(), line, source, target, data, "no frame"))
 
     def frame(self, source: str, target: str, frame: Frame, detail: str = "") -> None:
-        """Any frame from the dialler, valid or not."""
+        """Add an arbitrary frame, valid or not, on the connection from `source` to `target`."""
         line = self._lines.get((source, target)) or self.new_line(source, target)
         self._send(line, source, target, frame, detail)
 
     # ---------------------------------------------------------------------------------- requests
 
     def ask(self, kind: str, source: str, target: str, **fields: Any) -> Asked:
-        """A request on the connection that its source dialled."""
+        """Add a request on the connection from `source` to `target`, and return it so that it can
+        be answered.
+        """
         line = self._lines.get((source, target)) or self.new_line(source, target)
         self._seq += 1
         asked = Asked(line, source, target, message(kind, source, **{"seq": self._seq} | fields))
@@ -132,7 +136,7 @@ class Script:
         members: Sequence[Server] | None = None,
         **fields: Any,
     ) -> Asked:
-        """`term` is the term of the election, or for a pre-vote the present term."""
+        """Add a vote request. `term` is the election's term, or the candidate's current term for a pre-vote."""
         return self.ask(
             "PRE_VOTE_REQUEST" if pre else "VOTE_REQUEST",
             source,
@@ -157,7 +161,10 @@ class Script:
         salt: str = "",
         **fields: Any,
     ) -> Asked:
-        """Entries of these terms after `prev`. Equal positions have equal entries, unless `salt` differs."""
+        """Add an AppendEntries request with one entry after `prev` for each of `terms`.
+
+        Entries with the same index and term have the same data, unless `salt` differs.
+        """
         fields.setdefault("entries", [self.entry(prev[0] + at, of, salt) for at, of in enumerate(terms, 1)])
         return self.ask(
             "APPEND_ENTRIES_REQ",
@@ -171,7 +178,7 @@ class Script:
         )
 
     def change(self, index: int, voters: str, outgoing: str = "") -> None:
-        """Entry `index` has this configuration: node ids, separated by spaces."""
+        """Make entry `index` a configuration change. `voters` and `outgoing` are space-separated node ids."""
         new, old = ([self.nodes[name].server for name in names.split()] for names in (voters, outgoing))
         self.changes[index] = encode_configuration(CLUSTER_ID, new, outgoing=old)
 
@@ -183,7 +190,7 @@ class Script:
         return Entry(term, "command", f"command {index} of term {term}{salt}".encode())
 
     def snapshot(self, source: str, target: str, term: int, last: tuple[int, int]) -> Asked:
-        """A whole snapshot in one chunk."""
+        """Add an InstallSnapshot request that carries a whole snapshot, up to position `last`, in one chunk."""
         return self.ask(
             "INSTALL_SNAPSHOT_REQ",
             source,
@@ -203,7 +210,7 @@ class Script:
     # --------------------------------------------------------------------------------- responses
 
     def answer(self, kind: str, asked: Asked, *, term: int | None = None, **fields: Any) -> None:
-        """An answer on the connection of the request. `term` is the term of the node that answers."""
+        """Add a response to `asked`. `term` is the responder's term, which defaults to that of the request."""
         term = asked.term if term is None else term
         given = {"term": term, "request_term": asked.term, "seq": asked.message["seq"]} | fields
         response = message(kind, asked.target, **given)
@@ -217,7 +224,9 @@ class Script:
         self.grant(asked, granted=False, **fields)
 
     def ack(self, asked: Asked, match: int | None = None, **fields: Any) -> None:
-        """Acknowledges all entries of the request, or those up to `match`; a snapshot counts as installed."""
+        """Acknowledge a request's entries, by default all of them, or report that its snapshot was
+        installed.
+        """
         said = asked.message
         if said.kind == "INSTALL_SNAPSHOT_REQ":
             last = said["last_included_index"]
@@ -231,18 +240,18 @@ class Script:
         )
 
     def refuse(self, asked: Asked, hint: tuple[int, int | None] | None = None, **fields: Any) -> None:
-        """A refusal; `hint` is conflict_index and conflict_term."""
+        """Reject an AppendEntries request. `hint` is the pair (conflict_index, conflict_term)."""
         hints: dict[str, Any] = {} if hint is None else {"conflict_index": hint[0]}
         if hint is not None and hint[1] is not None:
             hints["conflict_term"] = hint[1]
         self.answer("APPEND_ENTRIES_RES", asked, success=False, match_index=0, **hints, **fields)
 
-    # --------------------------------------------------------------------------- longer passages
+    # ------------------------------------------------------------------------ multi-message steps
 
     def elect(
         self, leader: str, term: int, *by: str, last: tuple[int, int] = (0, 0), formation: bool = False
     ) -> None:
-        """Asks all nodes for votes; only these grant theirs."""
+        """Add an election in which `leader` asks every node for a vote, and only the nodes `by` grant one."""
         for other in self.nodes:
             if other != leader:
                 asked = self.ask_vote(leader, other, term, last, formation=formation)
@@ -258,12 +267,12 @@ class Script:
         *to: str,
         commit: int = 0,
     ) -> None:
-        """Sends these entries, and the receivers acknowledge them."""
+        """Send entries from `leader` to each node in `to`, and add their acknowledgements."""
         for other in to:
             self.ack(self.append(leader, other, term, prev, terms, commit=commit))
 
     def form(self, leader: str = "n1") -> None:
-        """Formation in term 1: all nodes vote, and entry 1 is replicated and committed."""
+        """Form the cluster in term 1: all nodes vote for `leader`, which replicates and commits entry 1."""
         others = [node for node in self.nodes if node != leader]
         self.elect(leader, 1, *others, formation=True)
         self.replicate(leader, 1, (0, 0), [1], *others)

@@ -1,4 +1,4 @@
-"""Traces of the simulator in `tests/simulation/core`, in the form in which a proxy would record them."""
+"""Converts runs of the simulator in `tests/simulation/core` into traces like those that the proxy records."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ CODEC = MessageCodec(ValueCodec(TypeRegistry()))
 
 
 class Recorder:
-    """Records the frames between all processes of a world when they are sent, or with `late` when they arrive.
-    Late records of two connections may be in another order than they were written."""
+    """A hook that records each simulated frame when it is sent, or when it arrives if `late` is true.
+
+    Late records of different connections may be in a different order than the frames were sent.
+    """
 
     def __init__(self, world: World, tell: Callable[[Record], None], *, late: bool) -> None:
         self._world = world
@@ -38,7 +40,7 @@ class Recorder:
             network._send = self.send
         self._seen: set[tuple[int, bool, int]] = set()
         self._alive: list[Message] = []
-        """Keeps the ids in `_seen` unique."""
+        """References to the recorded messages, which keep their `id()` values in `_seen` from being reused."""
 
     def say_hello(self, process: Process, connection: Connection) -> None:
         if process is connection.dialler:
@@ -82,10 +84,11 @@ class Recorder:
 
 
 def simulate(seed: int, sent: Callable[[Record], None], arrived: Callable[[Record], None]) -> str:
-    """Runs one seed and passes its records on, to `sent` and to `arrived` at those moments; returns the result
-    of the simulator's own observer. A network that changes the order of messages has no records in `arrived`.
+    """Simulate one seed while recording its frames, and return the simulator's own verdict.
 
-    No disk loses synced data, because its server would then break rules, and the records would show it.
+    `sent` gets a record when each frame is sent, and `arrived` gets one when it arrives, unless the network
+    reorders messages. Faults that lose synced data are disabled, because they make a correct server violate
+    the rules.
     """
     drawn = draw_plan(seed)
     plan = replace(drawn, faults=tuple(kind for kind in drawn.faults if kind not in FORGETFUL))

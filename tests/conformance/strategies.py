@@ -72,7 +72,7 @@ SCALARS: st.SearchStrategy[Any] = st.one_of(
     st.builds(Ref, NODE_IDS, TEXTS.filter(bool)),
 )
 KEYS: st.SearchStrategy[Any] = st.recursive(
-    # Python has no hash for the decimal sNaN, and NaN may stand but once in a map or a set (VALUE-6).
+    # Python cannot hash the decimal sNaN, and a map or set may contain NaN only once (VALUE-6).
     SCALARS.filter(is_hashable).filter(lambda key: key == key),
     lambda inner: st.one_of(
         st.lists(inner, max_size=3).map(tuple),
@@ -126,7 +126,7 @@ _DATA = {"noop": st.just(b""), "command": st.binary(max_size=20), "members": CON
 
 @st.composite
 def _entries(draw: st.DrawFn, prev_index: int, prev_term: int, term: int) -> tuple[Entry, ...]:
-    """Entries that may follow: their terms rise, and entry 1 holds the first configuration."""
+    """Generate valid entries after `prev_index`: terms never decrease, and entry 1 is a configuration."""
     terms = sorted(draw(st.lists(st.integers(prev_term, term), max_size=4)))
     entries = list[Entry]()
     for index, entry_term in enumerate(terms, prev_index + 1):
@@ -144,7 +144,9 @@ KINDS = ("ACTOR_MSG", *SHAPES)
 
 @st.composite
 def messages(draw: st.DrawFn, kind: str) -> Message:
-    """Valid messages of one kind. Tests go through `KINDS`, because a random choice misses some."""
+    """Generate valid messages of one kind. Tests iterate over `KINDS`, because a random choice
+    would miss some.
+    """
     if kind == "ACTOR_MSG":
         return message(kind, draw(TEXTS), message=draw(VALUES))
     fields: dict[str, Any] = {}

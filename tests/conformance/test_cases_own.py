@@ -1,7 +1,7 @@
-"""Tests that the project's own node passes a small part of the conformance suite.
+"""Tests that Casty's own node passes a small sample of the conformance suite.
 
-The part is the first scripted core case of each chapter (the letter of its id), of those that need no tool of
-the system, have no tag and are given no more time than usual. `conformance run` plays all of them.
+The sample is the first scripted core case of each chapter (the letter of its id) that needs no system tool,
+has no tag and has the default timeout. `conformance run` runs all cases.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ PLAYED = {
     "invalid/raft",
     "invalid/values",
 }
-"""The files of golden vectors that some case of `golden` or `malformed` sends to a node."""
+"""The golden vector files that the case groups `golden` and `malformed` send to a node."""
 
 
 def part() -> list[str]:
-    """The ids of this part, in the order of the catalogue."""
+    """Return the ids of the sampled cases, in catalogue order."""
     firsts: dict[str, Case] = {}
     for case in load().values():
         core = case.layer is Layer.SCRIPTED and case.level is Level.CORE
@@ -56,7 +56,7 @@ def part() -> list[str]:
 
 
 def play(id: str, command: tuple[str, ...], out: Path) -> None:
-    """Runs a case with this command; fails with the text of the console."""
+    """Run one case against `command`, and fail the test with the suite's console report unless it passes."""
     outcome = run_case(CATALOGUE[id], settings_for(command, out, caps=frozenset(CAPABILITIES)))
     if outcome.state is not State.PASS:
         pytest.fail(failure(CATALOGUE[id], outcome), pytrace=False)
@@ -80,7 +80,7 @@ PLACEHOLDERS = (
     "--cluster=rocket",
 )
 CLEAN = ("env", "-i", f"PATH={os.defpath}")
-"""Without the variables of the launch contract."""
+"""A command prefix that clears the environment, including the variables of the launch contract."""
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,9 @@ CLEAN = ("env", "-i", f"PATH={os.defpath}")
     ids=["file", "placeholders"],
 )
 def test_node_can_be_configured_in_three_ways(command: tuple[str, ...], tmp_path: Path) -> None:
-    """The file and the command line say the same as the environment, which all other cases use (LAUNCH-1)."""
+    """A file and a command line configure the node just like the environment, which other cases use
+    (LAUNCH-1).
+    """
     play("L-10", command, tmp_path)
 
 
@@ -97,10 +99,12 @@ def test_node_can_be_configured_in_three_ways(command: tuple[str, ...], tmp_path
 @pytest.mark.needs("strace")
 @pytest.mark.parametrize("id", ["P-06", pytest.param("P-32", marks=pytest.mark.slow)])
 def test_the_disk_of_a_node_on_uvloop_can_be_slow(id: str, tmp_path: Path) -> None:
-    """uvloop has an io_uring, but the node does not use that for its files. In P-32, the sync never ends."""
+    """The node does not use uvloop's io_uring for files, so syncs can be delayed. In P-32, one
+    never returns.
+    """
     play(id, (*NODE, "--event-loop", "uvloop"), tmp_path)
 
 
 def test_every_file_of_vectors_is_played() -> None:
-    """A new file needs a case."""
+    """Every file of golden vectors must be sent by some conformance case."""
     assert {vector.file for vector in vectors()} == PLAYED

@@ -49,7 +49,7 @@ def test_each_certificate_has_the_properties_its_cases_need(name: str) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_strict_reader_believes_the_good_ones(name: str) -> None:
-    """As Python does by default from 3.13 on, and checking the host that was dialled."""
+    """The valid certificates pass host name checks and strict verification, the default since Python 3.13."""
     reasons = {
         "wrong-authority": "unable to get local issuer certificate",
         "expired": "certificate has expired",
@@ -66,7 +66,7 @@ def test_a_strict_reader_believes_the_good_ones(name: str) -> None:
 
 
 def shake_hands(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> bytes | None:
-    """A handshake without a network: what the one who dials has been shown."""
+    """Run a TLS handshake in memory, and return the server's certificate as the client received it."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     here = dialling.wrap_bio(back, there, server_hostname="127.0.0.1")
     other = listening.wrap_bio(there, back, server_side=True)
@@ -80,7 +80,7 @@ def shake_hands(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> bytes | 
 
 
 def test_certificate_files_passed_to_the_node_exist() -> None:
-    """LAUNCH-7: the certificate and its key in one file."""
+    """[LAUNCH-7] Each file holds a certificate together with its key."""
     told = environment("n1", check_node_id=True)
     assert told.pop("CF_TLS_CHECK_NODE_ID") == "1"
     assert [Path(path).stem for path in told.values()] == ["n1", "n1", "authority"]

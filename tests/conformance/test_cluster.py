@@ -24,7 +24,7 @@ SOON = 0.01
 
 
 class Wires:
-    """A trace into which frames are entered by hand, and a witness of it."""
+    """A handwritten trace, together with the `TraceObserver` that watches it."""
 
     def __init__(self, size: int = 3) -> None:
         self.trace = Trace()

@@ -1,4 +1,4 @@
-"""Tests of what a failure shows: the last messages, the first difference, and the output of a crashed node."""
+"""Tests of failure reports: the last messages, the first difference, and the output of a crashed node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def sent(source: str, target: str, said: Message) -> Sent:
 
 
 def test_the_last_messages_leave_out_routine() -> None:
-    """Heartbeats of the node under test, their answers and pings hide what a case did."""
+    """Routine heartbeats, their responses and pings are omitted, because they would hide what the case did."""
     beat = {"term": 2, "prev_log_index": 1, "prev_log_term": 1, "entries": [], "leader_commit": 1}
     response = {"request_term": 2, "match_index": 1}
     records = [

@@ -46,7 +46,7 @@ MISTAKES: Final = (
     ("leaves_a_child", "E-01", "it left a process behind: "),
     ("ignores_sigterm", "E-02", "vote_granted=true"),
 )
-"""Of a fake node, in a case, with some words of what the case got."""
+"""The name of each fake node, a case that it fails, and a part of the failure's description."""
 
 
 @pytest.mark.extended
@@ -55,7 +55,7 @@ MISTAKES: Final = (
 def test_each_node_bug_is_reported_and_nothing_leaks(
     tmp_path: Path, name: str, case: str, got: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To the letter, where there is a golden text."""
+    """Where a golden file exists, the report must match it exactly."""
     ignore_lag(monkeypatch)
     if name != "never_ready":
         monkeypatch.setattr("conformance.harness.env.READY_SECONDS", 200.0)
@@ -72,7 +72,7 @@ def test_each_node_bug_is_reported_and_nothing_leaks(
 
 
 def test_each_fake_node_with_a_golden_text_is_run() -> None:
-    """In the test above."""
+    """Every golden file of a fake node is compared by some entry of `MISTAKES`."""
     assert {(name, case) for name, case, _ in MISTAKES} >= {*FAKE_NODES}
 
 
@@ -94,12 +94,12 @@ def test_run_exits_with_the_status_of_its_worst_case(tmp_path: Path, name: str, 
 
 
 def scale_for(node: list[str]) -> str:
-    """Long timeouts, unless the test must wait for one to end. Then they follow the load of the machine."""
+    """Return the `--scale` for a node: long timeouts, or short ones if the test must wait for one to expire."""
     return str(SHORT_SCALE * time_scale() if node[-1] in SILENT else 10.0)
 
 
 def outcome_of(out: Path, case: str) -> dict[str, Any]:
-    """What `results.json` says of a case."""
+    """Return the outcome of `case` from the `results.json` in `out`."""
     found: list[dict[str, Any]] = json.loads((out / "results.json").read_text())["outcomes"]
     return next(each for each in found if each["case"] == case)
 
@@ -131,7 +131,7 @@ def test_untestable_command_is_reported_immediately(
         try:
             ended = main(["run", "E-01", "--scale", scale_for(node), f"--out={out}", "--", *node])
         except SystemExit as stop:
-            ended = stop.code  # type: ignore[assignment] # an int: the suite's own
+            ended = stop.code  # type: ignore[assignment] # The suite always exits with an int.
         assert strays_of(mark) == []
     printed = capfd.readouterr()
     assert (ended, printed.out) == (status, "")
@@ -168,14 +168,14 @@ STARTS: Final = {
     where: f"import os, sys, signal as s; s.signal(s.SIGINT, s.{how}); os.execv(sys.argv[1], sys.argv[1:])"
     for where, how in (("foreground", "SIG_DFL"), ("background", "SIG_IGN"))
 }
-"""What comes before a command that a shell starts: in the background SIGINT is ignored."""
+"""Wrappers that start a command as a shell would. In the background, SIGINT is ignored."""
 
 
 @contextmanager
 def endless_run(
     out: Path, mark: Mark, workers: str, where: str = "foreground"
 ) -> Iterator[subprocess.Popen[str]]:
-    """A run in the middle of R-25, which waits far longer than a test may: its node never leads."""
+    """Start the suite and yield its process once it is stuck in R-25, waiting for a node that never leads."""
     options = ("--workers", workers, "--scale", "5", f"--out={out}")
     command = suite("run", "E-01", "R-25", *options, "--", *fake_node("ignores_sigterm"))
     with subprocess.Popen(
@@ -210,7 +210,7 @@ def test_interrupted_run_leaks_no_process_and_keeps_partial_results(
         with endless_run(tmp_path, mark, workers, where) as process:
             assert any("ignores_sigterm" in command for command in strays_of(mark))
             if number == signal.SIGINT:
-                os.killpg(process.pid, number)  # as a terminal does
+                os.killpg(process.pid, number)  # A terminal signals the whole process group.
             else:
                 process.send_signal(number)
             out, err = process.communicate(timeout=30)
@@ -231,7 +231,7 @@ def test_killed_worker_is_reported_as_a_suite_error(tmp_path: Path) -> None:
         with endless_run(tmp_path, mark, "2") as process:
             for worker in (tmp_path / ".work").glob("*.worker"):
                 os.kill(int(worker.stem), signal.SIGKILL)
-            # xdist starts others in their place, which have nothing left to play.
+            # xdist starts replacement workers, which have no cases left to run.
             out, err = process.communicate(timeout=60)
         assert strays_of(mark) == []
     assert process.returncode == 3

@@ -69,7 +69,7 @@ threading.Thread(target=serve).start()
 
 @pytest.fixture
 def script(tmp_path: Path) -> Path:
-    """A node that writes facts about its process to standard error."""
+    """Provide a node script that prints facts about its process to standard error."""
     (tmp_path / "early.py").write_text("import os\nPROCESS = os.getpid()\n")
     script = tmp_path / "facts.py"
     script.write_text(f"#!{sys.executable}\n{NODE}")
@@ -166,7 +166,9 @@ async def test_the_end_of_the_server_is_not_a_fault_of_the_node(
 
 @pytest.mark.parametrize("status", [0, 1, 9])
 def test_the_status_of_a_fork_that_ends_at_once_is_not_a_process_id(status: int, script: Path) -> None:
-    """A signal to the group 1 reaches all processes of the user. So this test does not use `NodeProcess`."""
+    """This test avoids `NodeProcess`, because signaling process group 1 would hit all of the user's
+    processes.
+    """
     script.with_name("early.py").write_text(
         f"import os\nos.register_at_fork(after_in_child=lambda: os._exit({status}))"
     )

@@ -70,7 +70,7 @@ def test_an_outcome_round_trips() -> None:
         ([State.SKIP, State.UNSUPPORTED], False, Exit.INCONCLUSIVE),
         ([State.FAIL, State.INCONCLUSIVE], False, Exit.FAILED),
         ([State.FAIL, State.HARNESS_ERROR], False, Exit.HARNESS_ERROR),
-        ([State.PASS], False, Exit.HARNESS_ERROR),  # two were selected: one never ended
+        ([State.PASS], False, Exit.HARNESS_ERROR),  # Two cases were selected, and one never finished.
     ],
 )
 def test_the_worst_that_happened_is_the_status(states: list[State], strict: bool, status: Exit) -> None:

@@ -1,7 +1,7 @@
-"""Tests of the console's failure texts, word for word, for fake nodes and for the reference node with one bug.
+"""Exact tests of the console's failure reports, for fake nodes and for Casty's node with one planted bug.
 
-`python -m tests.conformance.test_golden_failures` writes the files again, after an intended change.
-Those of the fake nodes are compared in `test_fake_nodes.py`, which plays them anyway.
+After an intended change, regenerate the golden files with `python -m tests.conformance.test_golden_failures`.
+The reports for fake nodes are compared in `test_fake_nodes.py`, which runs those nodes anyway.
 """
 
 from __future__ import annotations
@@ -49,11 +49,13 @@ MUTANTS: Final = (
 CAPS: Final = frozenset({"introspect", "snapshot", "prevote", "checkquorum", "reads"})
 SILENT: Final = ("deaf", "speaks_garbage", "never_ready", "dishonest")
 SHORT_SCALE: Final = 0.3
-"""The factor for all timeouts in tests with a node that stays silent."""
+"""The factor that shortens all timeouts in tests with a node that never responds."""
 
 
 def played(name: str, case_id: str, folder: Path) -> Outcome:
-    """The outcome of the case. Its artifacts are in `folder / "out"`."""
+    """Run a case against the fake node or mutant `name`, with artifacts in `folder / "out"`. Return the
+    outcome.
+    """
     if (name, case_id) not in MUTANTS:
         command = fake_node(name)
     else:
@@ -65,14 +67,14 @@ def played(name: str, case_id: str, folder: Path) -> Outcome:
 
 
 def told(name: str, case_id: str, outcome: Outcome) -> str:
-    """The console's text, with fixed values for everything that differs between runs."""
+    """Return the console's failure report, with fixed values for everything that differs between runs."""
     outcome = replace(outcome)
     outcome.artifacts = f"conformance-results/cases/{case_id}" if outcome.artifacts else ""
     outcome.seconds = 0.28
-    steps = outcome.steps[-2:]  # a node may answer the earlier ones once or twice (APPEND-8)
-    steps = [step for step in steps if "hello" not in step]  # peers say hello side by side
+    steps = outcome.steps[-2:]  # A node may answer earlier requests once or twice (APPEND-8).
+    steps = [step for step in steps if "hello" not in step]  # Hellos are concurrent, so their order varies.
     outcome.steps = [re.sub(r"^[\d.]+s", "0.28s", step) for step in steps]
-    outcome.got = outcome.got.replace(sys.executable, "python")  # before the lines are broken
+    outcome.got = outcome.got.replace(sys.executable, "python")  # Do this before the lines are wrapped.
     text = failure(load()[case_id], outcome)
     return _alike(text, keeps_last_words=(name, case_id) in FAKE_NODES) + "\n"
 
@@ -85,7 +87,7 @@ def _alike(text: str, *, keeps_last_words: bool) -> str:
         (r"record \d+", "record 14"),
         (r"127\.0\.0\.1:\d+", "127.0.0.1:40000"),
         (r"after \d+ bytes of an incomplete", "after 212 bytes of an incomplete"),
-        (r"(one of |n1→)n[23]\b(?=\n|, 135 B)", r"\1n2"),  # peers say hello side by side
+        (r"(one of |n1→)n[23]\b(?=\n|, 135 B)", r"\1n2"),  # Peers connect in any order.
     ):
         text = re.sub(pattern, instead, text)
     return text
@@ -106,12 +108,12 @@ def test_no_golden_text_is_left_over() -> None:
 
 
 def golden(name: str, case_id: str) -> Path:
-    """The path of the golden text."""
+    """Return the path of the golden file for a node and a case."""
     return FOLDER / f"{name}.{case_id}.txt"
 
 
 def main() -> None:
-    """Writes all files again, and prints those that changed."""
+    """Regenerate the golden files, and print the paths of those that changed."""
     for name, case_id in (*FAKE_NODES, *MUTANTS):
         path = golden(name, case_id)
         with tempfile.TemporaryDirectory() as folder:

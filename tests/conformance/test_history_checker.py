@@ -33,12 +33,12 @@ def ran(
     key: str = "x",
     client: int = 0,
 ) -> Operation:
-    """An operation with an answer."""
+    """Return an operation that succeeded."""
     return Operation(client, op, key, argument, called, returned, "ok", value, "n1")
 
 
 def lost(called: float, op: str, argument: Any = None, *, key: str = "x") -> Operation:
-    """An operation of unknown outcome."""
+    """Return an operation whose outcome is unknown."""
     return Operation(9, op, key, argument, called, None, "unknown")
 
 
@@ -139,7 +139,7 @@ def test_impossible_history_is_not_linearizable(name: str) -> None:
     assert verdict.result is Result.NOT_LINEARIZABLE
     assert verdict.impossible in BAD[name]
     assert check(verdict.operations, seconds=200).result is Result.NOT_LINEARIZABLE, (
-        "what is left shows it, too"
+        "the minimized history must not be linearizable either"
     )
 
 
@@ -166,7 +166,7 @@ def test_the_smallest_key_that_fails_is_reported() -> None:
 
 
 HARD = [*(ran(0, 50, "put", n) for n in range(8)), ran(60, 61, "get", None, -1)]
-"""Eight writes at the same time, and an answer that none of them gives: every order has to be tried."""
+"""Eight concurrent writes and a read that matches none of them, which forces a search of every order."""
 
 
 def test_without_budget_nothing_is_claimed() -> None:
@@ -214,11 +214,11 @@ def test_a_line_that_is_not_a_operation_is_named(tmp_path: Path) -> None:
         read_history(path)
 
 
-# --------------------------------------------------------------------------- against all orders there are
+# ------------------------------------------------------------------------ comparison with a brute-force search
 
 
 def brute_force(operations: Sequence[Operation]) -> bool:
-    """Tries every subset of the unknown operations in every order. Only for a few operations."""
+    """Decide linearizability by trying every order, with every subset of the operations of unknown outcome."""
     definite = [op for op in operations if op.outcome == "ok"]
     maybe = [op for op in operations if op.outcome == "unknown"]
     for count in range(len(maybe) + 1):
@@ -244,7 +244,7 @@ def _explains(order: Sequence[Operation]) -> bool:
 
 @st.composite
 def histories(draw: st.DrawFn) -> list[Operation]:
-    """Random histories with up to six operations on one key. In half of them, the answers fit some order."""
+    """Generate histories of up to six operations on one key, about half of which are linearizable."""
     count = draw(st.integers(1, 6))
     kinds = draw(
         st.sampled_from((("put", "get"), ("put", "get", "cas"), ("incr", "get"), ("append", "get"), ALL))
@@ -295,8 +295,8 @@ def test_checker_agrees_with_brute_force_search(history: list[Operation]) -> Non
         assert verdict.impossible is not None
         assert verdict.impossible.returned is not None
         prefix = up_to(history, verdict.impossible.returned)
-        assert not brute_force(prefix), "up to the first impossible answer nothing explains it"
-        assert not brute_force(verdict.operations), "the few that are left contradict each other"
+        assert not brute_force(prefix), "the history up to the first impossible response is not linearizable"
+        assert not brute_force(verdict.operations), "the minimized history is not linearizable"
 
 
 @pytest.mark.extended
@@ -308,13 +308,13 @@ def test_pruning_does_not_change_the_verdict(history: list[Operation]) -> None:
     assert brute_force(without) == brute_force(history)
 
 
-# ------------------------------------------------------------------------------------------------- its speed
+# ----------------------------------------------------------------------------------------------- performance
 
 
 def simulated(
     operations: int, keys: int, clients: int, chance: random.Random, unknown: float = 0.02
 ) -> list[Operation]:
-    """A history of concurrent clients with the answers of a correct dictionary."""
+    """Return a random history of concurrent clients that use a correct key-value store."""
     states = {f"k{n}": ABSENT for n in range(keys)}
     free_at = [0.0] * clients
     found: list[Operation] = []
@@ -346,7 +346,7 @@ def simulated(
 
 @pytest.mark.extended
 def test_a_text_that_was_read_tells_in_which_order_it_grew() -> None:
-    """A cut-off leader leaves many appends whose effect and time are unknown."""
+    """A read reveals the order of appends, which keeps the search small when many have unknown outcomes."""
     chance = random.Random(2)
     parts = [f"{number % 4}.{number} " for number in range(60)]
     done = [part for part in parts if chance.random() < 0.6]

@@ -64,7 +64,7 @@ LONG = 30.0
 
 
 class Stand:
-    """A stand-in for a node: says hello, and answers asks as the test says."""
+    """A stub node that completes the handshake and answers asks with a function that the test provides."""
 
     def __init__(self, name: str, answering: Answering) -> None:
         self.name = name
@@ -122,7 +122,7 @@ class Stand:
 
 
 def do(stands: list[Stand], act: Callable[[Client], Awaitable[Operation]]) -> Operation:
-    """Runs one client against these nodes; it tries the first one first."""
+    """Run one client operation against the stub nodes, starting with the first, and return the operation."""
 
     async def main() -> Operation:
         for stand in stands:

@@ -46,7 +46,7 @@ def test_the_text_has_a_line_for_everything_and_marks_what_is_impossible() -> No
     assert marked.endswith("█  client 1: get x = '<1>'  <<< impossible")
     [unknown] = [line for line in lines if "cas" in line]
     assert unknown.startswith("   1.200        ?  ")
-    assert unknown.count("▒") > 20, "as long as the history: its effect may come at any time"
+    assert unknown.count("▒") > 20, "the bar spans the history, because the operation may take effect at any time"
     assert any("-- Drop() n1→n2" in line for line in lines)
 
 
@@ -54,7 +54,7 @@ def test_page_is_complete_and_self_contained() -> None:
     html = page(STALE, MARKS, check(STALE, seconds=200), title="C-12 <stale>")
     outline = Outline(html)
     assert outline.references == []
-    assert outline.classes.count("impossible") == 2, "in the few and in the whole"
+    assert outline.classes.count("impossible") == 2, "it is marked in both the minimized and the full history"
     assert outline.classes.count("head") == 1
     assert outline.classes.count("band") >= 5
     assert "C-12 <stale>" in outline.words

@@ -1,4 +1,4 @@
-"""Tests of the invariants W6 and W10, with traces written by hand that break them or almost do."""
+"""Tests of the trace invariants W6 and W10, with handwritten traces that violate them or nearly do."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ def test_a_commit_that_a_minority_has(script: Script) -> None:
 
 @breaks("W6", "n1")
 def test_a_commit_without_an_entry_of_the_term(script: Script) -> None:
-    """Figure 8: entry 2 of term 1 is on all nodes, but a leader of term 3 must first commit an entry of its
-    own."""
+    """Entry 2 of term 1 is on all nodes, but a leader of term 3 must first commit its own (Raft, Figure 8)."""
     script.append("n1", "n3", 1, (1, 1), [1], commit=1)
     script.elect("n1", 3, "n2", last=(2, 1))
     script.replicate("n1", 3, (1, 1), [1], "n2", "n3", commit=1)
@@ -33,7 +32,7 @@ def test_acknowledgements_of_a_learner(script: Script) -> None:
 
 @breaks("W6", "n1", five)
 def test_a_commit_that_only_the_new_voters_have(script: Script) -> None:
-    """MEMBERS-3: the old voters decide, too."""
+    """[MEMBERS-3] During a joint configuration, a commit also needs a majority of the old voters."""
     script.change(2, "n1 n5", "n1 n2 n3 n4 n5")
     script.replicate("n1", 1, (1, 1), [1], "n5", commit=1)
     script.append("n1", "n5", 1, (2, 1), [], commit=2)
@@ -59,7 +58,7 @@ def test_an_acknowledgement_that_was_dropped(script: Script) -> None:
 
 @breaks("W6", "n1", lambda: formed(3, "n2", "n3"))
 def test_an_acknowledgement_of_more_than_was_sent(script: Script) -> None:
-    """A scripted node sends the wrong acknowledgement; the leader must ignore it (LEADER-6)."""
+    """The leader must ignore an acknowledgement of entries that it never sent (LEADER-6)."""
     script.ack(script.append("n1", "n2", 1, (1, 1), [1], commit=1), match=9)
     script.append("n1", "n2", 1, (2, 1), [1], commit=2)
 
@@ -118,7 +117,7 @@ def test_a_snapshot_installed_counts_as_an_acknowledgement(script: Script) -> No
 
 @breaks_nothing(five)
 def test_the_same_acknowledgements_without_the_beginning_of_the_trace(script: Script) -> None:
-    """One acknowledgement came from a peer whose hello is missing, so nothing is proved."""
+    """One acknowledgement came from a peer whose hello was not captured, so no violation can be proved."""
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
     script.records = script.records[6:]
     script.append("n1", "n2", 1, (2, 1), [], commit=2)
@@ -146,14 +145,14 @@ def test_a_commit_index_that_falls(script: Script) -> None:
 
 @breaks("W10", "n2")
 def test_a_match_beyond_the_request(script: Script) -> None:
-    """R-08: the follower answers with its own last index."""
+    """[R-08] The follower wrongly answers with its own last index."""
     script.replicate("n1", 1, (1, 1), [1, 1, 1], "n2", commit=1)
     script.ack(script.append("n1", "n2", 1, (2, 1), [], commit=1), match=4)
 
 
 @breaks_nothing()
 def test_commit_indexes_of_two_followers(script: Script) -> None:
-    """Frames of different connections may be recorded late."""
+    """Commit indexes may appear to decrease, because frames on different connections can be recorded late."""
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
     script.append("n1", "n2", 1, (2, 1), [], commit=2)
     script.append("n1", "n3", 1, (1, 1), [1], commit=1)
@@ -161,7 +160,7 @@ def test_commit_indexes_of_two_followers(script: Script) -> None:
 
 @breaks_nothing()
 def test_a_heartbeat_overtakes_entries(script: Script) -> None:
-    """The heartbeat was made earlier, as its seq shows, and sent later."""
+    """The heartbeat's `seq` shows that it was created after the request that it overtook."""
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
     script.append("n1", "n3", 1, (1, 1), [], commit=2, seq=200)
     script.append("n1", "n3", 1, (1, 1), [1], commit=1, seq=199)

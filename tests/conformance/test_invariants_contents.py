@@ -110,7 +110,7 @@ def test_snapshots_of_one_state_may_have_any_bytes() -> None:
 
 
 def odd_frame() -> Frame:
-    """A frame whose term is a text."""
+    """Return an invalid frame whose term is a string."""
     good = encode(message("PRE_VOTE_RESPONSE", "n1", term="1", request_term=1, seq=1, vote_granted=True))
     return Frame(good.type, good.name, good.payload)
 
@@ -143,7 +143,7 @@ def test_invalid_bytes_are_a_violation_but_a_truncated_frame_is_not() -> None:
     assert script.violations(complete=False) == [], "the capture may have begun within a frame"
 
 
-# ----------------------------------------------------------------------------- what is known of whom, and when
+# -------------------------------------------------------------------------------- attributing frames to nodes
 
 
 def test_only_single_frame_checks_apply_without_a_hello() -> None:
@@ -155,7 +155,9 @@ def test_only_single_frame_checks_apply_without_a_hello() -> None:
 
 
 def test_a_peer_that_takes_a_node_s_name_is_not_taken_for_it() -> None:
-    """Its hello is marked: it has the name of a node under test, but another store."""
+    """A scripted peer may use the id of a node under test with another storage id, since its hello
+    is tagged.
+    """
     script = formed()
     script.wipe("n3")
     line = script.new_line("n3", "n1")
@@ -205,7 +207,7 @@ def test_memory_use_is_independent_of_trace_length(monkeypatch: pytest.MonkeyPat
 def test_disks_that_are_made_anew_again_and_again_do_not_fill_the_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Dropping state may miss a violation; it never reports a false one."""
+    """The checker evicts old servers, which may hide a violation but never causes a false report."""
     for module in (cluster_view, promises, contents, violation):
         monkeypatch.setattr(module, "SERVERS_MAX", 6)
     monkeypatch.setattr(contents, "STATES_MAX", 6)
@@ -226,7 +228,7 @@ def test_disks_that_are_made_anew_again_and_again_do_not_fill_the_memory(
 
 @pytest.mark.extended
 def test_pending_requests_are_stored_without_payloads() -> None:
-    """Thousands of requests may be open, with megabytes each."""
+    """Thousands of requests may be in flight, each with megabytes of data."""
     checker, script = Checker(), formed()
     for number in range(100):
         script.append("n1", "n2", 1, (1 + 10 * number, 1), [1] * 10, commit=1)

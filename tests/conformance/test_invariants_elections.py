@@ -1,4 +1,4 @@
-"""Tests of the invariants W1, W2 and W3, with traces written by hand that break them or almost do."""
+"""Tests of the trace invariants W1, W2 and W3, with handwritten traces that violate them or nearly do."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.conformance.traces import Position, Start, breaks, breaks_nothing, ex
 
 
 def changing(voters: str) -> Script:
-    """Five servers have entry 2, which is not committed and begins to replace them by these voters."""
+    """Return a trace of five servers whose uncommitted entry 2 starts a change to these voters."""
     script = formed(5)
     script.change(2, voters, "n1 n2 n3 n4 n5")
     script.replicate("n1", 1, (1, 1), [1], "n2", "n3", "n4", "n5", commit=1)
@@ -15,7 +15,7 @@ def changing(voters: str) -> Script:
 
 
 def changed(voters: str) -> Script:
-    """These voters have replaced the five, and all servers know that this is committed."""
+    """Return a trace in which these voters have replaced the original five, and every server knows it."""
     script = changing(voters)
     script.change(3, voters)
     script.replicate("n1", 1, (2, 1), [1], "n2", "n3", "n4", "n5", commit=2)
@@ -65,7 +65,9 @@ def test_one_voter_counted_twice(script: Script) -> None:
 
 @breaks("W1", "n2")
 def test_the_vote_of_another_disk_was_counted(script: Script) -> None:
-    """MEMBERS-3. The server with the new disk breaks no rule; the leader should not have counted it."""
+    """[MEMBERS-3] The server with the new disk breaks no rule, but the leader should not have
+    counted its vote.
+    """
     script.wipe("n3")
     script.deny(script.ask_vote("n2", "n3", 2, (1, 1)))
     script.append("n2", "n1", 2, (1, 1), [2])
@@ -82,7 +84,7 @@ def test_a_vote_that_was_dropped_was_counted(script: Script) -> None:
 
 @breaks("W1", "n2")
 def test_a_response_without_a_request_was_counted(script: Script) -> None:
-    """TERM-3: no request with this seq is open."""
+    """[TERM-3] The candidate counts a response whose `seq` matches no request in flight."""
     script.grant(script.ask_vote("n2", "n3", 2, (1, 1)), seq=99)
     script.append("n2", "n3", 2, (1, 1), [2])
 
@@ -169,7 +171,7 @@ def test_a_voter_that_votes_for_itself_later(script: Script) -> None:
 
 @breaks("W2", "n2")
 def test_a_vote_for_a_node_and_for_its_next_disk(script: Script) -> None:
-    """With another store id it is another candidate (FORM-1), which is not on the list."""
+    """A node with a new storage id is a different candidate (FORM-1), and is not a member."""
     script.grant(script.ask_vote("n1", "n2", 2, (1, 1)))
     script.wipe("n1")
     script.grant(script.ask_vote("n1", "n2", 2, (1, 1)))
@@ -183,7 +185,7 @@ def test_a_vote_for_a_formation_without_the_voter(script: Script) -> None:
 
 @breaks_nothing()
 def test_vote_by_a_non_member(script: Script) -> None:
-    """MEMBERS-4: the candidate does not count it."""
+    """[MEMBERS-4] A non-member may grant a vote, as long as the candidate does not count it."""
     script.wipe("n3")
     script.grant(script.ask_vote("n2", "n3", 2, (1, 1)))
 
@@ -299,7 +301,7 @@ def test_violation_text_reports_both_observations() -> None:
 
 
 def two_leaders() -> Script:
-    """n3 votes for both candidates."""
+    """Return a trace with two leaders in term 2, because n3 voted for both."""
     script = formed(5)
     script.elect("n1", 2, "n2", "n3", last=(1, 1))
     script.append("n1", "n2", 2, (1, 1), [2])

@@ -21,7 +21,7 @@ from tests.conformance.nodes import casty, settings_for
 
 
 async def faults_under_load(env: CaseEnv) -> None:
-    """The suite itself checks the whole trace. A trace that begins in the middle raises no alarm either."""
+    """Inject faults while clients run, and check that a trace that starts midway has no violations either."""
     cluster = await env.cluster(snapshot_every=40)
     async with cluster.run_clients() as clients:
         await clients.progress(30)
@@ -52,7 +52,7 @@ async def faults_under_load(env: CaseEnv) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_real_nodes_under_faults_raise_no_alarm_and_answer_as_one_dictionary(tmp_path: Path) -> None:
-    """Each run has another seed, and a failure shows it."""
+    """Each run uses a new random seed, which the failure report shows."""
     case = replace(load()["C-06"], run=faults_under_load)
     outcome = run_case(case, settings_for(casty(), tmp_path, seed=os.urandom(4).hex(), scale=2.0))
     assert outcome.state is State.PASS, failure(case, outcome)

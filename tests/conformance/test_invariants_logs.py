@@ -1,4 +1,4 @@
-"""Tests of the invariants W4, W5 and W7, with traces written by hand that break them or almost do."""
+"""Tests of the trace invariants W4, W5 and W7, with handwritten traces that violate them or nearly do."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.conformance.traces import breaks, breaks_nothing, five, formed
 
 
 def deposed() -> Script:
-    """n1 led term 1, and only n1 has its entry 2. n2 leads term 2 with the votes of n2 and n3."""
+    """Return a trace in which n1 led term 1 and alone holds entry 2, and n2 then won term 2 with n3's vote."""
     script = formed()
     script.append("n1", "n2", 1, (1, 1), [1], commit=1)
     script.elect("n2", 2, "n3", last=(1, 1))
@@ -151,7 +151,7 @@ def test_a_candidate_that_never_led(script: Script) -> None:
 
 
 def test_a_commit_announced_late_counts_against_a_leader_that_spoke_before() -> None:
-    """Only the terms count. The voter that elected the leader is reported, too."""
+    """Terms decide which leader came later, not the order of the trace. The voter is reported too."""
     script = formed(5)
     script.replicate("n1", 1, (1, 1), [1], "n2", "n3", commit=1)
     script.elect("n4", 2, "n5", "n2", last=(1, 1))

@@ -1,4 +1,4 @@
-"""Tests of the invariants W8 and W9, with traces written by hand that break them or almost do."""
+"""Tests of the trace invariants W8 and W9, with handwritten traces that violate them or nearly do."""
 
 from __future__ import annotations
 
@@ -7,28 +7,30 @@ from tests.conformance.traces import Position, Start, breaks, breaks_nothing, ex
 
 
 def acknowledged(size: int = 3, *scripted: str) -> Script:
-    """n1 leads term 1. n2 has acknowledged entries 2 and 3, which are not yet announced as committed."""
+    """Return a trace in which n2 has acknowledged entries 2 and 3 to n1, which has not announced
+    their commit.
+    """
     script = formed(size, *scripted)
     script.replicate("n1", 1, (1, 1), [1, 1], "n2", commit=1)
     return script
 
 
 def restarted() -> Script:
-    """As `acknowledged`, but n2 has restarted."""
+    """Return the trace of `acknowledged`, followed by a restart of n2."""
     script = acknowledged()
     script.restart("n2")
     return script
 
 
 def installed(size: int = 3) -> Script:
-    """As `acknowledged`, but n3 has installed a snapshot that ends with entry 3."""
+    """Return the trace of `acknowledged`, after which n3 installs a snapshot that ends with entry 3."""
     script = acknowledged(size)
     script.ack(script.snapshot("n1", "n3", 1, (3, 1)))
     return script
 
 
 def overwritten() -> Script:
-    """As `acknowledged`, but n3 leads term 2 with a shorter log and has sent n2 its own entry 2."""
+    """Return the trace of `acknowledged`, after which n3 wins term 2 and sends n2 a conflicting entry 2."""
     script = acknowledged(5)
     script.elect("n3", 2, "n4", "n5", last=(1, 1))
     script.append("n3", "n2", 2, (1, 1), [2], commit=1)
@@ -169,7 +171,7 @@ def test_a_refusal_that_names_another_term(script: Script) -> None:
 
 @breaks_nothing()
 def test_only_the_durable_part_was_acknowledged(script: Script) -> None:
-    """APPEND-8; then a power cut."""
+    """[APPEND-8] A power cut may lose entries that the follower had received but not yet acknowledged."""
     script.ack(script.append("n1", "n2", 1, (1, 1), [1, 1], commit=1), match=2)
     script.restart("n2")
     script.ask_vote("n2", "n3", 2, (2, 1))

@@ -13,7 +13,9 @@ from tests.support import seeds
 
 
 def run_with_messages(number: int) -> tuple[int, list[Record], list[Record]]:
-    """A seed for this number, with what was sent and what arrived. In some clusters no message arrives."""
+    """Find a seed in block `number` whose run delivers messages. Return it with the sent and
+    arrived records.
+    """
     for seed in range(100 * number, 100 * (number + 1)):
         sent: list[Record] = []
         arrived: list[Record] = []
@@ -26,7 +28,7 @@ def run_with_messages(number: int) -> tuple[int, list[Record], list[Record]]:
 @pytest.mark.slow
 @seeds(2, "number")
 def test_a_cluster_that_keeps_the_rules_raises_no_alarm(number: int) -> None:
-    """Also if the messages are recorded when they arrive, and if the trace begins in the middle."""
+    """No violation is reported even if frames are recorded on arrival, or if the trace starts midway."""
     seed, sent, arrived = run_with_messages(number)
     for name, records in (("sent", sent), ("arrived", arrived)):
         cut = random.Random(seed).randrange(len(records) + 1)

@@ -1,4 +1,4 @@
-"""The node in JavaScript: its tests of vectors and simulation, and some conformance cases."""
+"""Tests of the JavaScript node: its own vector and simulation tests, and a few conformance cases."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.conformance.nodes import case_runner
 
 FOLDER = Path(conformance.__file__).parent / "javascript"
 OWN_SECONDS = 300
-"""The timeout of its own tests, which take a few seconds on an idle machine."""
+"""The timeout for the JavaScript node's own tests, which take a few seconds on an idle machine."""
 
 
 pytestmark = [pytest.mark.processes, pytest.mark.needs("node.js")]
@@ -44,7 +44,7 @@ def test_its_own_tests_pass() -> None:
     for title in ("valid vectors decode as they say", "3 servers, crashes and broken connections"):
         assert re.search(rf"^\s*ok \d+ - {title}", done.stdout, re.MULTILINE), f"{title!r} did not run"
     left_out = re.findall(r"^# (?:cancelled|skipped|todo) [1-9].*$", done.stdout, re.MULTILINE)
-    assert left_out == [], "every one of its tests is to run"
+    assert left_out == [], "none of the node's own tests may be skipped"
 
 
 @pytest.mark.slow
@@ -63,7 +63,7 @@ def test_node_survives_damaged_and_lost_disks(run: Callable[[str], str], id: str
 
 
 async def test_groups_and_watches_work_between_the_implementations() -> None:
-    """WATCH-1, GROUP-1, KV-10: a node in Python uses actors of the one in JavaScript."""
+    """[WATCH-1] [GROUP-1] [KV-10] A Python node uses actors that live on the JavaScript node."""
     settings = {"CF_EXIT_ON_EOF": "1", "CF_CLUSTER": CLUSTER, "CF_N": "1", "CF_NODE_ID": "js"}
     process = await asyncio.create_subprocess_exec(
         *("node", str(FOLDER / "node.mjs")),

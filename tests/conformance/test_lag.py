@@ -31,13 +31,13 @@ from tests.conformance.test_verdicts import conflict
 
 
 class Clock:
-    """The clock of the lag meter. It advances only when a test says so, however busy the machine is."""
+    """A fake clock for the lag meter, which advances only when a test says so, however busy the machine is."""
 
     def __init__(self) -> None:
         self.now = 0.0
 
     async def stall(self, seconds: float) -> None:
-        """Advances the clock, and lets the meter notice."""
+        """Advance the clock, and yield to the event loop so that the meter notices."""
         self.now += seconds
         await asyncio.sleep(0)
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""The minimal node: some cases of the suite, and what it imports."""
+"""Tests of the minimal example node: a few conformance cases, its imports and its size."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_node_passes_the_required_cases(run: Callable[[str], str], id: str) -> N
 
 
 def test_minimal_node_depends_only_on_msgpack() -> None:
-    """Readers copy the folder, and run it without the library and the suite."""
+    """Readers copy the minimal node's folder, and run it without the library or the suite."""
     imported = {
         name for text in MODULES.values() for name in re.findall(r"^ *(?:from|import) (\w+)", text, re.M)
     }
@@ -37,5 +37,5 @@ def test_minimal_node_depends_only_on_msgpack() -> None:
 
 
 def test_minimal_node_has_under_1500_lines() -> None:
-    """People read all of it before they write their own node."""
+    """The minimal node must stay short enough to read in full before writing a node of one's own."""
     assert sum(len(text.splitlines()) for text in MODULES.values()) < 1500

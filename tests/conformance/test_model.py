@@ -52,7 +52,7 @@ def answer(term: int, **fields: Any) -> Message:
 
 
 def broken(check: Callable[[], object]) -> str:
-    """The rule that the check finds broken; empty if it passes."""
+    """Run `check`, and return the id of the rule that it finds violated, or an empty string if it passes."""
     try:
         check()
     except Violation as violation:
@@ -168,7 +168,7 @@ def test_a_plan_shrinks_to_the_steps_that_fail(seed: int, places: set[int]) -> N
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_failure_is_shrunk_and_played_again(tmp_path: Path) -> None:
-    """The minimal node, which has no `$raft`, votes for every log."""
+    """The model finds, shrinks and replays a planted bug: a node without `$raft` that votes for any log."""
     for path in (Path(conformance.__file__).parent / "minimal").glob("*.py"):
         source = path.read_text().replace("is_granted = is_up_to_date and ", "is_granted = ")
         (tmp_path / path.name).write_text(source)
@@ -203,7 +203,7 @@ def test_a_failure_is_shrunk_and_played_again(tmp_path: Path) -> None:
 def test_the_only_voter_may_commit_an_entry_that_no_peer_has_seen(
     seed: int, peers: int, batches: int, kinds: str, numbers: Sequence[int], tmp_path: Path
 ) -> None:
-    """A compaction or a higher term then hid the entry from the model, which blamed the node."""
+    """The model once blamed the node when a compaction or a higher term hid such an entry from the peers."""
     steps = tuple(map(Step, kinds.split(), numbers))
     plan = Plan(
         seed=seed, peers=peers, batches=batches, may_be_alone=True, is_traced=True, sync_ms=40, steps=steps

@@ -10,7 +10,9 @@ from conformance.wire.message import message
 
 
 async def test_peer_answers_the_compatibility_check_and_leaves_other_requests_to_the_case() -> None:
-    """CHECK-1: a node that gets no answer stays unready, and gives up leadership in the middle of a case."""
+    """[CHECK-1] A node that gets no answer stays unready, and would give up leadership in the
+    middle of a case.
+    """
     node = Peer("n1", size=3, trace=Trace(), rng=Random(1), timeout=20)
     peer = Peer("n2", size=3, trace=Trace(), rng=Random(2), timeout=20)
     try:

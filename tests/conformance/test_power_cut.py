@@ -1,4 +1,4 @@
-"""A power cut leaves what was synced, and perhaps some of what came later."""
+"""A simulated power cut keeps everything that was synced, and possibly some later writes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from conformance.outcome import Unsupported
 
 
 def remains_of(tmp_path: Path, *calls: str) -> list[Remains]:
-    """What may be left after some of these calls, in which ~ stands for the directory above the data."""
+    """Return the directory states that a power cut could leave during these strace lines.
+
+    In `calls`, `~` stands for the parent of the data directory.
+    """
     log = tmp_path / "log"
     log.write_text("".join(f"7 {call.replace('~', str(tmp_path))}\n" for call in calls))
     return [cut.remains for cut in power_cuts(log, tmp_path / "data")]
@@ -29,7 +32,7 @@ def test_file_survives_when_its_parent_directories_are_synced(tmp_path: Path) ->
     whole = {".": None, "a": b'a\0"\x1bb'}
     assert remains_of(tmp_path, *calls) == [{}, whole]
     first, _ = power_cuts(tmp_path / "log", tmp_path / "data")
-    assert first.until == (tmp_path / "log").stat().st_size, "the directory above was never synced"
+    assert first.until == (tmp_path / "log").stat().st_size, "the parent directory was never synced"
     assert remains_of(tmp_path, *calls, "fsync(3<~>) = 0") == [{}, whole]
     first, last = power_cuts(tmp_path / "log", tmp_path / "data")
     assert first.until < last.until
@@ -51,7 +54,7 @@ def test_a_removal_may_be_there_without_what_replaces_the_file(tmp_path: Path) -
     log = tmp_path / "log"
     assert remains_of(tmp_path, *calls)[2:] == [{".": None, "a.tmp": b"one"}, {".": None, "b": b""}]
     empty = next(cut for cut in power_cuts(log, tmp_path / "data") if cut.remains == {".": None})
-    assert log.read_text()[empty.until :].startswith("7 unlink"), "it is possible again after the removal"
+    assert log.read_text()[empty.until :].startswith("7 unlink"), "the empty state is possible again after the removal"
 
 
 def test_synchronous_writes_need_no_sync(tmp_path: Path) -> None:
@@ -73,7 +76,7 @@ MAPPED = "mmap(NULL, 4096, PROT_READ|PROT_WRITE, MAP_SHARED, 5<~/data/a.tmp>, 0)
 
 
 def test_a_node_that_also_writes_through_its_memory_is_not_checked(tmp_path: Path) -> None:
-    """Unless it never syncs that file: then nothing of it must survive."""
+    """Writes through `mmap` are unsupported, unless the file is never synced and so none of it must survive."""
     syncs = "fsync(5<~/data/a.tmp>) = 0", "msync(0x7f00, 4096, MS_SYNC) = 0"
     for sync in syncs:
         with pytest.raises(Unsupported, match=r"a\.tmp by mmap"):

@@ -11,7 +11,7 @@ from conformance.harness.proxy.endpoint import Endpoint
 
 
 class Log:
-    """An owner that takes down what it is told."""
+    """An endpoint owner that records the callbacks it receives."""
 
     def __init__(self) -> None:
         self.told: list[object] = []
@@ -36,7 +36,7 @@ class Log:
 
 
 class Held:
-    """A transport of which only the socket is asked."""
+    """A stub transport that only exposes its socket and records an abort."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -59,7 +59,7 @@ async def test_what_arrived_before_a_write_failed_is_still_read() -> None:
         endpoint.connection_made(cast("asyncio.Transport", Held(ours)))
         theirs.sendall(b"what was wrong")
         theirs.close()
-        # As asyncio does after EPIPE, with the socket still open.
+        # asyncio makes this call after EPIPE, while the socket is still open.
         endpoint.connection_lost(BrokenPipeError())
     assert log.told == ["open", b"what was wrong", "reset", "lost"]
     assert (endpoint.is_lost, endpoint.is_open, endpoint.gone.is_set()) == (True, False, True)

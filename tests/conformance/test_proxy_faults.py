@@ -169,7 +169,7 @@ async def test_faults_without_a_kind_filter_apply_to_garbage() -> None:
             lambda record: isinstance(record, Raw) and "dropped" in record.problem, seconds=BOUND
         )
         net.network.heal()
-        # A stream of which something is missing stays dead: what follows would be taken for something else.
+        # A stream that has lost bytes stays blocked, because the receiver would misparse what follows.
         near.write(garbage)
         near.finish()
         assert await far.rest() == (b"", "fin")

@@ -54,7 +54,7 @@ async def test_frames_pass_in_both_directions_and_are_recorded_before_they_arriv
 def test_any_stream_in_any_pieces_arrives_byte_for_byte(
     frames: list[Frame], tail: bytes, cuts: list[int]
 ) -> None:
-    """The beginning of a frame does not wait for its end."""
+    """The relay forwards the start of a frame without waiting for the rest."""
     sent = stream(*frames, tail)
     places = sorted({min(cut, len(sent)) for cut in cuts} | {0, len(sent)})
     pieces = [sent[start:end] for start, end in pairwise(places)]
@@ -172,7 +172,7 @@ async def test_a_receiver_that_does_not_read_stops_the_reading_from_the_sender()
         near, far = await net.connect()
         frame = Frame(1, b"a", b"x" * 65_000)
         sent = 0
-        # Kernel buffers on both connections, and little between them: more than that cannot be got rid of.
+        # Only the kernel buffers of the two connections and a small buffer in the relay can absorb data.
         while sent < 64 << 20:
             near.write(frame)
             sent += frame.size

@@ -1,4 +1,4 @@
-"""Tests of the reports of a run: console, web page and files for programs."""
+"""Tests of the suite's reports: the console output, the HTML page and the machine-readable files."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ HOSTILE = "</pre><script>alert(1)</script>\x1b[31m\x00\ud800 & 'quoted' \"twice\
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The output folder of a run with a failure, a pass, and a case that does not apply."""
+    """Provide the output folder of a run with one failed, one passed and one inapplicable case."""
     out = tmp_path_factory.mktemp("run")
     ended = conformance_run(out, ["E-01", "E-06", "R-14"], fake_node("always_grants"), "--keep", "--seed=5eed")
     assert ended.status == 1, ended.err
@@ -123,8 +123,8 @@ def test_page_is_self_contained_and_has_no_broken_links(folder: Path) -> None:
         "VOTE_REQUEST term=3 last=(9,1)",
         '<tr class="here">',
         "<b>VOTE-3</b> (MUST, spec/raft.md#vote-3",
-        "If the voter compared only its durable log",  # why the rule is there
-        "FAIL: wanted VOTE_RESPONSE",  # in the picture
+        "If the voter compared only its durable log",  # The rule's rationale.
+        "FAIL: wanted VOTE_RESPONSE",  # This is in the sequence diagram.
         "conformance run E-01 E-06 R-14 --seed 5eed -- ",
     ):
         assert part in text, part
@@ -371,7 +371,7 @@ def test_a_browser_shows_the_page_without_complaint(folder: Path, tmp_path: Path
 
 
 def test_a_failure_shows_the_ends_of_a_long_value() -> None:
-    """A snapshot of a megabyte would hide all other failures in the output of CI."""
+    """Long values are elided, because a megabyte of snapshot would bury the other failures in a CI log."""
     failure = ExpectationFailed("nothing", "begin" + "x" * 1_000_000 + "end")
     assert len(str(failure)) < 1200
     assert failure.got.startswith("beginxxx")

@@ -1,4 +1,4 @@
-"""Every MUST has a case or a reason why it has none, and the table says so."""
+"""Every MUST rule has a conformance case or a stated reason why it has none, and the table is up to date."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ def ended(id: str, state: State = State.FAIL, **fields: Any) -> Outcome:
 
 
 def reports(folder: Path, *outcomes: Outcome) -> tuple[str, str]:
-    """Returns the console output and the HTML report for these outcomes."""
+    """Return the console output and the HTML report for these outcomes."""
     stream = io.StringIO()
     console = Console(load(), len(outcomes), verbose=False, stream=stream)
     for outcome in outcomes:

@@ -15,7 +15,7 @@ from conformance.wire.message import encode
 
 
 async def test_a_hello_that_waits_in_the_kernel_is_in_time() -> None:
-    """The time is over at once, and the connection is not even accepted."""
+    """The hello counts although the timeout is zero and the connection has not been accepted yet."""
     n1, n2 = (Peer(name, size=3, trace=Trace(), rng=Random(name), timeout=0) for name in ("n1", "n2"))
     host, port = (await n2.listen()).split(":")
     with socket.create_connection((host, int(port))) as connection:

@@ -1,4 +1,4 @@
-"""Tests of captures made from traces, read back here and, if it is installed, by tshark."""
+"""Tests of the packet captures made from traces, which are parsed here and by tshark if it is installed."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Packet(NamedTuple):
 
 
 def packets(path: Path) -> Iterator[Packet]:
-    """All packets of a pcap file; asserts that their lengths and checksums are right."""
+    """Yield the packets of a pcap file, asserting that their lengths and checksums are correct."""
     content = path.read_bytes()
     assert struct.unpack_from("<IHHiIII", content) == (0xA1B2C3D4, 2, 4, 0, 0, 65535, 101)
     place = 24
@@ -78,7 +78,9 @@ def parsed(time: float, data: bytes) -> Packet:
 
 
 def streams(found: list[Packet]) -> dict[tuple[str, str], bytes]:
-    """The bytes from host to host; asserts that sequence and acknowledgement numbers fit."""
+    """Reassemble the TCP bytes between each pair of hosts, checking the sequence and
+    acknowledgement numbers.
+    """
     joined: dict[tuple[str, str], bytes] = {}
     expected: dict[tuple[object, object], int] = {}
     for packet in found:
@@ -219,7 +221,7 @@ def test_tshark_reads_it_without_a_remark(name: str, tmp_path: Path) -> None:
 
     wanted = len(list(packets(captured(tmp_path / "count.pcap"))))
     assert len(lines()) == wanted
-    # It notes the beginning and the end of connections, and warns of each RST, which was one.
+    # tshark adds notes for connection setup and teardown, and warns about every RST, even intended ones.
     remarks = "_ws.expert.severity > 0x00400000 || _ws.malformed || tcp.analysis.flags"
     assert lines("-Y", f"tcp.flags.reset == 0 && ({remarks})") == []
     assert len(lines("-Y", "tcp.checksum.status == 1 && ip.checksum.status == 1")) == wanted

@@ -24,7 +24,7 @@ from tests.conformance.traces import formed
 
 
 def conflict(code: str = "COMMITTED_CONFLICT") -> list[Record]:
-    """The records of a cluster in which a follower sends this ERROR to its leader."""
+    """Return the trace of a cluster in which a follower sends its leader an ERROR frame with this code."""
     script = formed()
     script.frame("n2", "n1", encode(message("ERROR", "", code=code, rule="APPEND-6", text="entry 1 differs")))
     return [*script.records]
@@ -120,7 +120,7 @@ def test_a_long_log_loses_its_middle_while_the_node_writes(tmp_path: Path) -> No
 
 
 async def shared_step() -> None:
-    """Fails in the harness, and cites PREVOTE-1."""
+    """Fail inside the harness with a message that cites PREVOTE-1."""
     inbox = Inbox("a connection", 1.0)
     inbox.end("was closed")
     await inbox.receive("VOTE_REQUEST", where=bool, that="follows the pre-votes (PREVOTE-1)")

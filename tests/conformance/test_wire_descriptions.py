@@ -25,7 +25,7 @@ CHANGE = encode_configuration(
     outgoing=MEMBERS,
     learners=(Server("n3", bytes(16)),),
 )
-"""n2 gets a new disk, and n3 learns."""
+"""A configuration in which n2 is being replaced by a server with a new disk, and n3 is a learner."""
 DATA = bytes(range(0x40, 0x40 + 75))
 
 
@@ -99,7 +99,7 @@ DATA = bytes(range(0x40, 0x40 + 75))
     ids=lambda value: value.kind if isinstance(value, Message) else "",
 )
 def test_a_message_in_a_line(sent: Message, expected: str) -> None:
-    """Right or wrong, with nothing in it that a terminal would obey."""
+    """Any message, valid or not, is summarized in one line without terminal control characters."""
     assert summary(sent) == f"{sent.kind} {expected}"
 
 
@@ -123,7 +123,7 @@ def test_a_value_in_a_few_words(value: Any, expected: str) -> None:
 
 
 def test_an_integer_of_many_digits_is_not_spelled_out() -> None:
-    """To do so takes long, and Python refuses."""
+    """Converting a huge integer to decimal is slow, and Python refuses to do it."""
     assert said({"x": 10**5000}) == "{'x': an integer of 16,610 bits}"
 
 
@@ -159,7 +159,7 @@ TREE = f"""\
 
 
 def test_a_frame_as_a_tree() -> None:
-    """Entry 1 is opened, the values of unknown fields are not; paths are those of problems."""
+    """The tree expands entry 1 but not unknown fields, and uses the same paths as decoding errors."""
     data = encode_configuration(bytes(16), MEMBERS[:1])
     first = {"term": 1, "prev_log_index": 0, "prev_log_term": 0, "entries": [Entry(1, "members", data)]}
     frame = built("APPEND_ENTRIES_REQ", **first, leader_commit=300, more=(1, Ext(99, b"?")))
@@ -176,7 +176,9 @@ BATCH = Batch(stamp(2, 1), stamp(2, 4), 1700, [(b"a", b"b")], {b"k": None}).enco
 
 
 def test_a_batch_is_in_the_summary_and_the_tree() -> None:
-    """REQUEST-1, REPLICA-2: a user's value is none, also after a recovery."""
+    """[REQUEST-1] [REPLICA-2] Only real batches are expanded. A user's command is not mistaken for one, even
+    after a recovery.
+    """
     commands = (BATCH, b"\xc1\xc1" + bytes(8) + pack(1), pack(1), b"\xc1")
     sent = valid("APPEND_ENTRIES_REQ", entries=[Entry(3, "command", data) for data in commands])
     batches = "batches 8 (2.4 after 2.1, 2 writes), 11 (invalid)"
@@ -260,7 +262,7 @@ def test_any_value_is_summarized_in_one_short_line(value: Any) -> None:
     ],
 )
 def test_bytes_with_carets(start: int, end: int, expected: str) -> None:
-    """A line of context around the bytes; an empty range is a place."""
+    """The dump has a line of context around the marked bytes, and an empty range marks a position."""
     assert hexdump(DATA, start, end, "term") == expected
 
 
@@ -271,7 +273,7 @@ def test_of_many_bytes_the_middle_is_left_out() -> None:
 
 
 def test_the_middle_that_is_left_out_costs_nothing() -> None:
-    """Going through it line by line took half a minute for a megabyte, and hours for the largest frame."""
+    """Formatting the omitted lines once took half a minute for a megabyte, and hours for the largest frame."""
     began = process_time()
     assert hexdump(bytes(1 << 24), 0, 1 << 24).count("\n") == 12
     assert process_time() - began < 1

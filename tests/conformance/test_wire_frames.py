@@ -20,7 +20,7 @@ def read(reader: FrameReader) -> list[Frame]:
 
 
 def test_a_frame_is_its_layout() -> None:
-    """FRAME-1, byte by byte."""
+    """[FRAME-1] An encoded frame matches the specified layout byte for byte."""
     frame = Frame(17, b"ab", b"\xc0")
     assert frame.encode() == bytes.fromhex("11 0002 6162 00000001 c0")
     assert (frame.size, frame.payload_start, frame.kind) == (10, 9, "PING")
@@ -29,7 +29,7 @@ def test_a_frame_is_its_layout() -> None:
 
 @pytest.mark.parametrize("frame", [Frame(256, b"", b""), Frame(-1, b"", b""), Frame(1, b"n" * 65_536, b"")])
 def test_frame_that_fits_no_layout_is_not_encoded(frame: Frame) -> None:
-    """A frame of any bytes may be built, but not one that the lengths cannot tell."""
+    """A frame may hold arbitrary bytes, but its type and lengths must fit in their header fields."""
     with pytest.raises(ValueError, match="a frame holds a u8, and lengths of a u16 and a u32"):
         frame.encode()
 
@@ -55,13 +55,15 @@ def test_a_stream_may_be_cut_anywhere(cuts: list[int]) -> None:
     ],
 )
 def test_oversized_frame_is_rejected_from_its_header(hex: str, limit: int, needed: int, got: str) -> None:
-    """The limit counts header and name; a byte earlier nothing is known, a byte later nothing is waited for."""
+    """The limit includes the header and name, and the error comes with the first byte that reveals
+    the excess.
+    """
     data, reader = bytes.fromhex(hex), FrameReader(limit)
     good = Frame(17, b"", b"\xc0")
     reader.feed(good.encode() + data[: needed - 1])
     assert read(reader) == [good]
     reader.feed(data[needed - 1 : needed])
-    for _ in range(2):  # and again, for the place of what follows is lost
+    for _ in range(2):  # The error repeats, because the start of the next frame is unknown.
         with pytest.raises(FrameError) as caught:
             reader.next_frame()
         assert (caught.value.code, caught.value.rule, caught.value.offset) == ("FRAME_TOO_LARGE", "FRAME-4", 8)
@@ -73,7 +75,7 @@ def test_oversized_frame_is_rejected_from_its_header(hex: str, limit: int, neede
 
 
 def test_a_frame_of_just_the_limit_is_read_and_the_limit_may_change() -> None:
-    """As when a hello was accepted."""
+    """A node raises the limit like this after it accepts a hello."""
     small, large = Frame(1, b"a", b"b" * 10), Frame(1, b"a", b"b" * 11)
     reader = FrameReader(small.size)
     reader.feed(small.encode())
@@ -84,7 +86,7 @@ def test_a_frame_of_just_the_limit_is_read_and_the_limit_may_change() -> None:
 
 
 def test_declared_length_allocates_no_memory() -> None:
-    """Nor is what was read kept for ever."""
+    """The reader neither allocates a declared length in advance, nor retains the frames it has returned."""
     reader = FrameReader()
     tracemalloc.start()
     try:

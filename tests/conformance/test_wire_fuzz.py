@@ -37,7 +37,7 @@ PAYLOADS = st.lists(PIECES, max_size=12).map(b"".join)
 
 
 def answered(frame: Frame, first: bool | None) -> None:
-    """Reads a frame in every way there is."""
+    """Run every decoder and formatter on a frame, and assert that their results are consistent."""
     problems = check(frame, first=first)
     for problem in problems:
         assert 0 <= problem.start <= problem.end <= frame.size
@@ -72,7 +72,7 @@ def test_any_payload_is_answered(type: int, name: bytes, payload: bytes, first: 
 def test_any_change_to_a_vector_is_answered(
     wire: bytes, changes: list[tuple[int, int]], data: st.DataObject
 ) -> None:
-    """A byte here or there, and the end cut off or made longer."""
+    """A vector with some bytes overwritten either decodes or raises a documented error."""
     changed = bytearray(wire)
     for at, byte in changes:
         changed[at % len(changed)] = byte
@@ -90,7 +90,7 @@ def test_any_change_to_a_vector_is_answered(
 @example(encode_configuration(bytes(16), [Server("n1", bytes(16))]))
 @example(pack({"cluster_id": bytes(16), "voters": [], "outgoing": [], "learners": [], "newcomers": []}))
 def test_any_configuration_is_answered(data: bytes) -> None:
-    """Random bytes are never a configuration, so the examples are one with a voter and one without."""
+    """Random bytes are never a valid configuration, so the examples add one with a voter and one without."""
     try:
         configuration = decode_configuration(data)
     except PayloadError:
@@ -105,7 +105,7 @@ def test_any_configuration_is_answered(data: bytes) -> None:
 @example(b"")
 @example(bytes.fromhex("de0001"))
 def test_decoder_agrees_with_an_independent_msgpack_reader(data: bytes) -> None:
-    """Its skip looks at the layout alone, not at UTF-8 or depth."""
+    """The reference is msgpack's `skip`, which checks only the structure, not UTF-8 or the nesting depth."""
     unpacker = msgpack.Unpacker()
     unpacker.feed(data)
     try:
@@ -117,7 +117,9 @@ def test_decoder_agrees_with_an_independent_msgpack_reader(data: bytes) -> None:
 
 
 def possible_answers(data: bytes) -> tuple[bool, ...]:
-    """Whether the layout is one value's; both where it was not read to the end."""
+    """Return whether `data` is exactly one msgpack value, or both answers if decoding stopped too early to
+    know.
+    """
     try:
         read(data)
     except TooDeep:
@@ -128,7 +130,7 @@ def possible_answers(data: bytes) -> tuple[bool, ...]:
 
 
 def nested(levels: int) -> Any:
-    """A list, a tuple and a map in turn."""
+    """Return a value with `levels` levels of alternating lists and maps."""
     value: Any = []
     for level in range(levels - 1):
         value = [value] if level % 2 else {"x": value}
@@ -139,7 +141,7 @@ def nested(levels: int) -> Any:
     "payload", [pack(nested(256)), b"\x91" * 100_000, b"\x81\xa0" * 100_000, b"\xc7\xff\x03" * 90]
 )
 def test_nesting_costs_no_stack(payload: bytes) -> None:
-    """Of a recursion per level, thirty frames would not be enough."""
+    """Decoding has only 30 stack frames here, which would be too few if it recursed at each level."""
     before, depth = sys.getrecursionlimit(), 0
     frame: Any = sys._getframe()
     while frame:
@@ -178,7 +180,7 @@ def test_declared_length_allocates_no_memory(payload: bytes) -> None:
 
 
 def test_nested_data_is_not_copied_at_each_level() -> None:
-    """A hundred tuples around a megabyte are no hundred megabytes."""
+    """Decoding a megabyte inside a hundred tuples does not use a hundred megabytes."""
     value: Any = bytes(1_000_000)
     for _ in range(100):
         value = (value,)

@@ -18,7 +18,7 @@ WITHOUT_PYTEST = ("wire", "trace", "proxy", "history", "wire_dump")
 
 
 def imported(path: Path) -> set[str]:
-    """The packages that a module imports, wherever in it, by name."""
+    """Return the top-level packages that a module imports anywhere, including through dynamic imports."""
     names = set[str]()
     for node in ast.walk(syntax_tree(path)):
         match node:
@@ -40,7 +40,7 @@ def name_of(path: Path) -> str:
 @pytest.mark.slow
 @for_each("path", SUITE, ids=name_of)
 def test_nothing_of_the_library_is_imported(path: Path) -> None:
-    assert "casty" not in imported(path) or name_of(path) == "conformance/adapters/casty.py"  # it is under test
+    assert "casty" not in imported(path) or name_of(path) == "conformance/adapters/casty.py"  # It tests Casty.
 
 
 @pytest.mark.extended
@@ -55,14 +55,14 @@ def test_the_codec_needs_the_standard_library_only(path: Path) -> None:
 
 
 def test_imports_are_found() -> None:
-    """Else the tests above would show nothing."""
+    """The import scanner finds known imports. Otherwise, the tests above could never fail."""
     assert imported(ROOT / "tests" / "wire" / "vectors.py")
     assert "casty" in {name for path in (ROOT / "tests" / "wire").glob("*.py") for name in imported(path)}
     assert "pytest" in imported(ROOT / "tests" / "support" / "__init__.py")
 
 
 def test_the_codec_loads_without_the_library() -> None:
-    """Not even by a detour."""
+    """The suite's codec does not import Casty, msgpack or pytest, even indirectly."""
     code = (
         "import conformance.wire.describe, sys; print(sorted({'casty', 'msgpack', 'pytest'} & {*sys.modules}))"
     )
@@ -72,7 +72,7 @@ def test_the_codec_loads_without_the_library() -> None:
 
 @for_each("rule", RULES.values(), ids=lambda rule: rule.id)
 def test_rule_gives_its_location_in_the_specification(rule: Rule) -> None:
-    """`spec/raft.md#vote-3` leads to a heading of that id, and the text below it is the rule's."""
+    """A location such as `spec/raft.md#vote-3` leads to a heading that is followed by the rule's text."""
     page, _, anchor = rule.place.partition("#")
     assert anchor == rule.id.lower()
     assert rule.level in ("MUST", "SHOULD")

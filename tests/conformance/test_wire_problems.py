@@ -103,7 +103,7 @@ def test_base_messages_for_error_tests_are_valid(kind: str) -> None:
 def test_a_field_of_another_kind(
     kind: str, changes: dict[str, Any], path: str, rule: str, expected: str, got: str
 ) -> None:
-    """The bytes are those of the value, and of nothing else."""
+    """The error's byte range covers exactly the wrong value."""
     frame = built(kind, **changes)
     error = only_problem(frame)
     assert (error.stage, error.code, error.rule, error.path) == ("schema", "BAD_PAYLOAD", rule, path)
@@ -113,7 +113,7 @@ def test_a_field_of_another_kind(
 
 
 def wrong(changes: dict[str, Any], path: str) -> Any:
-    """What stands at the path, in what the frame was made from."""
+    """Return the value at an error's `path` within the field changes that the frame was built from."""
     value: Any = changes
     for step in path.replace("[", ".[").split("."):
         if step.startswith("["):
@@ -125,7 +125,7 @@ def wrong(changes: dict[str, Any], path: str) -> Any:
 
 @pytest.mark.parametrize("kind", FIELDS)
 def test_a_field_that_is_missing(kind: str) -> None:
-    """The bytes are those of the map it is missing from."""
+    """The error's byte range covers the map that lacks the field."""
     for name in FIELDS[kind]:
         if kind == "ASK_RES" and name == "value":
             continue
@@ -162,12 +162,12 @@ def test_bytes_that_are_not_msgpack(
 
 
 def appended(*entries: Entry, **changes: Any) -> Frame:
-    """A request of term 5, after entry 7 of term 2."""
+    """Return an AppendEntries frame of term 5 whose entries follow entry 7 of term 2."""
     return built("APPEND_ENTRIES_REQ", entries=entries, **changes)
 
 
 def first(entry: Entry) -> Frame:
-    """A request with entry 1."""
+    """Return an AppendEntries frame that carries `entry` at index 1."""
     return appended(entry, prev_log_index=0, prev_log_term=0)
 
 
@@ -213,7 +213,7 @@ SENSELESS = {
     "HELLO-5 address: host:port or [v6]:port, got 'h'": built("PEER_LIST.hello", address="h"),
     "HELLO-5 expected_size: at least 1, got 0": built("PEER_LIST.hello", expected_size=0),
 }
-"""Frames by the rule, the path, what was expected, and what stands there."""
+"""Well-formed but invalid frames, with the rule, path, expected value and actual value of each error."""
 
 
 @pytest.mark.parametrize("told", SENSELESS)
@@ -269,7 +269,7 @@ def test_fields_that_make_no_sense_together(told: str) -> None:
     ],
 )
 def test_invalid_values_are_named(value: Any, path: str, bad: Any, expected: str, got: str) -> None:
-    """VALUE-4, in a message as in an ask."""
+    """[VALUE-4] An invalid value is reported the same way in a one-way message and in an ask."""
     for type, payload in ((ACTOR_MSG, pack(value)), (ASK_REQ, pack({"id": 1, "message": value}))):
         frame = Frame(type, b"echo", payload)
         error = only_problem(frame)
@@ -311,7 +311,9 @@ def test_frames_that_are_wrong_before_their_fields(
 
 
 def test_hello_must_come_first_and_only_first() -> None:
-    """The forms of PEER_LIST are told apart by their place (HELLO-1); by their fields where it is not known."""
+    """The two forms of PEER_LIST are distinguished by position (HELLO-1), or by their fields if it
+    is unknown.
+    """
     hello, peers = built("PEER_LIST.hello"), built("PEER_LIST.peers")
     assert (decode(hello, first=True).kind, decode(hello).kind) == ("PEER_LIST.hello", "PEER_LIST.hello")
     assert (decode(peers, first=False).kind, decode(peers).kind) == ("PEER_LIST.peers", "PEER_LIST.peers")
@@ -321,21 +323,23 @@ def test_hello_must_come_first_and_only_first() -> None:
 
 
 def test_of_a_hello_of_another_version_nothing_else_is_read() -> None:
-    """HELLO-4: another version may have another schema."""
+    """[HELLO-4] The version is checked first, because another version may have another schema."""
     frame = encode(message("PEER_LIST.hello", "not an id", version=1, lane=7))
     error = only_problem(frame)
     assert (error.code, error.rule, error.path, error.got) == ("VERSION_MISMATCH", "HELLO-4", "version", "1")
 
 
 def test_a_hello_is_named_as_a_node() -> None:
-    """HELLO-5; the bytes are those of the name."""
+    """[HELLO-5] The name of a hello must be a valid node id, and the error's byte range covers the name."""
     frame = encode(Message("PEER_LIST.hello", "n 1", FIELDS["PEER_LIST.hello"]))
     error = only_problem(frame)
     assert (error.rule, error.got, frame.encode()[error.start : error.end]) == ("HELLO-5", "'n 1'", b"n 1")
 
 
 def test_unknown_fields_are_ignored() -> None:
-    """PAYLOAD-1: whatever they hold, but for an array as a key, what is no msgpack, or too deep (PAYLOAD-6)."""
+    """[PAYLOAD-1] An unknown field may hold any msgpack value, except array keys and excessive nesting
+    (PAYLOAD-6).
+    """
     deep: Any = 0
     for _ in range(255):
         deep = [deep]

@@ -84,7 +84,7 @@ def test_a_message_round_trips(kind: str, data: st.DataObject) -> None:
 @example([kind * length for length in LENGTHS for kind in ("x", b"x", [None])])
 @example([dict.fromkeys(range(length)) for length in LENGTHS])
 def test_plain_values_are_packed_as_others_pack_them(value: Any) -> None:
-    """The shortest formats are msgpack's own."""
+    """The suite's encoder chooses the same shortest formats as the msgpack library."""
     assert pack(value) == msgpack.packb(value)
 
 
@@ -109,7 +109,7 @@ def test_an_invalid_configuration_is_refused() -> None:
 
 
 def test_python_times_go_out_and_come_back_as_their_texts() -> None:
-    """So that no table of time zones is asked."""
+    """Times are decoded as text, so that the suite never needs a time zone database."""
     zone = type("Zone", (datetime.tzinfo,), {"key": "Europe/Berlin"})()
     at = datetime.datetime(2024, 10, 27, 2, 30, tzinfo=zone, fold=1)
     assert through_the_wire(at) == DateTime("2024-10-27T02:30:00.000000", 1, "Europe/Berlin")
@@ -130,7 +130,7 @@ def test_half_a_pair_is_not_packed(value: Any) -> None:
 
 
 def test_wrong_messages_can_be_built() -> None:
-    """Missing, mistyped and unknown fields, repeated keys, any bytes: what a peer may do to a node."""
+    """The suite can encode what a hostile peer might send: wrong fields, duplicate keys and arbitrary bytes."""
     assert encode(message("PING", "n1", pong=None)) == Frame(17, b"n1", bytes.fromhex("81a4706f6e67c0"))
     assert encode(message("PING", "", more=1, id=2)).payload == bytes.fromhex("82a2696402a46d6f726501")
     assert encode(message("PING", "", id=Raw(b"\xc1"))).payload == bytes.fromhex("81a26964c1")
@@ -143,7 +143,7 @@ def test_wrong_messages_can_be_built() -> None:
 
 
 def test_nesting_costs_no_stack_in_writing() -> None:
-    """What is far too deep for a receiver can be built to see what it does."""
+    """The suite can encode a value that is nested far beyond the limit, in order to test a receiver."""
     value: Any = 1
     for _ in range(5_000):
         value = [Ext(3, value)]
@@ -156,7 +156,9 @@ def test_nesting_costs_no_stack_in_writing() -> None:
 @example(EXT_UUID, bytes(16))
 @example(EXT_DATE, "2024-02-29")
 def test_any_body_of_any_code_is_built_or_refused(code: int, body: Any) -> None:
-    """A value that is built is written as the same body. Random bodies rarely fit, but the examples do."""
+    """An accepted extension body encodes back to itself. Random bodies are rarely valid, but the
+    examples are.
+    """
     try:
         value = built(code, body)
     except InvalidBodyError:
@@ -174,7 +176,7 @@ def test_immutable_values_can_be_keys(key: Any) -> None:
 
 @pytest.mark.parametrize("key", [[], {}, ([],), Dataclass("a:B", {"x": {}}), Ext(4, [])])
 def test_mutable_values_cannot_be_keys(key: Any) -> None:
-    """VALUE-1: no list, map or set, nor what contains one."""
+    """[VALUE-1] A key may not be or contain a list, map or set."""
     with pytest.raises(PayloadError, match="a key that neither is nor contains a list, map or set") as caught:
         through_the_wire(Pairs([(key, True)]))
     assert (caught.value.rule, caught.value.path) == ("VALUE-1", "message.(key 0)")

@@ -30,11 +30,11 @@ FOR_CLASSES = {
     "BAD-VALUE-MISSING-FIELD",
     "BAD-VALUE-POST-INIT",
 }
-"""Values that are wrong only beside the classes they name, and the suite's codec has none."""
+"""Vectors that are invalid only for the classes they name, which the suite's codec does not have."""
 FOR_ZONES = {"BAD-VALUE-DATETIME-NOWHERE"}
-"""Whether there is such a zone, a table of zones says."""
+"""Vectors that are invalid only according to a time zone database."""
 FOR_TYPES = {"BAD-VALUE-MESSAGE-UNKNOWN"} | {v["id"] for v in INVALID if v["error"] == ["UNKNOWN_TYPE"]}
-"""Nor does it admit types."""
+"""Vectors that are invalid only because a type is not registered. The suite's codec has no registry."""
 BEYOND_A_CODEC = FOR_CLASSES | FOR_ZONES | FOR_TYPES
 
 STAGES = {"frame": "frame", "msgpack": "msgpack", "schema": "schema", "semantic": "value"}
@@ -45,14 +45,14 @@ def is_first(vector: Vector) -> bool:
 
 
 def test_there_are_vectors() -> None:
-    """An empty folder would pass every other test."""
+    """With an empty vector folder, every other test here would pass without checking anything."""
     assert len(VALID) > 200
     assert len(INVALID) > 600
 
 
 @for_each("vector", VALID, ids=id_of)
 def test_a_valid_vector_means_what_its_json_says(vector: Vector) -> None:
-    """A canonical one is also written byte by byte."""
+    """A valid vector decodes to its JSON, and a canonical one also encodes back to the same bytes."""
     frame = frame_of(vector)
     assert frame is not None
     assert frame.encode() == wire_of(vector)
@@ -78,13 +78,13 @@ def test_a_valid_vector_means_what_its_json_says(vector: Vector) -> None:
 def test_an_invalid_vector_fails_at_its_stage_with_its_code(vector: Vector) -> None:
     stage, code = mistake(vector)
     assert stage == STAGES[vector["stage"]]
-    assert not vector["error"] or code in vector["error"]  # none where nothing is answered
+    assert not vector["error"] or code in vector["error"]  # The list is empty if no error is sent.
     closes = code is None or ERROR_CLOSES.get(code, code not in ASK_HANDLED) or is_first(vector)
     assert vector["connection"] == ("close" if closes else "keep")
 
 
 def mistake(vector: Vector) -> tuple[str, str | None]:
-    """Where it shows and with what code; none where the stream just ends."""
+    """Return the stage and code of a vector's decoding error. The code is None if the stream just ends."""
     try:
         frame = frame_of(vector)
         if frame is None:
@@ -100,7 +100,7 @@ def mistake(vector: Vector) -> tuple[str, str | None]:
 
 @for_each("vector", [v for v in INVALID if v["id"] in BEYOND_A_CODEC], ids=id_of)
 def test_vectors_that_need_a_class_or_time_zone_data_to_reject_are_decoded(vector: Vector) -> None:
-    """They name types: the codec says which and constructs none (VALUE-2), so nothing is lost in reading."""
+    """The suite's codec keeps type names without instantiating them (VALUE-2), so these vectors round-trip."""
     frame = frame_of(vector)
     assert frame is not None
     assert encode(decode(frame, first=False)) == frame

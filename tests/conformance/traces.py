@@ -1,4 +1,4 @@
-"""Helpers for tests with traces written by hand: those that break an invariant, and those that almost do."""
+"""Helpers for tests with handwritten traces that violate an invariant, or nearly do."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ type Position = tuple[int, int]
 """The index and the term of an entry."""
 
 _NEED_THE_BEGINNING = ("W1", "W6", "W8", "W9")
-"""A frame that was not captured could explain what these examples show."""
+"""Invariants that need a complete trace, because an uncaptured frame could explain an apparent violation."""
 _CITE_MORE_THAN_THEY_NAME = ("W5", "W6")
-"""The texts of these violations need not name all their records."""
+"""Invariants whose violation messages need not mention every record that they cite."""
 
 
 def formed(size: int = 3, *scripted: str, leader: str = "n1") -> Script:
-    """A cluster whose entry 1 is committed in term 1. The suite plays the `scripted` nodes."""
+    """Return the trace of a cluster that has committed entry 1 in term 1. The suite plays the
+    `scripted` nodes.
+    """
     script = Script(size, scripted=scripted)
     script.form(leader)
     return script
@@ -32,7 +34,9 @@ def five() -> Script:
 
 
 def expect(script: Script, invariant: str | None, node: str = "") -> None:
-    """`node` breaks this invariant, and the trace shows nothing else. With None, it shows no violation."""
+    """Assert that the trace's only violation is of `invariant` by `node`, or that it has none if
+    that is None.
+    """
     violations = script.violations()
     assert script.found() == ([invariant] if invariant else []), list(map(str, violations))
     assert len(violations) <= (2 if invariant == "W5" else 1), list(map(str, violations))
@@ -49,7 +53,7 @@ def expect(script: Script, invariant: str | None, node: str = "") -> None:
 
 
 def breaks(invariant: str | None, node: str, start: Start = formed) -> Callable[[Steps], Callable[[], None]]:
-    """Makes a test of the steps: they continue the trace `start`, and `node` breaks the invariant in them."""
+    """Return a decorator for a test that extends the trace from `start` until `node` violates `invariant`."""
 
     def decorate(steps: Steps) -> Callable[[], None]:
         def test() -> None:
@@ -63,10 +67,10 @@ def breaks(invariant: str | None, node: str, start: Start = formed) -> Callable[
 
 
 def breaks_nothing(start: Start = formed) -> Callable[[Steps], Callable[[], None]]:
-    """Makes a test of the steps: they continue the trace `start`, and the checker reports no violation."""
+    """Return a decorator for a test that extends the trace from `start` without violating any invariant."""
     return breaks(None, "", start)
 
 
 def table(columns: str, rows: Mapping[str, tuple[object, ...]]) -> pytest.MarkDecorator:
-    """Runs the test for each row. The key says what the row shows."""
+    """Parametrize a test with space-separated `columns` and one row per case, using the keys as test ids."""
     return pytest.mark.parametrize(columns.split(), rows.values(), ids=rows.keys())

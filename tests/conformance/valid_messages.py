@@ -61,11 +61,11 @@ FIELDS: dict[str, dict[str, Any]] = {
 
 
 def valid(kind: str, name: str = "n1", /, **changes: Any) -> Message:
-    """A valid message with these fields changed; `...` removes a field."""
+    """Return a valid message of this kind with some fields changed. The value `...` removes a field."""
     fields = FIELDS[kind.removeprefix("PRE_")] | changes
     return message(kind, name, **{field: value for field, value in fields.items() if value is not ...})
 
 
 def built(kind: str, name: str = "n1", /, **changes: Any) -> Frame:
-    """The same as a frame."""
+    """Return the encoded frame of `valid(kind, name, **changes)`."""
     return encode(valid(kind, name, **changes))

@@ -1,4 +1,7 @@
-"""Writes one file in each way that a node may, cuts the power, and prints what is left. Run it in a sandbox."""
+"""A script that writes files with each kind of sync, simulates a power cut, and prints what survives.
+
+It must run in a sandbox.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,8 @@ def write_all() -> None:
     os.rename("in/temporary", "o-sync")
     os.write(written("o-dsync", os.O_DSYNC), b"er")
     vector = struct.pack("PN", ctypes.addressof(data := ctypes.create_string_buffer(b"new")), len(data.value))
-    assert libc.pwritev2(written("rwf-dsync"), vector, 1, ctypes.c_long(0), 2) == 3  # not each Python has it
+    # `os.pwritev` may be missing.
+    assert libc.pwritev2(written("rwf-dsync"), vector, 1, ctypes.c_long(0), 2) == 3
     with mmap.mmap(written("mapped"), 3) as memory:
         memory[:] = b"new"
         memory.flush()
@@ -58,7 +62,7 @@ def write_all() -> None:
 
 
 class RacingDisk(Disk):
-    """A rename takes place between the search for files and their copies."""
+    """A disk on which a file is renamed after the directory is scanned, but before its files are copied."""
 
     @override
     def _files(self) -> dict[int, str]:

@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("namesp
 TOY: Final = (sys.executable, "-IS", str(Path(__file__).with_name("toy.py")))
 ERROR: Final = State.HARNESS_ERROR
 ONLY_THE_PRIMARY: Final = " only 0 of 10 writes were acknowledged while n1 was down\n"
-"""The toy has no election. All other steps of `kill` have their evidence."""
+"""The expected reason for `kill`. The toy store has no failover, but gives evidence for all other steps."""
 OUTCOMES: Final = [
     ("V-01", "cache", State.FAIL, "DICT-1"),
     ("V-02", "early-cas", State.FAIL, "two conditional writes on one value both succeeded"),
@@ -88,14 +88,14 @@ SCHEDULES: Final = {
     "helper": "trip b 1; wait 100",
     "pid-file": "find a abcde; wait 100",
 }
-"""What `mixed` plays, on five nodes. Only n1 syncs."""
+"""The fault schedules that the `mixed` case runs on five nodes, of which only n1 syncs."""
 
 
 RULES: Final = {
     "no-node": "ADAPTER-1", "crash": "ADAPTER-2", "says-failed": "ADAPTER-3", "no-add": "ADAPTER-4",
     "no-log": "DICT-1", "stale-lock": "DICT-2", "unsynced-id": "DICT-3",
 }  # fmt: skip
-"""One fault for each rule of spec/store.md."""
+"""For each rule of spec/store.md, a fault of the toy store that violates it."""
 
 
 def settings_for(fault: str, out: Path) -> Settings:
@@ -111,7 +111,7 @@ def test_the_outcome_names_the_fault(id: str, fault: str, state: State, words: s
     assert outcome.state is state and words in text, text
     if rule := RULES.get(fault):
         assert outcome.rules == [rule] or f"breaks {rule} " in outcome.reason, text
-    if state is State.FAIL and fault != "stale-lock":  # its history is linearizable
+    if state is State.FAIL and fault != "stale-lock":  # That history is linearizable.
         assert {"timeline.html", "history.json"} <= {path.name for path in Path(outcome.artifacts).iterdir()}
 
 
@@ -134,7 +134,9 @@ def test_a_failure_of_mixed_prints_a_command_that_fails_again(tmp_path: Path) ->
 
 
 def test_a_store_with_one_copy_does_not_pass_mixed(tmp_path: Path) -> None:
-    """Its history is linearizable, and it serves again after each round."""
+    """Without replication the case is inconclusive, although the history is linearizable and the store
+    recovers.
+    """
     outcome = run_case(load()["V-09"], replace(settings_for("", tmp_path), mixed_seconds=1, scale=0.2))
     assert outcome.state is State.INCONCLUSIVE and "writes without n1" in outcome.reason, outcome
     assert "without n2" not in outcome.reason

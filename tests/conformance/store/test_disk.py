@@ -1,4 +1,4 @@
-"""A power cut keeps exactly what was synced. The filter is right on both architectures."""
+"""A simulated power cut keeps exactly the synced data, and the seccomp filter works on both architectures."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ def test_a_power_cut_keeps_what_was_synced_in_any_way(tmp_path: Path) -> None:
 
 
 def action(machine: str, number: int, *arguments: int) -> int:
-    """What the filter of aarch64 returns for a call of a program for that machine."""
+    """Interpret the aarch64 seccomp filter for a system call from architecture `machine`, and return its
+    action.
+    """
     data = struct.pack(
         "iIQ6Q", number, seccomp.ARCHITECTURES[machine], 0, *arguments, *[0] * (6 - len(arguments))
     )

@@ -21,7 +21,8 @@ def test_a_seed_gives_one_schedule_of_all_that_is_offered(
     assert rounds[:20] == list(islice(draw(seed, size, offered), 20)) != rounds[20:40]
     assert parse(text_of(rounds[:20]), size) == rounds[:20]
     verbs = {step.verb for steps in rounds for step in steps}
-    assert verbs & {*FAULTS, *OPERATIONS} >= {*FAULTS, *offered} - {"add"}  # the end of a round adds, too
+    # The end of a round also adds nodes.
+    assert verbs & {*FAULTS, *OPERATIONS} >= {*FAULTS, *offered} - {"add"}
     assert verbs.isdisjoint(set(OPERATIONS) - set(offered))
 
 

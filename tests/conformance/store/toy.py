@@ -1,4 +1,7 @@
-"""The adapter of a toy store: node 1 keeps a log, and the others forward to it. Each setting is a fault."""
+"""A toy key-value store and its adapter: node 1 keeps a log, and the other nodes forward requests to it.
+
+Each command line argument except the last enables one deliberate fault.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ def execute(op: str, key: str, value: str = "", expect: str | None = None) -> ob
     if op == "cas" and "early-cas" in FAULTS:
         if values.get(key) != expect:
             return False
-        time.sleep(0.005)  # it replicates
+        time.sleep(0.005)  # Simulate the delay of replication.
         op = "put"
     with lock:
         if op == "get":
@@ -56,12 +59,12 @@ def forward(request: dict[str, Any], sent: float) -> object:
     if is_read and "cache" in FAULTS and key in values:
         return values[key]
     if is_read and "cache-if-late" in FAULTS and time.monotonic() - sent > 0.05:
-        return values.get(key)  # the request has waited during a pause
+        return values.get(key)  # The request was delayed by a pause.
     if "cas-in-cache" in FAULTS and request.get("expect") and time.monotonic() - sent > 0.05:
-        return False  # the request has waited during a pause, and the cache has no such value
+        return False  # The request was delayed by a pause, and the cache lacks the expected value.
     if is_read and "dirty-read" in FAULTS and (dirty := forwarded.get(key)):
         return dirty
-    if key.startswith("k-") and request["op"] == "put":  # a key of one write, so no read is stale
+    if key.startswith("k-") and request["op"] == "put":  # These keys are written once, so no read is stale.
         forwarded[key] = request["value"]
     try:
         result = ask(PRIMARY, request, 0.3 if is_read else 1)
@@ -99,7 +102,7 @@ def node() -> None:
     if "daemon" in FAULTS:
         subprocess.Popen(["sleep", "600"], start_new_session=True)
     if "pid-file" in FAULTS:
-        if os.fork():  # like a script without exec
+        if os.fork():  # Behave like a wrapper script that does not use exec.
             sys.exit(os.wait()[1] != 0)
         if (name := Path(DATA, "pid")).exists() and Path("/proc", name.read_text()).exists():
             sys.exit("it runs already")
@@ -133,7 +136,8 @@ def client() -> None:
                 raise ConnectionRefusedError
             if op == "cas" and "refuses-cas" in FAULTS:
                 raise ConnectionRefusedError
-            if op == "cas" and "refuses-rivals" in FAULTS and request["key"][1:].isdigit():  # of `contention`
+            # Keys of `contention`.
+            if op == "cas" and "refuses-rivals" in FAULTS and request["key"][1:].isdigit():
                 raise ConnectionRefusedError
             answer = {"outcome": "ok", "value": ask(HOST, request, 60)}
         except (OSError, ValueError) as error:
