@@ -46,7 +46,9 @@ def test_the_text_has_a_line_for_everything_and_marks_what_is_impossible() -> No
     assert marked.endswith("█  client 1: get x = '<1>'  <<< impossible")
     [unknown] = [line for line in lines if "cas" in line]
     assert unknown.startswith("   1.200        ?  ")
-    assert unknown.count("▒") > 20, "the bar spans the history, because the operation may take effect at any time"
+    assert unknown.count("▒") > 20, (
+        "the bar spans the history, because the operation may take effect at any time"
+    )
     assert any("-- Drop() n1→n2" in line for line in lines)
 
 

@@ -54,7 +54,9 @@ def test_a_removal_may_be_there_without_what_replaces_the_file(tmp_path: Path) -
     log = tmp_path / "log"
     assert remains_of(tmp_path, *calls)[2:] == [{".": None, "a.tmp": b"one"}, {".": None, "b": b""}]
     empty = next(cut for cut in power_cuts(log, tmp_path / "data") if cut.remains == {".": None})
-    assert log.read_text()[empty.until :].startswith("7 unlink"), "the empty state is possible again after the removal"
+    assert log.read_text()[empty.until :].startswith("7 unlink"), (
+        "the empty state is possible again after the removal"
+    )
 
 
 def test_synchronous_writes_need_no_sync(tmp_path: Path) -> None:

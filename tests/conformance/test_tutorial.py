@@ -127,7 +127,7 @@ def test_each_of_the_five_commands_selects_the_case_that_finds_its_bug() -> None
 @pytest.mark.extended
 @pytest.mark.processes
 def test_the_finished_node_follows_restarts_and_leads(tmp_path: Path) -> None:
-    """[R-24] The case R-24 exercises the code of all five tutorial steps."""
+    """The case R-24 exercises the code of all five tutorial steps."""
     script = assemble(STEPS[-1], tmp_path)
     run = case_runner([sys.executable, str(script)], tmp_path)
     assert run("R-24") == "PASS"
